@@ -30,23 +30,26 @@ class Alerts:
     def __init__(self, command: str, webhook: str) -> None:
         self._command = shlex.split(command)
         self._webhook = webhook
-        # Whether people are told at all.
+        # Whether people are told when something gets worse.
         self.on = True
         self.counts: Counter[str] = Counter(sent=0, failed=0)
 
-    async def send(self, alert: Mapping[str, Any]) -> None:
-        """Tell of something; a few attempts are made. What fails is logged and counted."""
-        if not self.on:
-            logger.info("alerts are switched off: %s isn't told to anybody [event=alert_off]", alert.get("key"))
-            return
-        body = json.dumps(alert).encode()
+    @property
+    def able(self) -> bool:
+        """Whether there is a way to tell anybody."""
+        return bool(self._command or self._webhook)
+
+    async def send(self, alert: Mapping[str, Any]) -> bool:
+        """Tell of something; a few attempts are made. What fails is logged and counted; False: nobody was told."""
+        body, told = json.dumps(alert).encode(), list[str]()
         async with trio.open_nursery() as nursery:
             if self._command:
-                nursery.start_soon(self._try, "alert_command", self._run, body)
+                nursery.start_soon(self._try, "alert_command", self._run, body, told)
             if self._webhook:
-                nursery.start_soon(self._try, "alert_webhook", self._post, body)
+                nursery.start_soon(self._try, "alert_webhook", self._post, body, told)
+        return bool(told)
 
-    async def _try(self, name: str, way: Any, body: bytes) -> None:
+    async def _try(self, name: str, way: Any, body: bytes, told: list[str]) -> None:
         reason = f"no answer within {SECONDS:g} s"
         for attempt in range(ATTEMPTS):
             await trio.sleep(attempt * PAUSE_SECONDS)
@@ -57,6 +60,7 @@ class Alerts:
                     reason = str(error) or type(error).__name__
                 else:
                     self.counts["sent"] += 1
+                    told.append(name)
                     return
         self.counts["failed"] += 1
         logger.error("%s failed %d times: %s [event=alert_failed]", name, ATTEMPTS, reason)

@@ -16,7 +16,7 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Any, Final, NamedTuple
 
 from everwrite.server.dns_weights import ToldWeights, newest, told_weights
-from everwrite.server.health import BEHIND_SECONDS, FIRST_SECONDS, Finding, Health, Report, State
+from everwrite.server.health import FIRST_SECONDS, Finding, Health, Report, State
 from everwrite.server.serving import SERVING, UNKNOWN, States, View, is_drained, most_say, serving
 
 __all__ = ["Anycast", "Dialogue", "Level", "Path", "Route", "Told", "Verdict", "told_of"]
@@ -70,7 +70,17 @@ def told_of(ready: Any, health: Any, config: Any) -> Told:
             finding, reasons = Finding.DOWN, (*map(str, ready["reasons"]), *reasons)
         declared = regions[region]["declared"]
         return Told(
-            Report(region, name, True, finding, reasons, float(found[name]["lag_seconds"]), {}, {}),
+            Report(
+                region,
+                name,
+                True,
+                finding,
+                reasons,
+                float(found[name]["lag_seconds"]),
+                {},
+                {},
+                lacks=tuple(map(str, found[name].get("lacks", ()))),
+            ),
             regions[region]["state"],
             f"{declared['by']} has declared it failed: {declared['reason']}" if declared else "",
             {name: (str(each["state"]), float(each["seconds"])) for name, each in regions.items()},
@@ -109,7 +119,7 @@ class Anycast:
             # One that has been silent for long was down, and has just come back.
             self._health.look(now, [region])
             state, seconds = told.regions[region]
-            if state not in SERVING or seconds < FIRST_SECONDS or told.report.lag_seconds > BEHIND_SECONDS:
+            if state not in SERVING or seconds < FIRST_SECONDS or told.report.awaits:
                 # What a process before this one knew of it is gone.
                 self._health.look(now, [region], {region: "it has just come back"})
         elif region != self._region:

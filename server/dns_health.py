@@ -11,15 +11,17 @@ import trio
 from everwrite.server.asking import ANSWER_SECONDS, ask
 from everwrite.server.dns_zone import Zone
 from everwrite.server.health import RAMP_SECONDS, ramp
-from everwrite.server.serving import View, is_drained, most_say
+from everwrite.server.serving import UNKNOWN, States, View, is_drained, most_say
 
-__all__ = ["Hearing", "Source", "View", "told_by", "view_of"]
+__all__ = ["UNHEARD", "Hearing", "Source", "View", "told_by", "view_of"]
 
 logger = logging.getLogger("everwrite.dns")
 
 POLL_SECONDS: Final = 0.25
 # What nobody has told for so long isn't gone by any more.
 STALE_SECONDS: Final = 30.0
+# What a node says of a region of which it hears nothing, and of which it can't say whether it is down.
+UNHEARD: Final = "unheard"
 # By so much the share of a region that has come back grows at a time: with each step all replies are made anew.
 RAMP_STEP: Final = 0.05
 
@@ -62,6 +64,11 @@ class Hearing:
         fresh = [told for at, told in self._told.values() if now - at < ANSWER_SECONDS + 2 * POLL_SECONDS]
         if not fresh:
             fresh = [told for at, told in self._told.values() if now - at < STALE_SECONDS]
+        # Where no node of such a region answers here either there are two witnesses; else it is as if nobody had asked.
+        answering, known = {told.region for told in fresh}, {told.region for _, told in self._told.values()}
+        asked = known if len(self._told) >= len(self._sources) else {*known, *self._zone.regions}
+        meant = {name: "unhealthy" if name in asked - answering else "healthy" for name in self._zone.regions}
+        fresh = [told._replace(states=_plainly(told.states, meant)) for told in fresh]
         for name, region in self._zone.regions.items():
             state, drained = most_say(fresh, name), is_drained(fresh, name)
             if drained != region.drained:
@@ -81,13 +88,29 @@ class Hearing:
                     self._zone.version += 1
 
 
+def _plainly(states: States, meant: Mapping[str, str]) -> States:
+    """What a node has told, with what is `meant` by it that a region is unheard."""
+    return {
+        name: (meant.get(name, state) if state == UNHEARD else state, seconds)
+        for name, (state, seconds) in states.items()
+    }
+
+
 def view_of(status: Mapping[str, Any]) -> View:
     """What /v1/health shows, as a source tells it. Raises ValueError when it isn't that."""
     try:
-        regions = {each["region"]: (str(each["state"]), float(each["seconds"])) for each in status["regions"]}
+        regions = {
+            each["region"]: (UNHEARD if each.get("unheard") else str(each["state"]), float(each["seconds"]))
+            for each in status["regions"]
+        }
         # Nodes of earlier versions don't say where they are, nor who is drained.
+        own = str(status.get("region", ""))
         drained = frozenset(each["region"] for each in status["regions"] if each.get("drained_to"))
-        return View(str(status.get("region", "")), regions, drained)
+        # One that has just started takes itself for well. While it lacks something the others' word counts.
+        nodes = [node for each in status["regions"] if each["region"] == own for node in each.get("nodes", ())]
+        if any(node.get("lacks") for node in nodes):
+            regions[own] = UNKNOWN, regions[own][1]
+        return View(own, regions, drained)
     except (KeyError, TypeError) as error:
         raise ValueError(f"that isn't how regions are: {error!r}") from error
 

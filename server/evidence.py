@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 
 import trio
 
 import everwrite
+from everwrite.server.arrears import Arrears
 from everwrite.server.receiver import Receiver
 from everwrite.server.replication import Replicator
 from everwrite.server.ring import quorum_of
@@ -15,11 +17,14 @@ __all__ = ["LocalEvidence"]
 
 
 class LocalEvidence:
-    """What `health_agent.Evidence` asks for, of a running node."""
+    """What `health_agent.Evidence` asks for, of a running node. `compare`: see `Arrears`."""
 
-    def __init__(self, store: everwrite.Database, replicator: Replicator) -> None:
+    def __init__(
+        self, store: everwrite.Database, replicator: Replicator, compare: Callable[[], bool] = lambda: False
+    ) -> None:
         self._store = store
         self._replicator = replicator
+        self._arrears = Arrears(store, replicator, compare)
         # By region, when it was last connected, and by how many seconds and changes this node was behind it then.
         self._behind: dict[str, tuple[float, float, int]] = {}
 
@@ -65,6 +70,10 @@ class LocalEvidence:
         receivers = [peer.receiver for peer in self._replicator.peers if peer.receiver is not None]
         return max((each.lag_seconds() for each in receivers if each.session.hello is not None), default=0.0)
 
+    def lacks(self) -> tuple[str, ...]:
+        """See to it that the node gets all that others had when it met them; where that was written which it lacks."""
+        return self._arrears.look(trio.current_time()) if self.stores else ()
+
     def behind(self) -> dict[str, tuple[float, int]]:
         """By how many seconds and changes the node is behind each other region, by the last word from there.
 
@@ -75,10 +84,18 @@ class LocalEvidence:
             if peer.receiver is not None and peer.receiver.session.hello is not None:
                 links[peer.region].append(peer.receiver)
         links.pop(self._replicator.identity.region, None)
+        self._behind = {region: noted for region, noted in self._behind.items() if self._misses(region)}
         for region, receivers in links.items():
             seconds = max(each.lag_seconds() + _silence(each, now) for each in receivers)
             self._behind[region] = now, seconds, sum(each.pending for each in receivers)
         return {region: (seconds + now - at, changes) for region, (at, seconds, changes) in self._behind.items()}
+
+    def _misses(self, region: str) -> bool:
+        """Whether nothing of a region comes here that isn't connected, not even by way of a neighbour."""
+        ring = self._replicator.membership.ring
+        peers = [peer for peer in self._replicator.peers if peer.region == region]
+        near = ring is not None and len(ring.data_nodes()) > 1 and any(peer.sender is not None for peer in peers)
+        return not near and any(peer.dialling is not None or peer.redial_at is not None for peer in peers)
 
     def away(self) -> tuple[str, ...]:
         """The nodes of the region that aren't connected with this one."""

@@ -16,6 +16,7 @@ from everwrite.server.health import Finding
 from everwrite.server.missed import Missed
 from everwrite.server.missed_agent import MissedAgent
 from everwrite.server.region_plan import Action, Obstacle, Situation, failing_obstacles, plan
+from everwrite.server.telling import StoredNotices
 
 if TYPE_CHECKING:
     from everwrite.database import Database
@@ -63,6 +64,7 @@ class Failing:
         health.drained = homes.drained
         health.ended = self._ended
         health.failing = self
+        health.telling.notices = StoredNotices(store, store.commit, changed)
 
     # -- by hand ----------------------------------------------------------------------------------
 

@@ -134,7 +134,9 @@ class Filling:
         self._busy: set[int] = set()
         self._refused: set[str] = set()  # nodes that haven't got as far as they were asked to, or not in time
         self._comparisons = Comparisons(membership, settings, rng, self._filled)
-        self.repairs, self.proofs = Repairs(membership, self._filled), Repairs(membership, self._filled)
+        # What an operator asks for, what a proof needs, and what a node that was away does.
+        self._asked_for = tuple(Repairs(membership, self._filled) for _ in range(3))
+        self.repairs, self.proofs, self.catching_up = self._asked_for
         self._retry_at: dict[str, float] = {}
         self._look_at = float("-inf")
         self._blocked_until = float("-inf")
@@ -291,7 +293,7 @@ class Filling:
     def next_time(self) -> float | None:
         """When `tick` or `note_changes` has something to do; None: not before something happens."""
         times = [self.reconciliations.next_time(), self._comparisons.next_time()]
-        if not self._vectors or self._comparisons or self.repairs.running or self.proofs.running:
+        if not self._vectors or self._comparisons or any(each.running for each in self._asked_for):
             times += [self._look_at, *self._retry_at.values()]
         due = [at for at in times if at is not None]
         return max(min(due), self._blocked_until) if due else None
@@ -300,6 +302,11 @@ class Filling:
         """Begin a repair; see `Repairs.start`."""
         self._wake = True
         return self.repairs.start(dry_run=dry_run, thorough=thorough)
+
+    def catch_up(self) -> bool:
+        """Begin a comparison that brings this node what others have, `catching_up`."""
+        self._wake = True
+        return self.catching_up.start()
 
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof, `proofs`; see `convergence`."""
@@ -445,7 +452,7 @@ class Filling:
                 return _Task(leave, {}, lambda done, result: self._hand_off.met(name, done))
         if survey := _some(self._survey.due(peer) - self._busy):
             return _Task(survey, {}, lambda done, result: self._survey.met(peer, done), thorough=True)
-        for repairs in (self.repairs, self.proofs):
+        for repairs in self._asked_for:
             if repair := _some(repairs.due(name) - self._busy):
                 done = partial(repairs.compared, name)
                 return _Task(repair, repairs.after, done, thorough=repairs.thorough, dry_run=repairs.dry_run)

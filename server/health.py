@@ -42,6 +42,8 @@ FIRST_SECONDS: Final = 10.0
 PAUSE_SECONDS: Final = 1.0
 # A region that is further behind isn't back yet.
 BEHIND_SECONDS: Final = 5.0
+# And one that is so far behind another isn't well, until it is no more than half as far.
+LATE_SECONDS: Final = 30.0
 # Each time that a region got worse within this time doubles how long it has to be well.
 FLAPS_SECONDS: Final = 600.0
 DOUBLED_MAX: Final = 4
@@ -107,7 +109,9 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     how it finds other regions itself; `verdicts`: how they are by all that it has heard. `listeners`: where it takes
     clients; `behind`: by how many seconds and changes it is behind each region; `away`: the nodes of its own region
     that it doesn't reach; `elsewhere`: where clients reach those of other regions, by region and node, for who has no
-    links with these. Nodes of earlier versions don't say the last four."""
+    links with these; `lacks`: the regions of which it is yet to get what others had when it met them; `returning`: the
+    regions that it hears say so of themselves, or that they are behind. Nodes of earlier versions don't say the last
+    six."""
 
     region: str
     node: str
@@ -121,6 +125,16 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     behind: dict[str, tuple[float, int]] = {}
     away: tuple[str, ...] = ()
     elsewhere: dict[str, dict[str, str]] = {}
+    lacks: tuple[str, ...] = ()
+    returning: tuple[str, ...] = ()
+
+    @property
+    def awaits(self) -> str:
+        """What it has to get before it is back after a failure, in words; empty: nothing."""
+        if self.lacks:
+            return f"it is yet to get what was written in {' and '.join(self.lacks)}"
+        late = self.lag_seconds > BEHIND_SECONDS
+        return f"it is {self.lag_seconds:.0f} s behind, and is back at {BEHIND_SECONDS:.0f} s" if late else ""
 
 
 class Transition(NamedTuple):
@@ -168,6 +182,24 @@ class Health:
     def verdicts(self, now: float) -> dict[str, Finding]:
         """How the other regions are by all that was heard, for its report."""
         return self._of_others(partial(self._finding, now))
+
+    def unheard(self, now: float) -> list[str]:
+        """The regions of which this node's own hears nothing, and of which too few tell to say that they are down.
+
+        It may be cut off itself; or most of the others have ended at once.
+        """
+        return [
+            region
+            for region, found in self.sees(now).items()
+            if found is Finding.DOWN
+            and self._standings[region].state is not State.UNHEALTHY
+            and region not in self._failed
+            and self._finding(now, region) is None
+        ]
+
+    def returning(self, now: float) -> tuple[str, ...]:
+        """The regions of which a node says that it has yet to get something before it is back."""
+        return tuple(region for region in self.regions() if any(each.awaits for each in self.fresh(now, region)))
 
     def _of_others(self, find: Callable[[str], Finding | None]) -> dict[str, Finding]:
         others = {region: find(region) for region in self._standings if region != self._own[0]}
@@ -235,19 +267,28 @@ class Health:
         others = [report for region in self.regions() if region != of for report in self.fresh(now, region)]
         return {f"{each.region}/{each.node}": each.behind[of] for each in others if each.stores and of in each.behind}
 
-    def speaks(self, now: float, of: str) -> bool:
-        """Whether this node is the one to tell people of a region: the first with data in the first other region that
-        isn't down, as far as it knows."""
-        up = sorted(region for region, state in self.states().items() if state is not State.UNHEALTHY and region != of)
-        for region in [*up, of]:
-            if able := [report.node for report in self.fresh(now, region) if report.stores]:
-                return (region, able[0]) == self._own
-        return True
+    def turn(self, now: float, of: str) -> int:
+        """As which one this node is to tell people of a region, from 0: those with data of other regions come first, of
+        them those of regions that aren't down, as far as it knows, and that hear the one."""
+        states, opinions = self.states(), self._opinions(now, of)
+
+        def order(region: str) -> tuple[bool, bool, str]:
+            return states.get(region) is State.UNHEALTHY, opinions.get(region) is Finding.DOWN, region
+
+        others = sorted(self._standings.keys() - {of}, key=order)
+        places = [(region, each.node) for region in [*others, of] for each in self.fresh(now, region) if each.stores]
+        return places.index(self._own) if self._own in places else len(places)
+
+    def well(self, now: float, region: str) -> bool:
+        """Whether nothing is wrong with a region at the moment."""
+        return region not in self._failed and self._finding(now, region) is Finding.WELL
 
     def reasons(self, now: float, region: str) -> tuple[str, ...]:
         """Why a region isn't well, in the words of its nodes; or who doesn't hear it."""
         told = [f"{region}/{each.node}: {why}" for each in self.fresh(now, region) for why in each.reasons]
         deaf = [voter for voter, finding in self._opinions(now, region).items() if finding is Finding.DOWN]
+        if self._standings[region].state is State.RECOVERING:
+            told += [f"{region}/{each.node}: {each.awaits}" for each in self.fresh(now, region) if each.awaits]
         by_hand = [self._failed[region]] if region in self._failed else []
         return (*by_hand, *told, *(f"{voter} finds it down" for voter in deaf))
 
@@ -305,7 +346,7 @@ class Health:
         better = [finding for finding in found if finding is not Finding.DOWN]
         # Whose own nodes say that it is down is believed without a majority: no broken link explains that. But others
         # may hear nodes of it that are well.
-        return max(better) if better else Finding.DOWN if self.fresh(now, region) else None
+        return max(better) if better else Finding.DOWN if found and self.fresh(now, region) else None
 
     def _signal(self, now: float, region: str, state: State) -> Signal | None:
         if region in self._failed:
@@ -318,7 +359,9 @@ class Health:
         if finding is Finding.DOWN:
             return Signal.DOWN
         if state is State.RECOVERING:
-            behind = any(report.lag_seconds > BEHIND_SECONDS for report in self.fresh(now, region))
+            # Who doesn't hear the region goes by those who do.
+            told = [region in report.returning for voter in self._standings for report in self.fresh(now, voter)]
+            behind = any(told) if not self.fresh(now, region) else region in self.returning(now)
             return None if behind else Signal.CAUGHT_UP
         return Signal.WELL if finding is Finding.WELL else Signal.PARTIAL
 

@@ -26,6 +26,7 @@ from everwrite.server.failures import Failure, counting
 from everwrite.server.health import (
     EVENTS_MAX,
     FIRST_SECONDS,
+    LATE_SECONDS,
     SILENT_SECONDS,
     Finding,
     Health,
@@ -38,6 +39,7 @@ from everwrite.server.listeners import AddressBook
 from everwrite.server.places import Place, RoundTrips
 from everwrite.server.remote import Outcome
 from everwrite.server.request_kinds import HEALTH
+from everwrite.server.telling import Telling
 
 if TYPE_CHECKING:
     from everwrite.server.failing import Failing
@@ -53,7 +55,7 @@ ANSWER_SECONDS: Final = 1.0
 # each its own would take much of the loop.
 SAME_SECONDS: Final = 0.1
 PROBE_SECONDS: Final = 1.0
-# Whoever is to tell people of something has done so after this time.
+# What an operator has declared longer ago is no news.
 NEWS_SECONDS: Final = 15.0
 # A disk whose syncs take longer as a rule is slow. All that a node does may have to wait for two of them: where these
 # take too long others can't tell it from a dead one, and would find it down and back all the time.
@@ -85,6 +87,10 @@ class Evidence(Protocol):
 
     def behind(self) -> dict[str, tuple[float, int]]:
         """By how many seconds and changes it is behind each other region, as far as it knows."""
+        ...
+
+    def lacks(self) -> tuple[str, ...]:
+        """The regions of which it is yet to get what others had when it met them; it sees to that."""
         ...
 
     def away(self) -> tuple[str, ...]:
@@ -202,9 +208,9 @@ class HealthAgent:
         self.changes: Counter[tuple[str, str]] = Counter()
         self._began = trio.current_time()
         self._met = False  # whether this node has seen a quorum of its region since its start
-        # What people have to be told of a region, since when, and what this node has told them itself.
-        self._news: dict[str, tuple[float, dict[str, Any]]] = {}
-        self._told: set[str] = set()
+        self._late = set[str]()  # the regions that it is far behind
+        self._lacks: tuple[str, ...] = ()  # see `Report`
+        self.telling = Telling(cluster, (region, node), self.health, alerts)
         self._nursery: trio.Nursery | None = None
         # What others were told last, and when; by whether they hold data.
         self._answers: dict[bool, tuple[float, bytes]] = {}
@@ -221,6 +227,7 @@ class HealthAgent:
     def look(self) -> None:
         """Note how all are now, and ask others how they are."""
         now, regions = trio.current_time(), self._regions()
+        self._lacks = self._evidence.lacks()
         report = self._report(now)
         self.found = report.finding, report.reasons
         self.health.heard(now, report)
@@ -232,7 +239,8 @@ class HealthAgent:
         if self.shedding is not None:
             self.shedding.hurried = state is State.DEGRADED
         self.unwell(state is not State.HEALTHY)
-        self._tell(now)
+        if self._nursery is not None and self._evidence.stores:
+            self.telling.look(now, self._nursery)
         announcement = self.addresses.announcement(stores=self._evidence.stores)
         for region, nodes in regions.items():
             for node in nodes:
@@ -256,12 +264,33 @@ class HealthAgent:
         elif alive < replicas:
             reasons.append(f"{replicas - alive} of {replicas} nodes of the region are down")
         reasons += self._evidence.reasons()
+        behind = self._evidence.behind()
+        if self._evidence.stores:
+            reasons += self._far(now, behind)
         return Report(
             self._region, self._node, self._evidence.stores,
             max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
-            self.health.sees(now), self.health.verdicts(now), self.addresses.own, self._evidence.behind(),
-            self._evidence.away(), self._elsewhere(now) if elsewhere else {},
+            self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
+            self._evidence.away(), self._elsewhere(now) if elsewhere else {}, self._lacks,
+            self.health.returning(now),
         )  # fmt: skip
+
+    def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
+        """What is wrong between this node and other regions, in words."""
+        reasons = []
+        if unheard := self.health.unheard(now):
+            names = " and ".join(unheard)
+            reasons.append(f"it hears nothing of {names}, and can't tell whether it is cut off itself")
+        up = {region for region, found in self.health.verdicts(now).items() if found is not Finding.DOWN}
+        for region in behind.keys() | self._late:
+            seconds, changes = behind.get(region, (0.0, 0))
+            if region not in up or seconds <= (LATE_SECONDS / 2 if region in self._late else LATE_SECONDS):
+                self._late.discard(region)
+            else:
+                self._late.add(region)
+                known = f", {changes} changes or more" if changes else ""
+                reasons.append(f"what was written in {region} in the last {seconds:.0f} s{known}, may be missing")
+        return reasons
 
     async def _ask(self, region: str, node: str, announcement: bytes) -> None:
         """Ask a node how it is: what it says of another one doesn't count."""
@@ -336,23 +365,7 @@ class HealthAgent:
         if change.after is State.UNHEALTHY:
             self.ended(change.region)
         if change.after is not State.RECOVERING:
-            self._news[change.region] = now, event
-
-    def _tell(self, now: float) -> None:
-        """Tell people what is new, if that is this node's task: whose it was may be known only later."""
-        for region, (since, event) in list(self._news.items()):
-            resolved = event["after"] == State.HEALTHY.value
-            if now - since > NEWS_SECONDS:
-                del self._news[region]  # by somebody else
-            elif self._nursery is not None and (
-                (self._evidence.stores and self.health.speaks(now, region)) or (resolved and region in self._told)
-            ):
-                del self._news[region]
-                (self._told.discard if resolved else self._told.add)(region)
-                status = "resolved" if resolved else "firing"
-                key = f"everwrite/{self._cluster}/{region}"
-                alert = {"status": status, "key": key, "cluster": self._cluster, **event}
-                self._nursery.start_soon(self.alerts.send, alert)
+            self.telling.changed(event)
 
     def note(self, region: str, signal: str, reasons: Sequence[str], **more: Any) -> None:
         """Keep an event of a region that changes nothing about how it counts."""
@@ -390,6 +403,7 @@ class HealthAgent:
         """What /v1/health shows."""
         now = trio.current_time()
         states, declared, drained = self.health.states(), self.declared(), self.drained()
+        unheard = self.health.unheard(now)
         regions = [
             {
                 "region": region,
@@ -398,12 +412,14 @@ class HealthAgent:
                 "reasons": list(self.health.reasons(now, region)),
                 "declared": _shown(declared.get(region)),
                 "drained_to": drained.get(region),
+                "unheard": region in unheard,
                 "nodes": [
                     {
                         "node": each.node,
                         "finding": each.finding.name.lower(),
                         "reasons": list(each.reasons),
                         "lag_seconds": round(each.lag_seconds, 3),
+                        "lacks": list(each.lacks),
                         "address": each.listeners.clients if each.listeners else "",
                     }
                     for each in self.health.fresh(now, region)

@@ -278,7 +278,7 @@ class Node:
             region=config.region,
             node=config.node,
             data=config.data,
-            evidence=LocalEvidence(store, self.replicator),
+            evidence=LocalEvidence(store, self.replicator, self.transport.catch_up),
             regions=lambda: {
                 region: nodes
                 for region, nodes in {**reachable(), config.region: self.coordination.living_neighbours()}.items()

@@ -64,6 +64,7 @@ class Peer:
         self.behind_since: float | None = None
         self.behind_base: int | None = None
         self.last_heard: float | None = None
+        self.level = 0  # see `Receiver`
         self.connections = 0
         self.errors: Counter[str] = Counter()
         self.last_error: tuple[str, str] | None = None
@@ -128,6 +129,7 @@ class Peer:
             for name in _RECEIVED:
                 self._past[f"received_{name}"] += getattr(self.receiver, name)
             self._past["received_bytes"] += self.receiver.session.bytes_received
+            self.level = self.receiver.level
             self.receiver = None
 
     def retire_sender(self, local_changes: int) -> None:

@@ -66,7 +66,7 @@ class Receiver:
     all changes of what is wanted at that moment.
     """
 
-    def __init__(self, session: Session, store: ReplicatedStore, settings: ReplicationSettings) -> None:
+    def __init__(self, session: Session, store: ReplicatedStore, settings: ReplicationSettings, level: int = 0) -> None:
         self.session = session
         self.applied_sequence = 0
         self.acked_sequence = 0
@@ -107,11 +107,14 @@ class Receiver:
         # When to go on with `_paused`, the end of a resync.
         self.settle_at = math.inf
         self._asked: deque[Need] = deque()
-        # What the sender has, from its heartbeats: its newest timestamp, changes it hasn't sent,
-        # and the oldest timestamp known to exist there that isn't applied here.
+        # What the sender has, from its hello and heartbeats: its newest timestamp, changes it hasn't sent, and the
+        # timestamp after which something is known to exist there that isn't applied here. `level`: the one up to which
+        # nothing was missing when this was last known, also over earlier connections; 0: never.
         self._newest = 0
         self._pending = 0
         self._behind: int | None = None
+        self._followed = False  # whether nothing was missing at a moment since this connection began
+        self.level = level
 
     # -- what the replicator drives ---------------------------------------------------------------
 
@@ -167,6 +170,8 @@ class Receiver:
             self._pending = message.pending
             self.complete = message.complete
             self._note_position()
+            if self._behind is None:
+                self.level = max(self.level, message.now_ms << 16)
             return []
         if isinstance(message, Reroute):
             self.arriving = message.route
@@ -247,7 +252,9 @@ class Receiver:
         return self._pending + held + (self._paused.changes if self._paused is not None else 0)
 
     def lag_seconds(self) -> float:
-        """Age of the oldest change that the sender is known to have and this node lacks; 0 when it lacks none."""
+        """How old the oldest change may be that the sender is known to have and this node lacks; 0: it lacks none."""
+        if not self._newest:
+            self._note_position()  # by the hello: heartbeats are yet to come
         if self._behind is None:
             return 0.0
         return max(0.0, (self._store.now_ms() - (self._behind >> 16)) / 1000)
@@ -380,7 +387,10 @@ class Receiver:
         if hello is None:
             return
         applied = self._store.applied.get(hello.origin, 0)
+        self._newest = max(self._newest, hello.applied.get(hello.origin, 0))
         if applied >= self._newest:
-            self._behind = None
-        elif self._behind is None or self._behind <= applied:
-            self._behind = self._newest
+            self._behind, self._followed = None, True
+        else:
+            # A log comes in its order: what is missing is younger than what is here.
+            since = self._behind or (self._newest if self._followed else self.level)
+            self._behind = max(applied, since) or self._newest

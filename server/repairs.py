@@ -92,6 +92,11 @@ class Repairs:
         done = {name if "/" in name else f"{own}/{name}": frozenset(e.done) for name, e in self._comparisons.items()}
         return done, sum(each.found.keys for each in self._comparisons.values())
 
+    def regions(self) -> frozenset[str]:
+        """Those with whose nodes all was compared that was to be."""
+        of = {name: name.rpartition("/")[0] or self._own.region for name in self._comparisons}
+        return frozenset(of.values()) - {of[name] for name, each in self._comparisons.items() if each.left}
+
     def status(self) -> dict[str, Any]:
         """What /v1/repair shows."""
         running = self.running

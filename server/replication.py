@@ -126,7 +126,7 @@ class Replicator:
             return [Close(connection, "no longer wanted")]
         self._peer_of[connection] = peer
         session = Session(connection, Role.RECEIVER, identity, now)
-        receiver = Receiver(session, self._store, self._settings_for(identity))
+        receiver = Receiver(session, self._store, self._settings_for(identity), peer.level)
         self._links[connection] = peer.receiver = receiver
         try:
             peer.check_certificate(identity, self.identity.cluster)

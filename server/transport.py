@@ -187,6 +187,12 @@ class Transport:
         self.perform(self.replicator.timer(trio.current_time()))
         return begun
 
+    def catch_up(self) -> bool:
+        """Have this node get what others have; see `Filling.catch_up`."""
+        begun = self.replicator.filling.catch_up()
+        self.perform(self.replicator.timer(trio.current_time()))
+        return begun
+
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof; see `Filling.prove`."""
         begun = self.replicator.filling.prove(after)

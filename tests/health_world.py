@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from random import Random
 from typing import Final
 
-from everwrite.server.dns_health import Hearing
+from everwrite.server.dns_health import UNHEARD, Hearing
 from everwrite.server.dns_zone import Region, Zone
 from everwrite.server.health import Finding, Health, Report, State, Transition
 from everwrite.server.ring import quorum_of
@@ -77,7 +77,8 @@ class Cluster:
         alive = 1 + sum(self.passes(place, other) for other in region if other != place)
         if alive < quorum_of(len(region)):
             return Finding.DOWN
-        return max(self.findings[place], Finding.PARTIAL if alive < len(region) else Finding.WELL)
+        alone = place not in self.empty and bool(self.nodes[place].unheard(self.now))
+        return max(self.findings[place], Finding.PARTIAL if alone or alive < len(region) else Finding.WELL)
 
     def report(self, place: Place) -> Report:
         """What a node tells; what it has just told is still on its way to some."""
@@ -88,6 +89,7 @@ class Cluster:
             report = Report(
                 *place, place not in self.empty, finding, ("a disk is slow",) if self.findings[place] else (),
                 self.lags[place], health.sees(self.now), health.verdicts(self.now) if self.empty else {},
+                returning=health.returning(self.now),
             )  # fmt: skip
             self.told[place] = self.now, report
         return report
@@ -125,7 +127,11 @@ class Cluster:
             if other != place and self.passes(place, other) and self.random.random() >= self.loss:
                 health.heard(self.now, self.report(other))
         if self.joined(self.regions[0], place[0]):
-            view = {name: (state.value, self.now - health.since(name)) for name, state in states.items()}
+            unheard = health.unheard(self.now)
+            view = {
+                name: (UNHEARD if name in unheard else state.value, self.now - health.since(name))
+                for name, state in states.items()
+            }
             self.hearing.heard(self.now, self.places.index(place), View(place[0], view))
 
     def of(self, region: str) -> list[Place]:

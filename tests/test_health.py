@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 import threading
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from ipaddress import ip_address
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,11 +16,14 @@ import trio
 from trio.testing import MockClock
 
 from everwrite.server.alerts import Alerts
+from everwrite.server.dns_health import UNHEARD, Hearing, view_of
+from everwrite.server.dns_zone import Region, Zone
 from everwrite.server.evidence import LocalEvidence
 from everwrite.server.health import TABLE, Finding, Health, Report, State
-from everwrite.server.health_agent import DiskProbe, HealthAgent
+from everwrite.server.health_agent import DiskProbe
 from everwrite.server.listeners import Listeners
-from everwrite.server.remote import Outcome
+from everwrite.server.serving import View
+from tests.health_agents import FakeEvidence, agent
 from tests.health_world import Cluster, storm
 from tests.support import ROOT, eventually_async
 
@@ -64,7 +66,7 @@ def test_a_node_without_data_goes_by_its_neighbours() -> None:
     cluster.kill("r1")
     cluster.run(DOWN_SECONDS)
     assert cluster.states("r1") == {State.UNHEALTHY}
-    speakers = [place for place in cluster.places if cluster.nodes[place].speaks(cluster.now, "r1")]
+    speakers = [place for place in cluster.places if cluster.nodes[place].turn(cluster.now, "r1") == 0]
     assert [place for place in speakers if place not in cluster.dead] == [("r0", "1")]
 
 
@@ -161,6 +163,90 @@ def test_after_any_of_many_storms_all_regions_are_healthy() -> None:
         storm(seed)
 
 
+def test_a_region_that_lacks_what_others_had_isnt_back() -> None:
+    """Also when it is connected with nobody who is far ahead, so that no lag is known."""
+    one, changes, why = Health("r0", "0", 0.0), [], ()
+    for step in range(120):
+        now, lacks = step / 2, ("r2",) if step < 80 else ()
+        one.heard(now, Report("r0", "0", True, Finding.WELL, (), 0.0, one.sees(now), {}))
+        if not 10 <= step < 20:
+            one.heard(now, Report("r1", "0", True, Finding.WELL, (), 0.0, {}, {}, lacks=lacks))
+        changes += [(now, change.after) for change in one.look(now, ["r0", "r1"])]
+        why = one.reasons(now, "r1") if step == 79 else why
+    assert [after for _, after in changes] == [State.UNHEALTHY, State.RECOVERING, State.HEALTHY]
+    assert changes[-1][0] >= 45.0
+    assert why == ("r1/0: it is yet to get what was written in r2",)
+
+
+def test_who_doesnt_hear_a_region_learns_from_others_that_it_isnt_back() -> None:
+    cluster = Cluster(12, 3, 1)
+    cluster.kill("r1")
+    cluster.run(10.0)
+    cluster.cuts.add(frozenset({"r0", "r1"}))
+    cluster.start("r1")
+    cluster.lags["r1", "0"] = 60.0
+    cluster.run(30.0)
+    assert cluster.states("r1", seen_by="r0") == cluster.states("r1", seen_by="r2") == {State.RECOVERING}
+    assert cluster.nodes["r2", "0"].turn(cluster.now, "r1") == 0, "who hears it knows why"
+    cluster.lags["r1", "0"] = 0.0
+    cluster.run(10.0)
+    assert cluster.states("r1") == {State.HEALTHY}
+
+
+def test_the_last_region_says_that_it_hears_nobody_and_name_servers_leave_out_the_dead() -> None:
+    """Two of three die at once: no majority is left to say so."""
+    cluster = Cluster(11, 3, 1)
+    cluster.kill("r1")
+    cluster.kill("r2")
+    cluster.run(20.0)
+    assert cluster.nodes["r0", "0"].unheard(cluster.now) == ["r1", "r2"]
+    assert cluster.states("r0") == {State.DEGRADED}
+    assert cluster.states("r1") == {State.HEALTHY}, "it may be r0 that is cut off"
+    assert {*cluster.zone.serving(4)} == {"r0"}
+    for region in ("r1", "r2"):
+        cluster.start(region)
+    cluster.run(30.0)
+    assert cluster.nodes["r0", "0"].unheard(cluster.now) == []
+    assert {*cluster.zone.serving(4)} == {*cluster.regions}
+
+
+def test_a_region_that_answers_the_name_server_is_served_though_nodes_that_are_cut_off_dont_hear_it() -> None:
+    zone = Zone("db.example", {name: Region((ip_address("192.0.2.1"),)) for name in ("r0", "r1", "r2")})
+    hearing = Hearing(zone, [])
+    alone = {"r0": ("degraded", 9.0), "r1": (UNHEARD, 9.0), "r2": (UNHEARD, 9.0)}
+    for second in range(20):
+        hearing.heard(float(second), 0, View("r0", alone))
+        hearing.heard(float(second), 1, View("r1", {"r1": ("healthy", 9.0)}))
+        if second < 5:
+            hearing.heard(float(second), 2, View("r2", {"r2": ("healthy", 9.0)}))
+        hearing.note(float(second))
+        assert {*zone.serving(4)} == ({"r0", "r1", "r2"} if second < 6 else {"r0", "r1"}), second
+
+
+def test_of_two_regions_one_that_has_come_back_gets_clients_once_it_lacks_nothing() -> None:
+    """Though it takes itself for well."""
+    zone = Zone("db.example", {name: Region((ip_address("192.0.2.1"),)) for name in ("r0", "r1")})
+    hearing = Hearing(zone, [])
+
+    def told(by: str, other: str, lacks: list[str]) -> View:
+        states = {by: "healthy", ({"r0", "r1"} - {by}).pop(): other}
+        regions = [
+            {"region": name, "state": state, "seconds": 9.0, "nodes": [{"lacks": lacks if name == by else []}]}
+            for name, state in states.items()
+        ]
+        return view_of({"region": by, "regions": regions})
+
+    for now, other, lacks, served in (
+        (1.0, "healthy", ["r0"], {"r0", "r1"}),  # a connection was made anew
+        (2.0, "recovering", ["r0"], {"r0"}),
+        (3.0, "recovering", [], {"r0", "r1"}),
+    ):
+        hearing.heard(now, 0, told("r0", other, []))
+        hearing.heard(now, 1, told("r1", "healthy", lacks))
+        hearing.note(now)
+        assert {*zone.serving(4)} == served
+
+
 def test_the_documentation_shows_the_table() -> None:
     page = (ROOT / "docs" / "health.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (\w+) \| (\w+) \| ([^|]+) \| ([0-9.]+) s \|$", page, re.MULTILINE)
@@ -172,54 +258,6 @@ def test_the_documentation_shows_the_table() -> None:
 
 
 # ---- the shell ----
-
-
-class FakeEvidence:
-    """A node's own view of itself."""
-
-    def __init__(self) -> None:
-        self.alive = 3
-        self.told: list[str] = []
-
-    def commit(self) -> None:
-        """Nothing was written."""
-
-    def replicas(self) -> tuple[int, int, int]:
-        return 3, self.alive, 2
-
-    def reasons(self) -> list[str]:
-        return self.told
-
-    def lag_seconds(self) -> float:
-        return 0.5
-
-    def behind(self) -> dict[str, tuple[float, int]]:
-        return {"eu": (0.25, 3)}
-
-    def away(self) -> tuple[str, ...]:
-        return ()
-
-    @property
-    def stores(self) -> bool:
-        return True
-
-
-def agent(
-    folder: Path,
-    evidence: FakeEvidence,
-    answers: dict[str, bytes],
-    alerts: Alerts,
-    regions: Mapping[str, Sequence[str]] | None = None,
-) -> HealthAgent:
-    async def call(node: str, _kind: int, _payload: bytes, _seconds: float) -> Outcome:
-        return Outcome(answers.get(node))
-
-    made = HealthAgent(
-        cluster="shop", region="us", node="us-0", data=folder, evidence=evidence,
-        regions=lambda: regions or {"us": [], "eu": ["eu/eu-0"]}, call=call, alerts=alerts,
-    )  # fmt: skip
-    made.addresses.own = Listeners(clients="db1:7379")
-    return made
 
 
 def test_a_node_tells_what_is_wrong_with_it(tmp_path: Path) -> None:
@@ -326,17 +364,6 @@ def test_a_node_without_data_hears_of_other_regions_from_its_neighbours(tmp_path
     trio.run(run)
 
 
-class Told(Alerts):
-    """Keeps what people are told."""
-
-    def __init__(self) -> None:
-        super().__init__("", "")
-        self.alerts: list[Mapping[str, Any]] = []
-
-    async def send(self, alert: Mapping[str, Any]) -> None:
-        self.alerts.append(alert)
-
-
 @pytest.mark.parametrize(
     "answer",
     [
@@ -357,59 +384,28 @@ def test_what_makes_no_sense_changes_nothing(answer: bytes, tmp_path: Path) -> N
     trio.run(run)
 
 
-def test_people_are_told_once_and_again_when_it_is_over(tmp_path: Path) -> None:
-    told, evidence = Told(), FakeEvidence()
+def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
+    """Of regions that are up alone; and it is well only when it has caught up with a good part of it."""
+
+    class Late(FakeEvidence):
+        seconds = 60.0
+
+        def behind(self) -> dict[str, tuple[float, int]]:
+            return {"eu": (self.seconds, 198_000), "gone": (90.0, 1)}
 
     async def run() -> None:
-        node = agent(tmp_path, evidence, {}, told)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.run)
-            await trio.sleep(1.0)
-            evidence.alive = 1
-            await trio.sleep(30.0)
-            evidence.alive = 3
-            await trio.sleep(30.0)
-            nursery.cancel_scope.cancel()
-        assert node.codes()["us"] == 0
+        evidence = Late()
+        node = agent(tmp_path, evidence, {}, Alerts("", ""))
+        node.look()
+        for seconds, late in ((0.0, False), (20.0, False), (60.0, True), (20.0, True), (10.0, False), (20.0, False)):
+            node.health.heard(trio.current_time(), Report("eu", "eu-0", True, Finding.WELL, (), 0.0, {}, {}))
+            evidence.seconds = seconds
+            node.look()
+            why = f"what was written in eu in the last {seconds:.0f} s, 198000 changes or more, may be missing"
+            reasons = (why,) if late else ()
+            assert node.found == (Finding.PARTIAL if late else Finding.WELL, reasons)
 
-    trio.run(run, clock=MockClock(rate=30.0))
-    assert [(each["status"], each["key"], each["after"]) for each in told.alerts if each["region"] == "us"] == [
-        ("firing", "everwrite/shop/us", "unhealthy"),
-        ("resolved", "everwrite/shop/us", "healthy"),
-    ]
-
-
-def test_alerts_go_to_a_command_and_to_a_web_server(tmp_path: Path) -> None:
-    bodies: list[bytes] = []
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
-            # The first attempt fails.
-            if len(bodies) > 1:
-                self.send_response(200)
-                self.end_headers()
-            else:
-                self.wfile.write(b"garbage\r\n\r\n")
-
-        def log_message(self, *_arguments: object) -> None:
-            """Nothing for the terminal."""
-
-    server = HTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        alerts = Alerts(f"tee {tmp_path / 'told'}", f"http://127.0.0.1:{server.server_port}/alerts")
-        trio.run(alerts.send, {"status": "firing"})
-        nobody = Alerts("false", "")
-        trio.run(nobody.send, {"status": "firing"}, clock=MockClock(rate=5.0))
-    finally:
-        server.shutdown()
-        thread.join()
-        server.server_close()
-    assert bodies == [b'{"status": "firing"}'] * 2
-    assert (tmp_path / "told").read_bytes() == bodies[0]
-    assert (alerts.counts, nobody.counts) == ({"sent": 2, "failed": 0}, {"sent": 0, "failed": 1})
+    trio.run(run)
 
 
 def test_a_disk_is_tried(tmp_path: Path) -> None:

@@ -1,0 +1,86 @@
+"""What others had when this node met them, and whether all of it is here: until then it has yet to catch up.
+
+Each hello says how far its sender has every log, also those of nodes that this one can't reach. It has caught up with
+the sender once it has come as far itself. What nobody sends it, since whoever wrote it is out of reach, others hold all
+the same: then this node compares what it holds with theirs, which brings it what it lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from everwrite.clock import merge
+from everwrite.server.replicated_store import ReplicatedStore
+from everwrite.server.replication import Replicator
+from everwrite.server.reports import origin_names
+
+__all__ = ["Arrears"]
+
+# What hasn't come any further for so long nobody sends.
+STUCK_SECONDS: Final = 5.0
+
+
+class Arrears:
+    """See the module. `compare` begins a comparison with all others, of `Filling.catching_up`; False: it can't now."""
+
+    def __init__(self, store: ReplicatedStore, replicator: Replicator, compare: Callable[[], bool]) -> None:
+        self._store = store
+        self._replicator = replicator
+        self._compare = compare
+        # The connections of which all is here that their hellos have told, and what comparisons have brought.
+        self._level: set[int] = set()
+        self._brought: dict[int, int] = {}
+        # How far what is missing has come, and since when; what a comparison is to bring, by who has it.
+        self._come: dict[int, int] = {}
+        self._come_at = 0.0
+        self._awaited: dict[str, Mapping[int, int]] = {}
+
+    def look(self, now: float) -> tuple[str, ...]:
+        """See to it that this node gets what it lacks; the regions in which that was written."""
+        self._note_compared()
+        missing = self._missing()
+        wanted = merge(*missing.values())
+        applied = self._store.applied
+        come = {origin: applied.get(origin, 0) for origin in wanted}
+        if come != self._come:
+            self._come, self._come_at = come, now
+        peers = self._replicator.peers
+        senders = {peer.origin >> 16 for peer in peers if peer.receiver is not None and peer.origin is not None}
+        stuck = now - self._come_at >= STUCK_SECONDS and any(origin >> 16 not in senders for origin in wanted)
+        if stuck and not self._awaited and self._compare():
+            self._awaited = missing
+        names = origin_names(self._store) if wanted else {}
+        return tuple(sorted({names[origin][0] if origin in names else "another region" for origin in wanted}))
+
+    def _missing(self) -> dict[str, Mapping[int, int]]:
+        """By region, how far its nodes had logs of which this node has less."""
+        links = [(peer, link) for peer in self._replicator.peers for link in (peer.receiver, peer.sender)]
+        hellos = {
+            link.session.connection: (peer, link.session.hello.applied)
+            for peer, link in links
+            if link is not None and link.session.hello is not None
+        }
+        self._level &= hellos.keys()
+        applied, missing = self._store.applied, dict[str, Mapping[int, int]]()
+        for connection in hellos.keys() - self._level:
+            peer, told = hellos[connection]
+            lacks = {
+                origin: timestamp
+                for origin, timestamp in told.items()
+                if max(applied.get(origin, 0), self._brought.get(origin, 0)) < timestamp
+                and origin != self._store.origin
+            }
+            if lacks:
+                missing[peer.region] = merge(missing.get(peer.region, {}), lacks)
+            else:
+                self._level.add(connection)
+        return missing
+
+    def _note_compared(self) -> None:
+        """Once a comparison is over, what those had with whom it was made is here."""
+        comparison = self._replicator.filling.catching_up
+        if self._awaited and not comparison.running:
+            compared = comparison.regions()
+            self._brought = merge(self._brought, *(self._awaited[each] for each in self._awaited.keys() & compared))
+            self._awaited = {}

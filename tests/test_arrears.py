@@ -1,0 +1,80 @@
+"""Whether a node knows what it lacks of what others had, and gets it also when nobody sends it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from everwrite.server.arrears import Arrears
+
+OWN, US, EU = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
+
+
+class Comparison:
+    """As `Repairs`: one that was begun goes on until `running` is unset."""
+
+    def __init__(self) -> None:
+        self.begun = 0
+        self.running = False
+
+    def begin(self) -> bool:
+        self.begun += 1
+        self.running = True
+        return True
+
+    def regions(self) -> frozenset[str]:
+        return frozenset({"eu"})
+
+
+class Store:
+    """What there is of each log, and the names of who writes them."""
+
+    origin = OWN
+
+    def __init__(self) -> None:
+        self.applied = {OWN: 5}
+
+    def system_items(self, _prefix: bytes) -> list[tuple[bytes, bytes]]:
+        names = {US: "us", EU: "eu"}
+        return [
+            (b"origin/%016x" % origin, msgspec.msgpack.encode({"region": region, "node": f"{region}-0"}))
+            for origin, region in names.items()
+        ]
+
+
+def peer(region: str, origin: int, connection: int, applied: dict[int, int]) -> Any:
+    """One that is connected, and has said how far it has each log."""
+    session = SimpleNamespace(connection=connection, hello=SimpleNamespace(applied=applied))
+    return SimpleNamespace(region=region, origin=origin, receiver=SimpleNamespace(session=session), sender=None)
+
+
+def arrears(peers: list[Any]) -> tuple[Arrears, Any, Comparison]:
+    store, comparison = Store(), Comparison()
+    replicator: Any = SimpleNamespace(peers=peers, filling=SimpleNamespace(catching_up=comparison))
+    return Arrears(store, replicator, comparison.begin), store, comparison  # type: ignore[arg-type]
+
+
+def test_a_node_waits_for_the_logs_of_those_it_is_connected_with() -> None:
+    peers = [peer("us", US, 1, {US: 100}), peer("eu", EU, 2, {US: 90, EU: 50})]
+    node, store, comparison = arrears(peers)
+    assert node.look(0.0) == ("eu", "us")
+    store.applied |= {EU: 50}
+    assert node.look(60.0) == ("us",)
+    store.applied |= {US: 100}
+    assert node.look(61.0) == ()
+    peers[0] = peer("us", US, 3, {US: 130})
+    assert node.look(62.0) == ("us",), "it has connected anew"
+    assert comparison.begun == 0
+
+
+def test_what_nobody_sends_is_got_by_a_comparison_with_those_who_have_it() -> None:
+    node, store, comparison = arrears([peer("eu", EU, 2, {US: 90, EU: 50})])
+    store.applied |= {EU: 50}
+    assert [node.look(at) for at in (0.0, 4.0)] == [("us",)] * 2
+    assert comparison.begun == 0
+    assert [node.look(at) for at in (6.0, 30.0)] == [("us",)] * 2
+    comparison.running = False
+    assert node.look(31.0) == ()
+    assert comparison.begun == 1
