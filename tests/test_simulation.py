@@ -66,7 +66,8 @@ def test_batches_late_twice_and_out_of_order_are_harmless_or_refused(first: int)
 @pytest.mark.slow
 def test_regions_of_several_nodes_converge_in_any_topology() -> None:
     counts = run_seeds("regions", "engine", range(REGIONS_SEEDS))
-    assert counts["regions cut"]
+    for what in ("pauses", "regions cut", "slow links"):
+        assert counts[what], f"no run had any {what}"
 
 
 def test_a_region_keeps_what_a_quorum_has_acknowledged() -> None:

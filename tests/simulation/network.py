@@ -177,6 +177,9 @@ class Network:
         if not end.alive or self.is_cut(dialler, target):
             self._refused(dialler, connection.ends[dialler].life, connection.ends[dialler].number)
             return
+        if not target.awake:
+            self.world.after(0.25, self._accepted, connection, dialler, target)
+            return
         self.connections[connection] = None
         target.accept(connection, end, dialler)
         self.world.after(connection.latency, self._dialled, connection, dialler, target)

@@ -86,6 +86,11 @@ class Node:
     def __repr__(self) -> str:
         return self.name
 
+    @property
+    def awake(self) -> bool:
+        """Whether a process runs, and doesn't stand still."""
+        return self.up
+
     # Life and death.
 
     def start(self) -> None:

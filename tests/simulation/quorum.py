@@ -233,15 +233,6 @@ class QuorumScenario(RegionScenario):
 
     # Faults.
 
-    def slow_down(self) -> None:
-        """A link gets slow for a while."""
-        pair = self.pair()
-        seconds = self.random.choice((0.05, 0.3, 0.9))
-        self.world.tell(f"the link of {pair} takes {seconds} s")
-        self.world.count("slow links")
-        self.network.slow_down(pair, seconds)
-        self.world.after(self.random.choice((0.5, 3.0)), self.network.slow_down, pair, None)
-
     def ambush(self) -> None:
         """Keep all but a quorum from what a node writes next, and lie in wait for the acknowledgement."""
         writer = self.random.choice(self.nodes)

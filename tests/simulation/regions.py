@@ -5,6 +5,7 @@ All that holds in `scenario.py` must hold.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,48 @@ if TYPE_CHECKING:
     from tests.simulation.disks import Disk
 
 SIZES = ((1, 1, 1), (1, 1, 1, 1), (1, 1, 1, 1, 1), (2, 1, 1), (2, 2, 1), (3, 1, 2), (2, 2, 2, 1))
+# This part of the runs has regions of any sizes: with up to 15 nodes they take as long as ten others.
+ANY_SIZES = 0.03
+
+
+def _when_awake(event: Callable[..., None]) -> Callable[..., None]:
+    def take(node: PausingNode, *arguments: Any) -> None:
+        if node.missed is None:
+            event(node, *arguments)
+        else:
+            node.missed.append((event, arguments))
+
+    return take
+
+
+class PausingNode(Node):
+    """One that may stand still, as after SIGSTOP: it takes what has come meanwhile, in order, when it goes on."""
+
+    missed: list[tuple[Callable[..., None], tuple[Any, ...]]] | None = None
+
+    @property
+    def awake(self) -> bool:
+        return self.up and self.missed is None
+
+    def pause(self, seconds: float) -> None:
+        self.world.tell(f"{self} stands still for {seconds} s")
+        self.missed = []
+        self.world.after(seconds, self._go_on, self.life)
+
+    def _go_on(self, life: int) -> None:
+        if self._lives(life):
+            missed, self.missed = self.missed or [], None
+            for event, arguments in missed:
+                if self._lives(life):
+                    event(self, *arguments)
+
+    def _end(self) -> None:
+        self.missed = None
+        super()._end()
+
+    receive, lost = _when_awake(Node.receive), _when_awake(Node.lost)
+    dialled, dial_failed = _when_awake(Node.dialled), _when_awake(Node.dial_failed)
+    _timer, _persist, _resume = _when_awake(Node._timer), _when_awake(Node._persist), _when_awake(Node._resume)
 
 
 class RegionsScenario(Scenario):
@@ -24,6 +67,8 @@ class RegionsScenario(Scenario):
     def make_plan(self) -> Plan:
         choice = self.random
         self.sizes = choice.choice(SIZES)
+        if choice.random() < ANY_SIZES:
+            self.sizes = tuple(choice.randint(1, 3) for _ in range(choice.randint(3, 5)))
         names = [f"r{number}" for number in range(len(self.sizes))]
         self.region_of = [name for name, size in zip(names, self.sizes, strict=True) for _ in range(size)]
         hubs, half = choice.sample(names, 2), len(names) // 2
@@ -42,7 +87,7 @@ class RegionsScenario(Scenario):
         )
 
     def make_node(self, disk: Disk) -> Node:
-        node = Node(self.world, self.network, self.history, disk, self.region_of[disk.number - 1])
+        node = PausingNode(self.world, self.network, self.history, disk, self.region_of[disk.number - 1])
         node.topology = Topology.parse(self.topology)
         return node
 
@@ -59,8 +104,15 @@ class RegionsScenario(Scenario):
                 self.network.cut(near, far)
                 self.world.after(delay, self.network.heal, near, far)
 
+    def pause(self) -> None:
+        """For a moment, or until the others have given it up."""
+        node = self.random.choice(self.nodes)
+        if node.awake:
+            self.world.count("pauses")
+            node.pause(self.random.choice((0.3, 1.5, 8.0)))
+
     def of_region(self, name: str) -> list[Node]:
         return [node for node in self.nodes if node.identity.region == name]
 
     def faults(self) -> tuple[Any, ...]:
-        return (*super().faults(), *(RegionsScenario.cut,) * 3)
+        return (*super().faults(), *(RegionsScenario.cut,) * 3, RegionsScenario.pause, Scenario.slow_down)

@@ -117,7 +117,7 @@ class Scenario:
     def operate(self) -> None:
         """A burst of requests of one client."""
         node = self.random.choice(self.nodes)
-        if not node.up:
+        if not node.awake:
             return
         for _ in range(self.random.choice((1, 1, 1, 3))):
             issued = node.store.last_timestamp
@@ -153,6 +153,15 @@ class Scenario:
             self.network.cut(node, peer)
             self.world.after(delay, self.network.heal, node, peer)
 
+    def slow_down(self) -> None:
+        """A link gets slow for a while."""
+        pair = self.pair()
+        seconds = self.random.choice((0.05, 0.3, 0.9))
+        self.world.tell(f"the link of {pair} takes {seconds} s")
+        self.world.count("slow links")
+        self.network.slow_down(pair, seconds)
+        self.world.after(self.random.choice((0.5, 3.0)), self.network.slow_down, pair, None)
+
     def break_connection(self) -> None:
         for connection in self.network.between(*self.pair()):
             self.world.tell("a connection breaks")
@@ -168,7 +177,7 @@ class Scenario:
 
     def stop(self) -> None:
         node = self.random.choice(self.nodes)
-        if node.up:
+        if node.awake:
             self.world.count("stops")
             node.stop()
             self.world.after(self.random.choice((0.0, 0.1, 1.0)), self.start, node)
@@ -201,13 +210,13 @@ class Scenario:
 
     def reap(self) -> None:
         node = self.random.choice(self.nodes)
-        if node.up:
+        if node.awake:
             node.reap()
 
     def collect(self) -> None:
         """What a server's upkeep may do: reports are the replication machine's own."""
         node = self.random.choice(self.nodes)
-        if node.up and isinstance(node.store, EngineStore):
+        if node.awake and isinstance(node.store, EngineStore):
             self.collects = True
             members = [each.disk.number for each in self.nodes]
             node.enter()
