@@ -12,7 +12,7 @@ from collections import deque
 from statistics import NormalDist
 from typing import Final
 
-__all__ = ["FailureDetector"]
+__all__ = ["WINDOW", "FailureDetector"]
 
 WINDOW: Final = 100
 PHI_MAX: Final = 400.0  # where the probability is too small for a float
@@ -22,13 +22,17 @@ class FailureDetector:
     """Watches one connection. Times are seconds of the caller's clock.
 
     Until heartbeats have come, they are expected every `interval`. `deviation_min` is the least standard
-    deviation assumed, since what comes like clockwork in a quiet moment doesn't in a busy one.
+    deviation assumed, since what comes like clockwork in a quiet moment doesn't in a busy one. That expectation
+    weighs as much as `assumed` heartbeats: with few, one that is late soon after the start would count as the rule.
     """
 
-    def __init__(self, now: float, interval: float, *, threshold: float, deviation_min: float) -> None:
+    def __init__(
+        self, now: float, interval: float, *, threshold: float, deviation_min: float, assumed: int = 1
+    ) -> None:
         self._last = now
         self._held_up = False
-        self._intervals = deque((interval,), WINDOW)
+        self._intervals = deque((interval,) * assumed, WINDOW)
+        self._sum, self._squares = interval * len(self._intervals), interval**2 * len(self._intervals)
         self._deviation_min = deviation_min
         # So many standard deviations beyond the mean phi is at the threshold.
         self._deviations = -NormalDist().inv_cdf(10.0**-threshold)
@@ -38,11 +42,14 @@ class FailureDetector:
     def heard(self, now: float) -> None:
         """A heartbeat has come."""
         if not self._held_up:
-            self._intervals.append(now - self._last)
+            interval, oldest = now - self._last, self._intervals[0] if len(self._intervals) == WINDOW else 0.0
+            self._intervals.append(interval)
+            self._sum += interval - oldest
+            self._squares += interval**2 - oldest**2
         self._last, self._held_up = now, False
         count = len(self._intervals)
-        self._mean = math.fsum(self._intervals) / count
-        variance = math.fsum((interval - self._mean) ** 2 for interval in self._intervals) / count
+        self._mean = self._sum / count
+        variance = max(0.0, self._squares / count - self._mean**2)
         self._deviation = max(self._deviation_min, math.sqrt(variance))
         self._suspected_at = self._threshold_at()
 

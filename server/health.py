@@ -16,9 +16,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from everwrite.server.failure import WINDOW, FailureDetector
 from everwrite.server.listeners import Listeners
 
 __all__ = [
+    "LOOK_SECONDS",
     "RAMP_SECONDS",
     "SILENT_SECONDS",
     "TABLE",
@@ -32,8 +34,14 @@ __all__ = [
     "ramp",
 ]
 
-# Without a word for so long a node counts as silent. They tell each other twice a second.
+# How often nodes tell each other how they are.
+LOOK_SECONDS: Final = 0.5
+# Without a word for so long a node counts as silent. One of another region does once phi has reached its threshold,
+# which with this deviation is as soon on a steady link, and later on one that loses or delays; but not beyond a bound.
 SILENT_SECONDS: Final = 1.8
+SILENT_SECONDS_MAX: Final = 3.0
+SILENT_PHI: Final = 8.0
+DEVIATION_SECONDS_MIN: Final = 0.23
 # Who wasn't well when he fell silent counts as that for so long: one who stalls is heard only now and then.
 ILL_SECONDS: Final = 10.0
 # Of a region that is new, or new to this node, nobody has an opinion for so long unless it is heard.
@@ -158,21 +166,56 @@ class _Standing:
     falls: deque[float] = field(default_factory=lambda: deque(maxlen=DOUBLED_MAX + 1))
 
 
+class _Heard:
+    """A node's last report, when it came, and for how many seconds it counts. `far`: it is of another region."""
+
+    __slots__ = ("at", "detector", "lasts", "report")
+
+    def __init__(self, now: float, report: Report, *, far: bool) -> None:
+        self.at, self.report, self.lasts = now, report, SILENT_SECONDS
+        self.detector: FailureDetector | None = None
+        if far:
+            self.detector = FailureDetector(
+                now, LOOK_SECONDS, threshold=SILENT_PHI, deviation_min=DEVIATION_SECONDS_MIN, assumed=WINDOW
+            )
+
+    def renew(self, now: float, report: Report) -> None:
+        """Another report has come."""
+        if self.detector is not None:
+            if now - self.at >= SILENT_SECONDS:
+                # Nothing is learned from an outage: who stalls again and again would come to count as well.
+                self.detector.held_up(now)
+            self.detector.heard(now)
+            self.lasts = min(SILENT_SECONDS_MAX, max(SILENT_SECONDS, self.detector.suspected_at() - now))
+        self.at, self.report = now, report
+
+    def excuse(self, now: float, seconds: float) -> None:
+        """Let so much of the silence not count."""
+        self.at = min(now, self.at + seconds)
+        if self.detector is not None:
+            self.detector.excuse(now, seconds)
+
+
 class Health:
     """See the module. Times are seconds of the caller's clock."""
 
     def __init__(self, region: str, node: str, now: float) -> None:
         self._own = region, node
         self._looked = now
-        # By region and node, with when it was heard.
-        self._reports: dict[str, dict[str, tuple[float, Report]]] = {}
+        # By region and node, these in the order of their names.
+        self._reports: dict[str, dict[str, _Heard]] = {}
         self._standings: dict[str, _Standing] = {region: _Standing(now, since=now)}
         self._failed: Mapping[str, str] = {}
 
     def heard(self, now: float, report: Report) -> None:
         """A node has told how it is; this one, too."""
         self._notice_pause(now)
-        self._reports.setdefault(report.region, {})[report.node] = now, report
+        nodes = self._reports.get(report.region, {})
+        if report.node in nodes:
+            nodes[report.node].renew(now, report)
+        else:
+            nodes[report.node] = _Heard(now, report, far=report.region != self._own[0])
+            self._reports[report.region] = dict(sorted(nodes.items()))
 
     def sees(self, now: float) -> dict[str, Finding]:
         """How this node itself finds the other regions, for its report."""
@@ -236,18 +279,20 @@ class Health:
 
     def fresh(self, now: float, region: str) -> list[Report]:
         """What nodes of a region have told lately, by their names."""
-        return self._told(now, region, SILENT_SECONDS)
+        return [each.report for each in self._reports.get(region, {}).values() if now - each.at < each.lasts]
 
-    def _told(self, now: float, region: str, seconds: float) -> list[Report]:
-        told = self._reports.get(region, {})
-        return [told[node][1] for node in sorted(told) if now - told[node][0] < seconds]
+    def phi(self, now: float, region: str) -> float | None:
+        """How sure it is from here that all nodes of another region are silent (see `failure`); None: it is this
+        node's own, or was never heard."""
+        detectors = [each.detector for each in self._reports.get(region, {}).values() if each.detector is not None]
+        return min((each.phi(now) for each in detectors), default=None)
 
     def addresses(self, now: float, region: str) -> dict[str, str]:
         """Where clients reach the nodes of a region, by name: those heard lately, or, when it is silent, all that were.
 
         So a client knows where to return to.
         """
-        reports = self.fresh(now, region) or [told for _, told in self._reports.get(region, {}).values()]
+        reports = self.fresh(now, region) or [each.report for each in self._reports.get(region, {}).values()]
         found = {each.node: each.listeners.clients for each in reports if each.listeners and each.listeners.clients}
         if found or region == self._own[0]:
             return found
@@ -259,7 +304,7 @@ class Health:
 
     def silent_seconds(self, now: float, region: str) -> float | None:
         """How long nothing was heard of a region; None: nothing ever was."""
-        heard = [at for at, _ in self._reports.get(region, {}).values()]
+        heard = [each.at for each in self._reports.get(region, {}).values()]
         return now - max(heard) if heard else None
 
     def lags(self, now: float, of: str) -> dict[str, tuple[float, int]]:
@@ -299,7 +344,8 @@ class Health:
         pause, self._looked = now - self._looked, now
         if pause > PAUSE_SECONDS:
             for told in self._reports.values():
-                told.update({node: (min(now, at + pause), report) for node, (at, report) in told.items()})
+                for each in told.values():
+                    each.excuse(now, pause)
 
     def _sight(self, now: float, region: str) -> Finding | None:
         """How this node finds a region by what its nodes tell; None: it has yet to hear of it."""
@@ -310,9 +356,10 @@ class Health:
                 if region in self._reports or now - self._standings[region].first >= FIRST_SECONDS
                 else None
             )
-        best = min(report.finding for report in reports)
-        worst = max(report.finding for report in self._told(now, region, ILL_SECONDS))
-        return Finding.DOWN if best >= Finding.DOWN else Finding(min(worst, Finding.PARTIAL))
+        for each in self._reports[region].values():
+            if each.report.finding and now - each.at < ILL_SECONDS:
+                return max(Finding.PARTIAL, min(report.finding for report in reports))
+        return Finding.WELL
 
     def _opinions(self, now: float, region: str) -> dict[str, Finding]:
         """How each region finds this one. Where one node hears it, its region does."""

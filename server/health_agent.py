@@ -27,6 +27,7 @@ from everwrite.server.health import (
     EVENTS_MAX,
     FIRST_SECONDS,
     LATE_SECONDS,
+    LOOK_SECONDS,
     SILENT_SECONDS,
     Finding,
     Health,
@@ -49,7 +50,6 @@ __all__ = ["DiskProbe", "Evidence", "HealthAgent"]
 
 logger = logging.getLogger("everwrite.health")
 
-LOOK_SECONDS: Final = 0.5
 ANSWER_SECONDS: Final = 1.0
 # All others ask twice a second. Who asks within so long of another gets the same answer: among a hundred nodes making
 # each its own would take much of the loop.
@@ -413,6 +413,7 @@ class HealthAgent:
                 "declared": _shown(declared.get(region)),
                 "drained_to": drained.get(region),
                 "unheard": region in unheard,
+                "phi": self.health.phi(now, region),
                 "nodes": [
                     {
                         "node": each.node,

@@ -8,13 +8,12 @@ from typing import Final
 
 from everwrite.server.dns_health import UNHEARD, Hearing
 from everwrite.server.dns_zone import Region, Zone
-from everwrite.server.health import Finding, Health, Report, State, Transition
+from everwrite.server.health import LOOK_SECONDS, Finding, Health, Report, State, Transition
 from everwrite.server.ring import quorum_of
 from everwrite.server.serving import UNKNOWN, View
 
 __all__ = ["Cluster", "storm"]
 
-LOOK_SECONDS: Final = 0.5
 DELAY_SECONDS: Final = 0.1
 # After so long all know that a region has ended, and those that ask them.
 NOTICED_SECONDS: Final = 5.0

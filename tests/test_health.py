@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from collections import Counter
 from ipaddress import ip_address
@@ -19,13 +18,14 @@ from everwrite.server.alerts import Alerts
 from everwrite.server.dns_health import UNHEARD, Hearing, view_of
 from everwrite.server.dns_zone import Region, Zone
 from everwrite.server.evidence import LocalEvidence
-from everwrite.server.health import TABLE, Finding, Health, Report, State
+from everwrite.server.health import Finding, Health, Report, State
 from everwrite.server.health_agent import DiskProbe
 from everwrite.server.listeners import Listeners
 from everwrite.server.serving import View
+from tests import state_diagram
 from tests.health_agents import FakeEvidence, agent
 from tests.health_world import Cluster, storm
-from tests.support import ROOT, eventually_async
+from tests.support import eventually_async
 
 DOWN_SECONDS = 3.0
 
@@ -247,14 +247,40 @@ def test_of_two_regions_one_that_has_come_back_gets_clients_once_it_lacks_nothin
         assert {*zone.serving(4)} == served
 
 
+@pytest.mark.parametrize(
+    ("intervals", "heard_at", "silent_at"),
+    [
+        pytest.param([0.5] * 100, 1.75, 2.0, id="steady"),
+        pytest.param([0.5, 0.5, 0.5, 1.25] * 25, 2.25, 2.75, id="lossy"),
+        pytest.param([0.25, 1.75] * 50, 2.75, 3.0, id="bounded"),
+        pytest.param([0.5, 1.5] * 50 + [0.5] * 100, 1.75, 2.0, id="steady again"),
+        pytest.param([0.5, 60.0, 0.5], 1.75, 2.0, id="after an outage"),
+        pytest.param([1.5], 1.75, 2.0, id="one late word at the start"),
+    ],
+)
+def test_how_long_a_region_may_be_silent_follows_how_it_was_heard(
+    intervals: list[float], heard_at: float, silent_at: float
+) -> None:
+    one, now = Health("r0", "0", 0.0), 0.0
+
+    def after(seconds: float) -> Finding | None:
+        nonlocal now
+        for _ in range(round(seconds * 4)):
+            now += 0.25
+            one.look(now, ["r0", "r1"])
+        return one.sees(now).get("r1")
+
+    for interval in (0.5, *intervals):
+        after(interval)
+        one.heard(now, Report("r1", "0", True, Finding.WELL, (), 0.0, {}, {}))
+    assert after(heard_at) is Finding.WELL
+    assert one.phi(now, "r1") < 8.0 < one.phi(now + 60.0, "r1")
+    assert after(silent_at - heard_at) is Finding.DOWN
+
+
 def test_the_documentation_shows_the_table() -> None:
-    page = (ROOT / "docs" / "health.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| (\w+) \| (\w+) \| ([^|]+) \| ([0-9.]+) s \|$", page, re.MULTILINE)
-    assert rows == [
-        (state.value, step.to.value, signal.value, f"{step.seconds:g}")
-        for state, steps in TABLE.items()
-        for signal, step in steps.items()
-    ]
+    page = state_diagram.PAGE.read_text(encoding="utf-8")
+    assert state_diagram.drawn() in page, "run `python -m tests.state_diagram`"
 
 
 # ---- the shell ----
