@@ -29,7 +29,6 @@ from everwrite.server.global_config import Council, Document, Letter, Roll, regi
 from everwrite.server.global_settings import (
     Settings,
     Value,
-    changed,
     check,
     levels_in,
     policies_in,
@@ -40,7 +39,9 @@ from everwrite.server.global_settings import (
 from everwrite.server.policies import Policies, Policy
 from everwrite.server.remote import Outcome
 from everwrite.server.request_kinds import CONFIG
+from everwrite.server.ring import Ring
 from everwrite.server.ring_file import RingStorage
+from everwrite.server.ring_settings import ordered, with_rings_of
 
 if TYPE_CHECKING:
     from everwrite.database import Database
@@ -132,6 +133,8 @@ class ConfigAgent:
         self.followers: list[Callable[[Settings], object]] = []
         # The handlers that this node may run.
         self.resolvers: Callable[[], Sequence[str]] = lambda: ()
+        # The rings that are known, by region, and the regions that were expelled.
+        self.rings: Callable[[], tuple[Mapping[str, Ring], Collection[str]]] = lambda: ({}, ())
         self._store = store
         self._region, self._node = place
         self._regions = regions
@@ -181,6 +184,7 @@ class ConfigAgent:
             membership.topology = topology_in(settings)
 
         self.resolvers = lambda: policies.resolvers
+        self.rings = lambda: (membership.rings(), membership.left_out)
         health.shedding = coordination.shedding
         health.unwell = lambda unwell: coordination.keep_answers(unwell=unwell)
         self.followers.append(follow)
@@ -370,8 +374,9 @@ class ConfigAgent:
             if found is None:
                 kept = f"{before.history[0].version} to {before.version}" if before.history else "none yet"
                 raise ConfigError(f"there is no version {wish.version}: those that are kept are {kept}")
-            settings = found.settings
-        settings = changed(settings, wish.changes)
+            # Who takes back a setting doesn't want a node back that was replaced since.
+            settings = with_rings_of(found.settings, before.settings)
+        settings = ordered(settings, wish.changes, before.settings, *self.rings())
         regions = {self._region, *self._regions()}
         check(settings, before.settings, regions=regions, resolvers=self.resolvers())
         return settings

@@ -93,12 +93,19 @@ def set_settings(pairs: tuple[str, ...], file: Path | None, expect: int | None, 
 
 @config.command()
 @click.argument("version", type=click.IntRange(1))
+@click.option("--with-nodes", is_flag=True, help="Have the rings go back to the nodes of that version, too.")
 @expect_option
 @node_option
 @output_option
-def rollback(version: int, expect: int | None, address: str, output: str) -> None:
+def rollback(version: int, with_nodes: bool, expect: int | None, address: str, output: str) -> None:
     """Have the settings of an earlier VERSION hold again, as a new version."""
-    _change(address, {"version": version}, expect, output)
+    body: dict[str, Any] = {"version": version}
+    if with_nodes:
+        kept = {each["version"]: each["settings"] for each in call_node(address, "GET", "/v1/config/history")}
+        if "nodes" not in kept.get(version, {}):
+            raise ConfigError(f"version {version} lists no nodes, or isn't kept: see `everwrite config history`")
+        body = {"settings": kept[version]}
+    _change(address, body, expect, output)
 
 
 @config.command()

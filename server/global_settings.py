@@ -25,6 +25,7 @@ from everwrite.siblings import POLICIES
 
 __all__ = [
     "KINDS",
+    "NO_ADDRESS",
     "NO_POLICY",
     "Settings",
     "Value",
@@ -42,6 +43,8 @@ __all__ = [
 
 # A bucket's, so that not even what a node's own configuration says holds.
 NO_POLICY: Final = "none"
+# A node's, which only the others of its region know.
+NO_ADDRESS: Final = "unknown"
 BYTES_MAX: Final = 32 << 10
 PRIORITIES: Final = {"low": LOW, "normal": NORMAL}
 
@@ -70,6 +73,13 @@ def _word(*words: str) -> Callable[[object], Value]:
 
 def _text(given: object) -> Value:
     if not isinstance(given, str) or not all(given.partition(":")):
+        raise ValueError
+    return given
+
+
+def _of_node(given: object) -> Value:
+    """Any text: the ring says what is wrong with it."""
+    if not isinstance(given, str) or not given:
         raise ValueError
     return given
 
@@ -120,9 +130,17 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("features", "resolvers"): _Kind(
         "on or off", _switch, "on", "whether handlers run; without them `custom` is as `siblings`"
     ),
+    ("features", "rings"): _Kind("on or off", _switch, "off", "whether the nodes and rings of all regions are listed"),
+    ("nodes", "address"): _Kind("HOST:PORT", _of_node, "no such node", "where the others of its region reach it"),
+    ("nodes", "weight"): _Kind("a number above 0", _share, "1", "its share of the region's keys"),
+    ("nodes", "rack"): _Kind("a name", _of_node, "none", "what it shares a fate with"),
+    ("nodes", "roles"): _Kind("data, api or data+api", _of_node, "data", "whether it holds keys"),
+    ("rings", "epoch"): _Kind("a number", _share, "read-only", "the ring on which the list of nodes builds"),
+    ("rings", "partitions"): _Kind("a number", _share, "read-only", "into how many parts the keys are divided"),
+    ("rings", "replication_factor"): _Kind("a number", _share, "read-only", "how many nodes hold each"),
 }  # fmt: skip
 # What each section has names of.
-NAMED: Final = {"buckets": "PREFIX", "regions": "REGION"}
+NAMED: Final = {"buckets": "PREFIX", "regions": "REGION", "nodes": "REGION/NODE", "rings": "REGION"}
 
 
 def paths() -> list[str]:

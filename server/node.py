@@ -65,6 +65,7 @@ from everwrite.server.request_kinds import CONFIG, HEALTH, HOLD, POSITIONS, PROV
 from everwrite.server.resolvers import Resolvers
 from everwrite.server.rights import Rights
 from everwrite.server.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
+from everwrite.server.ring_keeper import RingKeeper
 from everwrite.server.ring_setup import ring_setup
 from everwrite.server.rotation import Rotation
 from everwrite.server.scatter import Scatter
@@ -468,6 +469,7 @@ class Node:
                     self.certificates, self.coordination, self.remote, self.sessions, self.serial, self.watermarks,
                     self.convergence, self.homes, self.drains, self.configuration, self.resolvers, self.journal,
                     self.rights, self.health, self.failing.missed, self.tokens, self.coordination.gate,
+                    RingKeeper(self.configuration, self.ring, config.node, self.coordination.living_neighbours),
                 ):  # fmt: skip
                     nursery.start_soon(part.run)
                 if agent:

@@ -17,7 +17,7 @@ from everwrite.server.ring import Ring
 from everwrite.server.ring_plan import Change
 from everwrite.server.ring_view import State, change_in, plan_shown, ring_shown
 
-__all__ = ["APPLY_SECONDS_MAX", "RingHost", "ring_routes"]
+__all__ = ["APPLY_SECONDS_MAX", "RingHost", "carry_out", "ring_routes"]
 
 # How long the nodes may take to agree on a change.
 APPLY_SECONDS_MAX: Final = 10.0
@@ -51,6 +51,19 @@ class RingHost(Protocol):
     def forget(self, request: ring_driver.Request) -> None:
         """Nobody waits for a change any more."""
         ...
+
+
+async def carry_out(host: RingHost, change: Change) -> ring_driver.Request:
+    """Ask for a change, and wait until it is agreed on or refused, APPLY_SECONDS_MAX at most."""
+    wanted = host.change(change)
+    try:
+        with trio.move_on_after(APPLY_SECONDS_MAX):
+            # It is done in the middle of what the node does with messages, where nothing waits for it.
+            while not wanted.done:  # noqa: ASYNC110
+                await trio.sleep(POLL_SECONDS)
+    finally:
+        host.forget(wanted)
+    return wanted
 
 
 def ring_routes(host: RingHost) -> list[Route]:
@@ -87,14 +100,7 @@ class _Handlers:
         change, ring = await _change(request), self._host.ring
         if ring is None:
             return _no_ring()
-        wanted = self._host.change(change)
-        try:
-            with trio.move_on_after(APPLY_SECONDS_MAX):
-                # It is done in the middle of what the node does with messages, where nothing waits for it.
-                while not wanted.done:  # noqa: ASYNC110
-                    await trio.sleep(POLL_SECONDS)
-        finally:
-            self._host.forget(wanted)
+        wanted = await carry_out(self._host, change)
         if wanted.error is not None:
             return error_response(409, "ring_refused", wanted.error)
         if wanted.ring is None:

@@ -19,12 +19,16 @@ __all__ = ["Change", "Move", "Plan", "advance", "changed_nodes", "left_to_move",
 
 @dataclass(frozen=True)
 class Change:
-    """What an operator asks for: nodes that come, go, take another's place or get another weight."""
+    """What an operator asks for: nodes that come, go, take another's place or get another weight.
+
+    `epoch`: only if that is the ring's; None: whichever it is.
+    """
 
     add: tuple[RingNode, ...] = ()
     remove: tuple[str, ...] = ()
     replace: tuple[tuple[str, RingNode], ...] = ()
     weights: tuple[tuple[str, float], ...] = ()
+    epoch: int | None = None
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,8 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
 
     Raises `ValueError` that says which part of the change can't be made.
     """
+    if change.epoch not in (None, ring.epoch):
+        raise ValueError(f"the change is for ring {change.epoch}, and the region goes by ring {ring.epoch} by now")
     nodes = {name: ring.nodes[name] for name in (ring.nodes if ring.target is None else ring.target)}
 
     def take(name: str, why: str) -> RingNode:

@@ -159,3 +159,17 @@ def test_no_change_that_was_acknowledged_is_lost_while_leaders_are_killed_and_re
     }
     assert not missing
     assert len(acknowledged.keys() & versions.keys()) > 20
+
+
+def test_rings_follow_the_configuration_and_the_configuration_follows_rings(lab: Lab) -> None:
+    eventually(lambda: post(lab, "us-east", {"region": "us-east"}, "/lead")[0] == 200)
+    eventually(lambda: post(lab, "us-east", {"changes": {"features.rings": True}})[0] == 200)
+    assert {*shown(lab, "us-east")["settings"]["nodes"]} == {f"{region}/{region}-0" for region in REGIONS}
+    config(lab, "us-east", "config", "set", "nodes.apac/apac-0.weight=2")
+    eventually(lambda: json.loads(http_get(lab.port("apac", "http"), "/v1/ring")[1])["nodes"][0]["weight"] == 2)
+    lab.command("cut", "apac", "us-east")
+    lab.command("cut", "apac", "eu-west")
+    config(lab, "apac", "ring", "apply", "--weight=apac-0=3")
+    lab.heal()
+    eventually(lambda: shown(lab, "eu-west")["settings"].get("nodes", {}).get("apac/apac-0", {}).get("weight") == 3)
+    assert "nodes" not in post(lab, "us-east", {"changes": {"features.rings": None}})[1]["settings"]

@@ -106,3 +106,28 @@ def test_a_region_grows_and_shrinks_under_load(region: Region) -> None:
     # Each key is with three of the four, and nothing is left of it elsewhere.
     eventually(lambda: KEYS * 3 <= sum(counts(region)) < KEYS * 3 + 200, what="what moved away is gone")
     assert max(counts(region)) < KEYS * 0.95
+
+
+def test_the_configuration_adds_a_node_and_takes_that_back(region: Region) -> None:
+    first = region.nodes[0]
+    fill(first)
+
+    def config(*words: str) -> bool:
+        where = f"--node={HOST}:{first.http_port}"
+        return everwrite("config", *words, where, cwd=first.folder, check=False).returncode == 0
+
+    def has(count: int) -> bool:
+        shown = ring(first)
+        return len(shown["nodes"]) == count and shown["change"] is None
+
+    eventually(lambda: config("set", "features.rings=on"))
+    joined = region.join("local-3")
+    assert config("set", f"nodes.local/local-3.address={HOST}:{joined.peer_port}")
+    eventually(lambda: has(4), seconds=CHANGE_SECONDS)
+    assert counts(region)[3] > KEYS / 2
+    assert config("rollback", "1")
+    assert config("get", "nodes.local/local-3"), "only who asks for it moves data"
+    region.leave(joined)
+    assert config("rollback", "1", "--with-nodes")
+    eventually(lambda: has(3), seconds=CHANGE_SECONDS)
+    eventually(lambda: counts(region) == [KEYS] * 3)
