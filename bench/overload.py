@@ -20,6 +20,7 @@ import argparse
 import json
 import select
 import socket
+import statistics
 import sys
 import tempfile
 import time
@@ -232,22 +233,24 @@ REFUSES, BEGINS, REDIS = "Everwrite", "Everwrite that begins all", "Redis"
 DASHES = {REFUSES: "", BEGINS: ' stroke-dasharray="6 4"', REDIS: ' stroke-dasharray="2 4"'}
 
 
-def most(clients: Clients, seconds: float, pid: int) -> tuple[float, float]:
-    """The most requests a second with a bounded number under way, and how many for each second of processor time.
+def most(clients: Clients, busy: int, seconds: float, pid: int) -> tuple[float, float]:
+    """Requests a second with so many under way, and how many for each second of processor time."""
+    tally, start, used = Tally(), time.perf_counter(), cpu_seconds(pid)
+    clients.offer(busy, start)
+    while (now := time.perf_counter()) < start + seconds:
+        clients.offer(clients.step(now, SETTLE_SECONDS_MAX, tally), now)
+    good = max(1, tally.good)
+    found = good / (now - start), good / max(TICK_SECONDS, cpu_seconds(pid) - used)
+    settle(clients, seconds)
+    return found
 
-    The number is doubled as long as that brings more.
-    """
-    found, busy = (0.0, 0.0), clients.busy
-    while True:
-        tally, start, used = Tally(), time.perf_counter(), cpu_seconds(pid)
-        clients.offer(busy, start)
-        while (now := time.perf_counter()) < start + seconds:
-            clients.offer(clients.step(now, seconds, tally), now)
-        rate, work = tally.good / (now - start), tally.good / max(TICK_SECONDS, cpu_seconds(pid) - used)
-        settle(clients, seconds)
-        if rate < GAIN * found[0]:
-            return max(found, (rate, work))
-        found, busy = (rate, work), 2 * busy
+
+def best_busy(clients: Clients, seconds: float, pid: int) -> int:
+    """With how many requests under way the node does most: the number is doubled as long as that brings more."""
+    busy, before = clients.busy, 0.0
+    while (rate := most(clients, busy, seconds, pid)[0]) >= GAIN * before:
+        busy, before = 2 * busy, rate
+    return busy if rate > before else busy // 2
 
 
 def settle(clients: Clients, patience: float) -> None:
@@ -285,22 +288,27 @@ def measure(protocol: str, port: int, pid: int, arguments: argparse.Namespace) -
     """Goodput by load, as a part of the most that the node does; and how long it takes until all is normal again."""
     patience = arguments.deadline_ms / 1000
     clients: Clients = CLIENTS[protocol](port)
-    peak, usual = most(clients, arguments.seconds, pid)
-    rows = []
-    back = 0.0
+    busy = best_busy(clients, arguments.seconds, pid)
+    rows, peaks, back = [], [], 0.0
     for load in arguments.loads:
-        offer(clients, load * peak, min(LEAD_SECONDS, arguments.seconds), patience)
-        used = cpu_seconds(pid)
-        tally = offer(clients, load * peak, arguments.seconds, patience)
-        work = tally.good / max(TICK_SECONDS, cpu_seconds(pid) - used) / usual
-        back = max(back, recovery(clients, NORMAL_LOAD * peak, patience, RECOVERY_PART_MAX * arguments.seconds))
-        goodput = tally.good / arguments.seconds / peak
-        refused = tally.refused / max(1, tally.offered)
-        rows.append({"load": load, "goodput": goodput, "work": work, "refused": refused})
+        rounds = []
+        for _ in range(arguments.rounds):
+            # Anew each time: a shared machine's speed drifts by more than what is measured here.
+            peak, usual = most(clients, busy, arguments.seconds, pid)
+            offer(clients, load * peak, min(LEAD_SECONDS, arguments.seconds), patience)
+            used = cpu_seconds(pid)
+            tally = offer(clients, load * peak, arguments.seconds, patience)
+            work = tally.good / max(TICK_SECONDS, cpu_seconds(pid) - used) / usual
+            back = max(back, recovery(clients, NORMAL_LOAD * peak, patience, RECOVERY_PART_MAX * arguments.seconds))
+            rounds.append((tally.good / arguments.seconds / peak, work, tally.refused / max(1, tally.offered)))
+            peaks.append(peak)
+            settle(clients, patience)
+        goodput, work, refused = map(statistics.median, zip(*rounds, strict=True))
+        spread = min(rounds)[0], max(rounds)[0]
+        rows.append({"load": load, "goodput": goodput, "range": spread, "work": work, "refused": refused})
         print(f"{protocol} {load:g} x: {rows[-1]}", file=sys.stderr)
-        settle(clients, patience)
     clients.close()
-    return {"protocol": protocol, "most": peak, "rows": rows, "recovery_seconds": back}
+    return {"protocol": protocol, "most": statistics.median(peaks), "rows": rows, "recovery_seconds": back}
 
 
 def drawn(runs: Sequence[dict[str, Any]]) -> str:
@@ -326,14 +334,17 @@ def drawn(runs: Sequence[dict[str, Any]]) -> str:
     for load in sorted({row["load"] for run in runs for row in run["rows"]}):
         x = at(load, 0).partition(",")[0]
         parts.append(f'<text x="{x}" y="{height - edge + 16}" text-anchor="middle">{load:g}</text>')
+    for goodput in (0, 0.5, 0.8, 1):
+        level = at(0, goodput).partition(",")[2]
+        parts.append(f'<text x="{edge - 6}" y="{level}" text-anchor="end">{goodput}</text>')
     for number, run in enumerate(runs):
         color = ("#1f77b4", "#ff7f0e")[run["protocol"] == "http"]
         dashes = DASHES[run["server"]]
         points = " ".join(at(row["load"], row["goodput"]) for row in sorted(run["rows"], key=lambda row: row["load"]))
         parts.append(f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="2"{dashes}/>')
-        y = edge + 16 * number
-        parts.append(f'<path d="M{width - 190},{y} h30" stroke="{color}" stroke-width="2"{dashes}/>')
-        parts.append(f'<text x="{width - 150}" y="{y + 4}">{run["protocol"]}, {run["server"]}</text>')
+        y = height - edge - 16 * (len(runs) - number)
+        parts.append(f'<path d="M{edge + 10},{y} h30" stroke="{color}" stroke-width="2"{dashes}/>')
+        parts.append(f'<text x="{edge + 46}" y="{y + 4}">{run["protocol"]}, {run["server"]}</text>')
     return "\n".join([*parts, "</svg>", ""])
 
 
@@ -342,7 +353,8 @@ def main() -> None:
     parser.add_argument("--protocols", choices=list(CLIENTS), nargs="+", default=list(CLIENTS))
     parser.add_argument("--durability", choices=["always", "interval", "os"], default="os")
     parser.add_argument("--loads", type=float, nargs="+", default=[0.7, 1, 2, 3, 5])
-    parser.add_argument("--seconds", type=float, default=5.0, help="for each load")
+    parser.add_argument("--seconds", type=float, default=3.0, help="for each load")
+    parser.add_argument("--rounds", type=int, default=3, help="of each load; medians are shown")
     parser.add_argument("--deadline-ms", type=int, default=500)
     parser.add_argument("--data", type=Path, default=None, help="folder for the data [default: the system's]")
     parser.add_argument("--svg", type=Path, default=None, help="file to draw the plot into")
@@ -379,8 +391,11 @@ def main() -> None:
         print(f"\n{run['protocol']}, {run['server']}: at most {run['most']:,.0f} requests a second")
         print("   load  work  goodput")
         for row in run["rows"]:
+            low, high = row["range"]
             bar = "#" * round(BAR * row["goodput"])
-            print(f"{row['load']:>5.1f} x  {row['work']:>4.2f}  {row['goodput']:>7.2f}  {bar}")
+            print(
+                f"{row['load']:>5.1f} x  {row['work']:>4.2f}  {row['goodput']:>7.2f}  ({low:.2f} to {high:.2f})  {bar}"
+            )
         print(f"normal again after {run['recovery_seconds']:.1f} s")
 
 

@@ -89,6 +89,8 @@ class Admission:
         self.refused = 0
         self.expired = 0
         self._queues: tuple[deque[Entry], deque[Entry]] = deque(), deque()  # normal, low
+        self._expected = 0  # that were let through and are yet to enter
+        self._expected_at = -math.inf
         self._empty_at = -math.inf
         self._slow_at = -math.inf
         self._refused_at = -math.inf
@@ -114,7 +116,7 @@ class Admission:
 
         That is as long as those ahead of it take, going by the last ones, or at least as the next one has waited.
         """
-        longest, ahead = 0.0, 0
+        longest, ahead = 0.0, self._coming(now)
         for queue in self._queues if low else self._queues[:1]:
             if queue:
                 longest, ahead = max(longest, now - queue[0].came), ahead + len(queue)
@@ -129,14 +131,29 @@ class Admission:
             self._refused_at = now
         return True
 
+    def expect(self, now: float) -> None:
+        """A request wasn't turned away, and will `enter` once it is parsed: its place in the queue is kept.
+
+        Else all that come in one turn of the loop would be let through, and most refused when that costs much more.
+        """
+        if not self._coming(now):
+            self._expected, self._expected_at = 0, now
+        self._expected += 1
+
+    def _coming(self, now: float) -> int:
+        # Some never do: they can't be parsed.
+        return self._expected if now - self._expected_at < WINDOW_SECONDS else 0
+
     def enter(self, now: float, *, low: bool = False, until: float = math.inf) -> Entry:
         """Take a request: it is begun, waits, or is refused. Whoever is begun has to `leave`."""
         entry = Entry(now, until, low)
+        expected = self._coming(now) > 0
+        self._expected -= expected
         if not self.waiting:
             self._empty_at = now
         if not self.waiting and self.running < math.floor(self.limit):
             self._begin(entry)
-        elif self.turns_away(now, low=low):
+        elif (low or not expected) and self.turns_away(now, low=low):
             entry.place = Place.REFUSED
         else:
             self._queues[low].append(entry)
@@ -203,7 +220,7 @@ class Admission:
         if now - self._slow_at > SLOW_SECONDS:
             return math.inf
         # Where requests take long, a few that wait do so for long, too.
-        standing = self.waiting >= math.floor(self.limit) and (
+        standing = self.waiting + self._coming(now) >= math.floor(self.limit) and (
             # Once some were refused, a queue that was empty for a moment is no new burst.
             now - self._empty_at > STANDING_SECONDS or now - self._refused_at < STANDING_SECONDS
         )

@@ -160,6 +160,10 @@ class Gate:
         """Whether a request that comes now is refused at once; counts those that are."""
         return not self.open and self._admission.turns_away(trio.current_time(), low=self._is_low(keys))
 
+    def expect(self) -> None:
+        """See `Admission.expect`."""
+        self._admission.expect(trio.current_time())
+
     async def enter(
         self, keys: Sequence[bytes], seconds: float = math.inf, gone: Callable[[], bool] = lambda: False
     ) -> str:

@@ -34,6 +34,7 @@ import trio
 
 from everwrite.server.accepting import accept
 from everwrite.server.http_limits import Limits, Refused
+from everwrite.server.http_lobby import Lobby
 from everwrite.server.http_places import Place, Places, Standing
 from everwrite.server.http_text import path_and_query, reason, with_standard
 
@@ -91,6 +92,7 @@ class HttpServer:
         self.always = always
         self.limits = limits or Limits()
         self.places = Places(self.limits.connections_max)
+        self.lobby = Lobby()
         self.draining = trio.Event()
         self._statistics = HttpStatistics()
 
@@ -115,6 +117,7 @@ class HttpServer:
         """Accept and serve until `drain` or cancellation; the listeners are closed at the end."""
         async with trio.open_nursery() as connections:
             async with trio.open_nursery() as acceptors:
+                acceptors.start_soon(self.lobby.run)
                 for listener in listeners:
                     acceptors.start_soon(self._accept, listener, connections)
                 task_status.started()
@@ -324,25 +327,43 @@ class _Connection:
 
         Refuses as many requests as it can at once: who gets too many has no time for more than a few system calls.
         """
-        while True:
-            self.server.places.rest(self.place)
-            data = await self._receive() if self.plain is None else await self._read_plainly(self.plain)
-            refusal = self.server.refuse(data)
-            if refusal is None:
-                return data, None
-            self.count(HTTPStatus.SERVICE_UNAVAILABLE)
-            sent = self._send_plainly(refusal)
-            if sent < len(refusal):
-                return b"", refusal[sent:]
-            scope.deadline = trio.current_time() + self.limits.keep_alive_seconds
+        self.server.places.rest(self.place)
+        if self.plain is None or self.ended:
+            return self._judge(await self._receive())
+        found: tuple[bytes, bytes | None] | Exception | None = None
 
-    async def _read_plainly(self, plain: int) -> bytes:
-        """As `_receive`, for when it is likely that nothing has come yet."""
-        data = None
-        while data is None and not self.ended:
-            await trio.lowlevel.wait_readable(plain)
-            data = self._read_now()
-        return data or b""
+        def look() -> bool:
+            nonlocal found
+            if (data := self._read_now()) is None:
+                return False
+            try:
+                judged = self._judge(data)
+            except Exception as error:  # it is to end this connection, not the lobby
+                found = error
+                return True
+            if judged[1] != b"":
+                found = judged
+                return True
+            self.server.places.rest(self.place)
+            self.server.lobby.refused_at = now = trio.current_time()
+            # To move a deadline each time would be a good part of what a refusal costs.
+            if scope.deadline - now < 0.9 * self.limits.keep_alive_seconds:
+                scope.deadline = now + self.limits.keep_alive_seconds
+            return False
+
+        while found is None:
+            await self.server.lobby.wait(self.plain, look)
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    def _judge(self, data: bytes) -> tuple[bytes, bytes | None]:
+        """The first bytes of a request and None; or, when it is refused, what of that couldn't be sent at once."""
+        refusal = self.server.refuse(data)
+        if refusal is None:
+            return data, None
+        self.count(HTTPStatus.SERVICE_UNAVAILABLE)
+        return b"", refusal[self._send_plainly(refusal) :]
 
     def _read_now(self) -> bytes | None:
         """What has come by now, b"" at the end; None: nothing."""

@@ -91,7 +91,12 @@ def quick_refusal(gate: Gate) -> Callable[[bytes], bytes | None]:
         lengths = _LENGTH.findall(data, found.end(1), found.end())
         whole = found.end() + (int(lengths[0]) if lengths else 0) == len(data)
         key = _key_of(found[1]) if whole and len(lengths) < 2 else None
-        return answer if key is not None and gate.turns_away([key]) else None
+        if key is None:
+            return None
+        if gate.turns_away([key]):
+            return answer
+        gate.expect()
+        return None
 
     return refuse
 

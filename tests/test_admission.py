@@ -216,3 +216,27 @@ def test_slow_turns_leave_room_for_some() -> None:
     for step in range(100):
         admission.turned(step * 0.1, 1.0)
     assert admission.limit == LIMIT_MIN
+
+
+@pytest.mark.parametrize("parsed", [True, False])
+def test_of_many_that_come_in_one_turn_none_is_refused_after_it_was_parsed(parsed: bool) -> None:
+    admission, now = Admission(), 0.0
+    for _ in range(200):  # 500 a second, with slow turns and a standing queue
+        now += LOOK_SECONDS
+        for _ in range(30):
+            admission.enter(now)
+        admission.turned(now, 0.01)
+        for _ in range(10):
+            admission.leave(now)
+    while admission.waiting > 5:
+        admission.leave(now)
+    through = 0
+    for _ in range(300):
+        if not admission.turns_away(now):
+            admission.expect(now)
+            through += 1
+    assert 20 < through < 80
+    if parsed:
+        assert {admission.enter(now + 0.05).place for _ in range(through)} == {Place.WAITS}
+    else:
+        assert not admission.turns_away(now + 0.15), "places of those that never come are free again"

@@ -443,3 +443,31 @@ async def test_who_takes_the_last_descriptor_is_served() -> None:
                     await eventually_async(lambda: server.statistics().responses == {200: 1})
                 finally:
                     resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("end", ["closed", "failed", "drained"])
+async def test_connections_that_were_refused_are_served_again_and_end_as_others_do(end: str) -> None:
+    def refuse(data: bytes) -> bytes | None:
+        if data == b"fail":
+            raise RuntimeError("in the lobby")
+        return b"HTTP/1.1 503 No\r\ncontent-length: 2\r\n\r\nno" if data == PUT else None
+
+    with trio.fail_after(30):
+        async with running(echo) as (server, port):
+            server.refuse = refuse
+            one, other = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(2)]
+            async with one, other:
+                for request in (PUT, PUT, GET, PUT, GET, GET, PUT):
+                    for stream in (one, other):
+                        await stream.send_all(request)
+                    for stream in (one, other):
+                        assert (await read_response(stream))[0] == (503 if request == PUT else 200)
+                if end == "drained":
+                    server.drain()
+                else:
+                    await (one.send_eof() if end == "closed" else one.send_all(b"fail"))
+                    await other.send_all(GET)
+                    assert (await read_response(other))[0] == 200
+                assert await one.receive_some() == b""
+            await eventually_async(lambda: server.statistics().connections == 0)
