@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -110,13 +110,13 @@ class Convergence:
         while True:
             with trio.move_on_after(self._interval * (0.5 + self._chance())):
                 await self._wanted.wait()
-            if self._wanted.is_set() or self._leads():
+            wanted, self._wanted = self._wanted.is_set(), trio.Event()
+            if wanted or self._leads():
                 await self._prove()
-            self._wanted = trio.Event()
-            self._running = False
+            self._running = self._wanted.is_set()
 
     def start(self) -> None:
-        """Begin a proof, unless one is under way; `status` says what comes of it."""
+        """Begin a proof, after the one under way, whose cut is too early; `status` says what comes of it."""
         self._running = True
         self._wanted.set()
 
@@ -161,25 +161,26 @@ class Convergence:
         else:
             self.as_of_ms, self._reason, self._proven = before_ms, "", tuple(names)
 
-    async def _compare(self, cut: Mapping[int, int], names: Iterable[str]) -> int:
+    async def _compare(self, cut: Mapping[int, int], names: Collection[str]) -> int:
         """Have all nodes of this region compare what they hold; how many keys differed. Raises `Unavailable`."""
         nodes = [*([self._node] if self._stores() else ()), *self._regions().get(self._region, ())]
         parts: list[_Part] = []
-
-        async def ask(node: str) -> None:
+        failures = []
+        for node in nodes:
             outcome = await self._call(node, PROVE, msgspec.msgpack.encode(dict(cut)), PART_SECONDS)
             if outcome.data is None:
-                why = outcome.refused or "no answer"
-                raise Unavailable(f"{node} hasn't compared what it holds: {why}", required=len(nodes), alive=len(parts))
-            parts.append(msgspec.msgpack.decode(outcome.data, type=_Part))
-
-        for node in nodes:
-            await ask(node)
+                # What the others hold is repaired all the same.
+                failures.append(f"{node} hasn't compared what it holds: {outcome.refused or 'no answer'}")
+            else:
+                parts.append(msgspec.msgpack.decode(outcome.data, type=_Part))
+        rings = self._rings()
+        failures += [f"the ring of region {name} isn't known" for name in sorted({self._region, *names} - rings.keys())]
+        if failures:
+            raise Unavailable("; ".join(failures), required=len(nodes), alive=len(parts))
         compared: defaultdict[str, set[int]] = defaultdict(set)
         for part in parts:
             for name, partitions in part.compared.items():
                 compared[name].update(partitions)
-        rings = self._rings()
         for node in nodes:
             compared[f"{self._region}/{node}"] |= rings[self._region].holdings(node)
         for name in names:

@@ -105,6 +105,21 @@ def test_what_differed_is_compared_again(differs: list[int], rounds: int) -> Non
     assert len(region.asked) == 2 * rounds
 
 
+def test_who_asks_during_a_proof_gets_one_with_a_later_cut() -> None:
+    """Else a drain would be called complete by a proof that began before it."""
+
+    class Written(Region):
+        def begin(self, after: Mapping[int, int]) -> bool:
+            if not self.begun:
+                self.positions["us"] = {FAR: 99}
+                self.convergence.start()
+            return super().begin(after)
+
+    region = Written()
+    region.store.claim({FAR: 5})
+    assert region.prove()["state"] == "failed"
+
+
 def break_positions(region: Region) -> None:
     region.positions["ap"] = None
 
@@ -122,6 +137,9 @@ def break_comparison(region: Region) -> None:
     ("damage", "reason"),
     [
         (break_positions, "too few nodes of region ap"),
+        (lambda region: region.rings.pop("ap"), "the ring of region ap isn't known"),
+        (lambda region: region.rings.pop("eu"), "the ring of region eu isn't known"),
+        (break_log, "eu-1 hasn't compared"),
         (break_log, "eu-0 hasn't compared what it holds: it hasn't come as far"),
         (break_comparison, "of region us too few replicas could be compared, of partition 15 1 of 2"),
     ],
