@@ -104,7 +104,7 @@ def rollback(version: int, with_nodes: bool, expect: int | None, address: str, o
         kept = {each["version"]: each["settings"] for each in call_node(address, "GET", "/v1/config/history")}
         if "nodes" not in kept.get(version, {}):
             raise ConfigError(f"version {version} lists no nodes, or isn't kept: see `everwrite config history`")
-        body = {"settings": kept[version]}
+        body = {"settings": {name: table for name, table in kept[version].items() if name != "rings"}}
     _change(address, body, expect, output)
 
 

@@ -136,6 +136,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("nodes", "rack"): _Kind("a name", _of_node, "none", "what it shares a fate with"),
     ("nodes", "roles"): _Kind("data, api or data+api", _of_node, "data", "whether it holds keys"),
     ("rings", "epoch"): _Kind("a number", _share, "read-only", "the ring on which the list of nodes builds"),
+    ("rings", "digest"): _Kind("a hash", _of_node, "read-only", "of that ring; with `+` where the list changes it"),
     ("rings", "partitions"): _Kind("a number", _share, "read-only", "into how many parts the keys are divided"),
     ("rings", "replication_factor"): _Kind("a number", _share, "read-only", "how many nodes hold each"),
 }  # fmt: skip

@@ -35,14 +35,15 @@ def recorded(settings: Settings, rings: Mapping[str, Ring], expelled: Collection
         return dict(settings)
     found = {path: value for path, value in settings.items() if _region_of(path) not in expelled}
     for ring in rings.values():
-        if ring.epoch > _epoch(found, ring) and _change(ring, _nodes(found, ring.region)) != Change():
+        beyond = ring.epoch >= _epoch(found, ring) and not _is_for(found, ring)
+        if beyond and _change(ring, _nodes(found, ring.region)) != Change():
             found = _written(found, ring, changed_nodes(ring, Change()))
     return found
 
 
 def due(settings: Settings, ring: Ring) -> Change | None:
     """What a region has been ordered to do to its ring, and hasn't yet."""
-    if not settings.get(SWITCH) or _epoch(settings, ring) != ring.epoch:
+    if not settings.get(SWITCH) or not _is_for(settings, ring):
         return None
     change = _change(ring, _nodes(settings, ring.region))
     return None if change == Change() else replace(change, epoch=ring.epoch)
@@ -61,10 +62,12 @@ def ordered(
     """
     wished = changed(settings, changes)
     for path, value in wished.items():
-        # A file or an earlier version may well have an earlier epoch.
-        stale = path.endswith(".epoch") and path not in changes
-        if path.startswith("rings.") and value != before.get(path) and not stale:
-            raise ConfigError(f"{path} says how the region's ring is, and can't be set: leave it out")
+        # So a file that was saved before the ring changed doesn't bring back the nodes of that time.
+        if path.startswith("rings.") and value != before.get(path):
+            raise ConfigError(
+                f"{path} says how the region's ring is, and can't be set; if it is from a file, that is out of date: "
+                "take nodes and rings out of it, or begin anew from `everwrite config get`"
+            )
     named = {region for path in wished if (region := _region_of(path)) is not None}
     edited = sorted(region for region in named if _nodes(wished, region) != _nodes(before, region))
     for path in wished.keys() - before.keys():
@@ -86,6 +89,8 @@ def ordered(
             )
         try:
             found = _written(found, rings[region], _checked(rings[region], _nodes(wished, region), before))
+            # A list from before this order may be of the same ring, and is out of date all the same.
+            found[f"rings.{region}.digest"] = f"{rings[region].digest().hex()}+"
         except ValueError as error:
             raise ConfigError(f"the nodes of {region} can't be changed so: {error}") from None
     return found
@@ -137,6 +142,11 @@ def _epoch(settings: Settings, ring: Ring) -> int:
     return int(settings.get(f"rings.{ring.region}.epoch", 0))
 
 
+def _is_for(settings: Settings, ring: Ring) -> bool:
+    """The epoch alone doesn't tell: a region that is built anew under its name counts from 1 again."""
+    return str(settings.get(f"rings.{ring.region}.digest")).startswith(ring.digest().hex())
+
+
 def _nodes(settings: Settings, region: str) -> Nodes:
     """Those that are listed, by name: what is left of one whose address was taken out doesn't count."""
     tables = nested({path: value for path, value in settings.items() if _region_of(path) == region})
@@ -156,6 +166,7 @@ def _written(settings: Settings, ring: Ring, nodes: Iterable[RingNode]) -> dict[
     found = {path: value for path, value in settings.items() if _region_of(path) != ring.region}
     for name in ("epoch", "partitions", "replication_factor"):
         found[f"rings.{ring.region}.{name}"] = float(getattr(ring, name))
+    found[f"rings.{ring.region}.digest"] = ring.digest().hex()
     for node in nodes:
         path = f"nodes.{ring.region}/{node.name}"
         found[f"{path}.address"] = node.address or NO_ADDRESS

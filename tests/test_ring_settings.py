@@ -39,7 +39,12 @@ def test_the_switch_lists_all_nodes_and_changes_no_ring() -> None:
         "us/x": {"address": "x:1"},
         "us/y": {"address": "y:1", "roles": "api"},
     }
-    assert nested(LISTED)["rings"]["eu"] == {"epoch": 1, "partitions": 16, "replication_factor": 3}
+    assert nested(LISTED)["rings"]["eu"] == {
+        "epoch": 1,
+        "digest": EU.digest().hex(),
+        "partitions": 16,
+        "replication_factor": 3,
+    }
     assert flat(nested(LISTED)) == LISTED
     assert due(LISTED, EU) is due(LISTED, US) is None
     assert wish(LISTED, "features.rings=") == recorded({}, {"eu": EU}, ()) == {}
@@ -67,7 +72,12 @@ def test_what_a_region_has_decided_itself_wins_over_an_order_and_is_recorded() -
     assert due(settings, ring) is None
     with pytest.raises(ValueError, match="is for ring 1"):
         made(ring, due(settings, EU))
-    assert recorded(settings, {"eu": ring}, ()) == {**LISTED, "nodes.eu/d.address": "d:1", "rings.eu.epoch": 2}
+    assert recorded(settings, {"eu": ring}, ()) == {
+        **LISTED,
+        "nodes.eu/d.address": "d:1",
+        "rings.eu.epoch": 2,
+        "rings.eu.digest": ring.digest().hex(),
+    }
 
 
 def test_a_region_is_listed_until_it_is_expelled() -> None:
@@ -104,6 +114,19 @@ def test_settings_that_name_no_nodes_leave_them() -> None:
 def test_what_no_ring_can_become_is_refused(pairs: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         wish(LISTED, *pairs.split())
+
+
+def test_a_file_from_before_a_change_doesnt_take_it_back() -> None:
+    settings = wish(LISTED, "nodes.eu/a.weight=3")
+    done = replace(made(EU, due(settings, EU)), epoch=3, target=None)
+    with pytest.raises(ConfigError, match="out of date"):
+        ordered(LISTED, {"features.alerts": False}, settings, {"eu": done, "us": US}, ())
+
+
+def test_a_region_that_is_built_anew_keeps_its_nodes() -> None:
+    anew = initial_ring("us", [RingNode("z", "z:1")], 16, 3)
+    assert due(LISTED, anew) is None
+    assert "nodes.us/z.address" in recorded(LISTED, {"us": anew}, ())
 
 
 def test_one_order_at_a_time() -> None:
