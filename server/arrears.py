@@ -35,10 +35,11 @@ class Arrears:
         self._come: dict[int, int] = {}
         self._come_at = 0.0
         self._awaited: dict[str, Mapping[int, int]] = {}
+        self._repeated = False
 
     def look(self, now: float) -> tuple[str, ...]:
         """See to it that this node gets what it lacks; the regions in which that was written."""
-        self._note_compared()
+        self._note_compared(now)
         missing = self._missing()
         wanted = merge(*missing.values())
         applied = self._store.applied
@@ -46,8 +47,8 @@ class Arrears:
         if come != self._come:
             self._come, self._come_at = come, now
         peers = self._replicator.peers
-        senders = {peer.origin >> 16 for peer in peers if peer.receiver is not None and peer.origin is not None}
-        stuck = now - self._come_at >= STUCK_SECONDS and any(origin >> 16 not in senders for origin in wanted)
+        senders = {peer.origin for peer in peers if peer.receiver is not None}
+        stuck = now - self._come_at >= STUCK_SECONDS and any(origin not in senders for origin in wanted)
         if stuck and not self._awaited and self._compare():
             self._awaited = missing
         names = origin_names(self._store) if wanted else {}
@@ -55,7 +56,8 @@ class Arrears:
 
     def _missing(self) -> dict[str, Mapping[int, int]]:
         """By region, how far its nodes had logs of which this node has less."""
-        links = [(peer, link) for peer in self._replicator.peers for link in (peer.receiver, peer.sender)]
+        # Only those that this node follows can be compared with. For the others their gateway here waits.
+        links = [(peer, peer.receiver) for peer in self._replicator.peers]
         hellos = {
             link.session.connection: (peer, link.session.hello.applied)
             for peer, link in links
@@ -77,10 +79,14 @@ class Arrears:
                 self._level.add(connection)
         return missing
 
-    def _note_compared(self) -> None:
+    def _note_compared(self, now: float) -> None:
         """Once a comparison is over, what those had with whom it was made is here."""
         comparison = self._replicator.filling.catching_up
-        if self._awaited and not comparison.running:
-            compared = comparison.regions()
-            self._brought = merge(self._brought, *(self._awaited[each] for each in self._awaited.keys() & compared))
-            self._awaited = {}
+        if not self._awaited or comparison.running:
+            return
+        self._awaited = {region: had for region, had in self._awaited.items() if region not in comparison.broken_off()}
+        # Neighbours that were compared first have yet to get what has come from the others.
+        self._repeated = bool(self._awaited) and not self._repeated and self._compare()
+        if not self._repeated:
+            self._brought = merge(self._brought, *self._awaited.values())
+            self._awaited, self._come_at = {}, now

@@ -11,7 +11,7 @@ import trio
 from everwrite.server.asking import ANSWER_SECONDS, ask
 from everwrite.server.dns_zone import Zone
 from everwrite.server.health import RAMP_SECONDS, ramp
-from everwrite.server.serving import UNKNOWN, States, View, is_drained, most_say
+from everwrite.server.serving import States, View, is_drained, most_say
 
 __all__ = ["UNHEARD", "Hearing", "Source", "View", "told_by", "view_of"]
 
@@ -96,20 +96,18 @@ def _plainly(states: States, meant: Mapping[str, str]) -> States:
     }
 
 
+def _state_of(region: Mapping[str, Any]) -> str:
+    # One that was recovering hasn't become any better by falling silent.
+    return UNHEARD if region.get("unheard") and region["state"] != "recovering" else str(region["state"])
+
+
 def view_of(status: Mapping[str, Any]) -> View:
     """What /v1/health shows, as a source tells it. Raises ValueError when it isn't that."""
     try:
-        regions = {
-            each["region"]: (UNHEARD if each.get("unheard") else str(each["state"]), float(each["seconds"]))
-            for each in status["regions"]
-        }
+        regions = {each["region"]: (_state_of(each), float(each["seconds"])) for each in status["regions"]}
         # Nodes of earlier versions don't say where they are, nor who is drained.
         own = str(status.get("region", ""))
         drained = frozenset(each["region"] for each in status["regions"] if each.get("drained_to"))
-        # One that has just started takes itself for well. While it lacks something the others' word counts.
-        nodes = [node for each in status["regions"] if each["region"] == own for node in each.get("nodes", ())]
-        if any(node.get("lacks") for node in nodes):
-            regions[own] = UNKNOWN, regions[own][1]
         return View(own, regions, drained)
     except (KeyError, TypeError) as error:
         raise ValueError(f"that isn't how regions are: {error!r}") from error

@@ -109,6 +109,7 @@ TABLE: Final[Mapping[State, Mapping[Signal, Step]]] = {
     State.UNHEALTHY: {Signal.BACK: Step(State.RECOVERING, 1.0)},
     State.RECOVERING: {Signal.CAUGHT_UP: Step(State.HEALTHY, 5.0), **_ENDS},
 }
+_AWAY: Final = (State.UNHEALTHY, State.RECOVERING)
 _WORSE: Final = (State.DEGRADED, State.UNHEALTHY)
 
 
@@ -118,8 +119,8 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     clients; `behind`: by how many seconds and changes it is behind each region; `away`: the nodes of its own region
     that it doesn't reach; `elsewhere`: where clients reach those of other regions, by region and node, for who has no
     links with these; `lacks`: the regions of which it is yet to get what others had when it met them; `returning`: the
-    regions that it hears say so of themselves, or that they are behind. Nodes of earlier versions don't say the last
-    six."""
+    regions that were down and say so of themselves, or that they are behind. Nodes of earlier versions don't say the
+    last six."""
 
     region: str
     node: str
@@ -206,6 +207,7 @@ class Health:
         self._reports: dict[str, dict[str, _Heard]] = {}
         self._standings: dict[str, _Standing] = {region: _Standing(now, since=now)}
         self._failed: Mapping[str, str] = {}
+        self._held_back = False
 
     def heard(self, now: float, report: Report) -> None:
         """A node has told how it is; this one, too."""
@@ -241,8 +243,26 @@ class Health:
         ]
 
     def returning(self, now: float) -> tuple[str, ...]:
-        """The regions of which a node says that it has yet to get something before it is back."""
-        return tuple(region for region in self.regions() if any(each.awaits for each in self.fresh(now, region)))
+        """The regions that were down, and of which a node says that it has yet to get something."""
+        away = sorted(region for region, state in self.states().items() if state in _AWAY)
+        return tuple(region for region in away if self._awaits(now, region))
+
+    def _awaits(self, now: float, region: str) -> bool:
+        return any(each.awaits for each in self.fresh(now, region))
+
+    def _is_held_back(self, now: float) -> bool:
+        """Whether this node's own region is recovering, which it can't know by itself after a restart or a cut.
+
+        Only regions that serve are believed: two that were cut off from each other mustn't both stand back.
+        """
+        own, node = self._own
+        if not self._awaits(now, own):
+            return False
+        if any(each.node == node and not each.stores for each in self.fresh(now, own)):
+            witnesses = [own]
+        else:
+            witnesses = [name for name, each in self._standings.items() if name != own and each.state not in _AWAY]
+        return any(each.stores and own in each.returning for name in witnesses for each in self.fresh(now, name))
 
     def _of_others(self, find: Callable[[str], Finding | None]) -> dict[str, Finding]:
         others = {region: find(region) for region in self._standings if region != self._own[0]}
@@ -263,7 +283,9 @@ class Health:
                 changes.append(Transition(region, before, State.HEALTHY, Signal.LEFT, ()))
         for region in sorted(wanted):
             self._standings.setdefault(region, _Standing(now, since=now))
-        return changes + [change for region in sorted(wanted) if (change := self._step(now, region)) is not None]
+        changes += [change for region in sorted(wanted) if (change := self._step(now, region)) is not None]
+        self._held_back = self._is_held_back(now)
+        return changes
 
     def regions(self) -> list[str]:
         """Those that are known by name."""
@@ -271,7 +293,10 @@ class Health:
 
     def states(self) -> dict[str, State]:
         """How each region counts of which anything is known."""
-        return {region: standing.state for region, standing in self._standings.items() if standing.known}
+        states = {region: standing.state for region, standing in self._standings.items() if standing.known}
+        if self._held_back and states.get(self._own[0]) is not State.UNHEALTHY:
+            states[self._own[0]] = State.RECOVERING
+        return states
 
     def since(self, region: str) -> float:
         """Since when it counts as that."""
@@ -332,7 +357,7 @@ class Health:
         """Why a region isn't well, in the words of its nodes; or who doesn't hear it."""
         told = [f"{region}/{each.node}: {why}" for each in self.fresh(now, region) for why in each.reasons]
         deaf = [voter for voter, finding in self._opinions(now, region).items() if finding is Finding.DOWN]
-        if self._standings[region].state is State.RECOVERING:
+        if self.states().get(region) is State.RECOVERING:
             told += [f"{region}/{each.node}: {each.awaits}" for each in self.fresh(now, region) if each.awaits]
         by_hand = [self._failed[region]] if region in self._failed else []
         return (*by_hand, *told, *(f"{voter} finds it down" for voter in deaf))
@@ -408,7 +433,7 @@ class Health:
         if state is State.RECOVERING:
             # Who doesn't hear the region goes by those who do.
             told = [region in report.returning for voter in self._standings for report in self.fresh(now, voter)]
-            behind = any(told) if not self.fresh(now, region) else region in self.returning(now)
+            behind = any(told) if not self.fresh(now, region) else self._awaits(now, region)
             return None if behind else Signal.CAUGHT_UP
         return Signal.WELL if finding is Finding.WELL else Signal.PARTIAL
 

@@ -281,7 +281,8 @@ class HealthAgent:
         if unheard := self.health.unheard(now):
             names = " and ".join(unheard)
             reasons.append(f"it hears nothing of {names}, and can't tell whether it is cut off itself")
-        up = {region for region, found in self.health.verdicts(now).items() if found is not Finding.DOWN}
+        # A link that is cut condemns neither end, and a hub may bring the changes all the same.
+        up = {region for region, found in self.health.sees(now).items() if found is not Finding.DOWN}
         for region in behind.keys() | self._late:
             seconds, changes = behind.get(region, (0.0, 0))
             if region not in up or seconds <= (LATE_SECONDS / 2 if region in self._late else LATE_SECONDS):
@@ -359,13 +360,13 @@ class HealthAgent:
             change.before.value, change.signal.value, "; ".join(change.reasons) or "nothing is wrong",
             change.after.value,
         )  # fmt: skip
+        if change.after is not State.RECOVERING:
+            self.telling.changed(event)
         failure = self.declared().get(change.region) if change.signal is Signal.BY_HAND else None
         if failure is not None and event["at_ms"] - failure.at_ms > NEWS_SECONDS * 1000:
             return  # declared long ago: it is news for this node alone, which has just started
         if change.after is State.UNHEALTHY:
             self.ended(change.region)
-        if change.after is not State.RECOVERING:
-            self.telling.changed(event)
 
     def note(self, region: str, signal: str, reasons: Sequence[str], **more: Any) -> None:
         """Keep an event of a region that changes nothing about how it counts."""

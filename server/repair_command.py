@@ -49,6 +49,7 @@ def _text(found: Any) -> str:
         rows.append((name, *(str(node[figure]) for figure in figures)))
         if node["examples"]:
             notes.append(f"differed from {name}: {', '.join(node['examples'])}")
+        notes += [f"why {name} may differ: {why}" for why in node.get("why", ())]
         if node["partitions_left"]:
             notes.append(f"{name} is away: {node['partitions_left']} partitions weren't compared with it")
     notes += [

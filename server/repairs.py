@@ -6,7 +6,7 @@ waiting for the time to come, and says what it has found. In a dry run nothing i
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,6 +25,7 @@ class _Comparison:
     left: set[int]
     done: set[int] = field(default_factory=set)
     found: Reconciled = field(default_factory=Reconciled)
+    why: set[str] = field(default_factory=set)
 
 
 class Repairs:
@@ -82,6 +83,22 @@ class Repairs:
         comparison.left.difference_update(partitions)
         comparison.done |= set(partitions)
         comparison.found = comparison.found.plus(result)
+        if result.keys:
+            comparison.why.update(self._causes(name))
+
+    def _causes(self, name: str) -> Iterator[str]:
+        """What is known at the moment that explains differences from a node."""
+        for peer in self._there():
+            if called(self._own.region, peer) == name:
+                if peer.sender is not None and peer.sender.resyncing:
+                    yield "it is far behind, and gets whole states from here"
+                elif peer.sender is not None and peer.sender.behind_since() is not None:
+                    yield "changes were still on their way there"
+                if peer.receiver is not None and peer.receiver.lag_seconds():
+                    yield "its changes were still on their way here"
+        for peer in self._membership.peers:
+            if peer.receiver is None and (peer.dialling is not None or peer.redial_at is not None):
+                yield f"{peer} can't be reached, and its last changes may have got to only one of the two"
 
     def result(self) -> tuple[Mapping[str, frozenset[int]], int] | None:
         """The partitions that were compared with each node (`region/node`), and how many keys differed; None while it
@@ -92,10 +109,11 @@ class Repairs:
         done = {name if "/" in name else f"{own}/{name}": frozenset(e.done) for name, e in self._comparisons.items()}
         return done, sum(each.found.keys for each in self._comparisons.values())
 
-    def regions(self) -> frozenset[str]:
-        """Those with whose nodes all was compared that was to be."""
-        of = {name: name.rpartition("/")[0] or self._own.region for name in self._comparisons}
-        return frozenset(of.values()) - {of[name] for name, each in self._comparisons.items() if each.left}
+    def broken_off(self) -> frozenset[str]:
+        """The other regions of which a node has gone before all was compared with it."""
+        return frozenset(
+            name.partition("/")[0] for name, each in self._comparisons.items() if each.left and "/" in name
+        )
 
     def status(self) -> dict[str, Any]:
         """What /v1/repair shows."""
@@ -107,6 +125,7 @@ class Repairs:
                 "keys_differed": each.found.keys,
                 "only_here": each.found.only_here,
                 "only_there": each.found.only_there,
+                "why": sorted(each.why),
                 "taken": each.found.joined,
                 "given": each.found.sent,
                 "bytes": each.found.bytes_sent + each.found.bytes_received,

@@ -27,6 +27,8 @@ logger = logging.getLogger("everwrite.alerts")
 _PREFIX: Final = b"alert/"
 # After so long the next node tells people. By then one that fails has made all its attempts.
 TURN_SECONDS: Final = 40.0
+# After so long a node tries again to tell what people still don't know.
+AGAIN_SECONDS: Final = 120.0
 # For so long a region has to be well before people are told. Who was cut off learns first what others have told of him,
 # and then that these are there to take it back.
 WELL_SECONDS: Final = 3.0
@@ -88,7 +90,7 @@ class Telling:
         self._events: dict[str, Mapping[str, Any]] = {}
         # What they are to be told, and since when; what this node has told them, or tried to, and couldn't write down.
         self._due: dict[str, tuple[str, float]] = {}
-        self._tried: dict[str, str] = {}
+        self._tried: dict[str, tuple[str, float]] = {}
         self._kept: dict[str, Notice] = {}
         self._under_way: set[str] = set()
 
@@ -112,7 +114,8 @@ class Telling:
                 since = now  # what people don't want to know now they may when it is still so later
             self._due[region] = after, since
             wait = self._health.turn(now, region) * TURN_SECONDS + (WELL_SECONDS if over else 0.0)
-            able = self._alerts.able and (over or self._alerts.on) and self._tried.get(region) != after
+            tried, at = self._tried.get(region, ("", now))
+            able = self._alerts.able and (over or self._alerts.on) and (tried != after or now - at >= AGAIN_SECONDS)
             if able and now - since >= wait and region not in self._under_way:
                 self._under_way.add(region)
                 nursery.start_soon(self._tell, region, before, after)
@@ -140,7 +143,7 @@ class Telling:
                 }  # fmt: skip
             status = "resolved" if after == State.HEALTHY.value else "firing"
             key = f"everwrite/{self._cluster}/{region}"
-            self._tried[region] = after
+            self._tried[region] = after, trio.current_time()
             if await self._alerts.send({"status": status, "key": key, "cluster": self._cluster, **event}):
                 await self._note(region, Notice(after, int(time.time() * 1000), self._own))
         finally:

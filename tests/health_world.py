@@ -6,11 +6,11 @@ from ipaddress import ip_address
 from random import Random
 from typing import Final
 
-from everwrite.server.dns_health import UNHEARD, Hearing
+from everwrite.server.dns_health import Hearing, view_of
 from everwrite.server.dns_zone import Region, Zone
 from everwrite.server.health import LOOK_SECONDS, Finding, Health, Report, State, Transition
 from everwrite.server.ring import quorum_of
-from everwrite.server.serving import UNKNOWN, View
+from everwrite.server.serving import UNKNOWN
 
 __all__ = ["Cluster", "storm"]
 
@@ -127,11 +127,16 @@ class Cluster:
                 health.heard(self.now, self.report(other))
         if self.joined(self.regions[0], place[0]):
             unheard = health.unheard(self.now)
-            view = {
-                name: (UNHEARD if name in unheard else state.value, self.now - health.since(name))
+            regions = [
+                {
+                    "region": name,
+                    "state": state.value,
+                    "seconds": self.now - health.since(name),
+                    "unheard": name in unheard,
+                }
                 for name, state in states.items()
-            }
-            self.hearing.heard(self.now, self.places.index(place), View(place[0], view))
+            ]
+            self.hearing.heard(self.now, self.places.index(place), view_of({"region": place[0], "regions": regions}))
 
     def of(self, region: str) -> list[Place]:
         """The nodes of a region."""

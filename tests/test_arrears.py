@@ -24,8 +24,8 @@ class Comparison:
         self.running = True
         return True
 
-    def regions(self) -> frozenset[str]:
-        return frozenset({"eu"})
+    def broken_off(self) -> frozenset[str]:
+        return frozenset()
 
 
 class Store:
@@ -76,5 +76,19 @@ def test_what_nobody_sends_is_got_by_a_comparison_with_those_who_have_it() -> No
     assert comparison.begun == 0
     assert [node.look(at) for at in (6.0, 30.0)] == [("us",)] * 2
     comparison.running = False
-    assert node.look(31.0) == ()
+    assert node.look(31.0) == ("us",), "its neighbours are to get it, too"
+    comparison.running = False
+    assert node.look(32.0) == ()
+    assert comparison.begun == 2
+
+
+def test_a_tail_that_its_writer_has_lost_is_got_by_a_comparison() -> None:
+    node, _, comparison = arrears([peer("us", US + 1, 1, {}), peer("eu", EU, 2, {US: 90})])
+    assert node.look(0.0) == node.look(6.0) == ("us",)
     assert comparison.begun == 1
+
+
+def test_a_node_doesnt_wait_for_those_that_only_its_gateway_can_compare_with() -> None:
+    follower = peer("eu", EU, 2, {US: 90})
+    follower.sender, follower.receiver = follower.receiver, None
+    assert arrears([follower])[0].look(0.0) == ()

@@ -19,10 +19,12 @@ from everwrite.server.failures import Failure, counting, end_failure, failures, 
 from everwrite.server.health import Finding, Health, Report, Signal, State
 from everwrite.server.missed import Missed
 from everwrite.server.region_plan import Action, Situation, failing_obstacles, plan
+from everwrite.server.telling import Notice
 from tests.fake_node import FakeNode
+from tests.health_agents import FakeEvidence, agent
 from tests.stores import exchange, open_store
-from tests.test_health import FakeEvidence, Told, agent
 from tests.test_http_app import call
+from tests.test_telling import Ledger, Told
 
 REGIONS = ("ap", "eu", "us")
 WELL = Situation(
@@ -79,7 +81,7 @@ def test_a_region_that_is_well_stays_unhealthy_until_it_is_restored() -> None:
 
 
 @pytest.mark.parametrize("seconds_ago", [0, 3600])
-def test_people_are_told_unless_it_was_long_ago(seconds_ago: int, tmp_path: Path) -> None:
+def test_people_are_told_unless_they_were_long_ago(seconds_ago: int, tmp_path: Path) -> None:
     told, ended = Told(), list[str]()
 
     async def run() -> None:
@@ -87,6 +89,9 @@ def test_people_are_told_unless_it_was_long_ago(seconds_ago: int, tmp_path: Path
         now_ms = open_store(1).now_ms()
         node.declared = lambda: {"eu": Failure("ada", now_ms - seconds_ago * 1000, "no power")}
         node.ended = ended.append
+        node.telling.notices = ledger = Ledger()
+        if seconds_ago:
+            ledger.told["eu"] = Notice("unhealthy", now_ms - seconds_ago * 1000, "us/us-0")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.run)
             await trio.sleep(2.0)

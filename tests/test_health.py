@@ -15,7 +15,7 @@ import trio
 from trio.testing import MockClock
 
 from everwrite.server.alerts import Alerts
-from everwrite.server.dns_health import UNHEARD, Hearing, view_of
+from everwrite.server.dns_health import UNHEARD, Hearing
 from everwrite.server.dns_zone import Region, Zone
 from everwrite.server.evidence import LocalEvidence
 from everwrite.server.health import Finding, Health, Report, State
@@ -223,28 +223,32 @@ def test_a_region_that_answers_the_name_server_is_served_though_nodes_that_are_c
         assert {*zone.serving(4)} == ({"r0", "r1", "r2"} if second < 6 else {"r0", "r1"}), second
 
 
-def test_of_two_regions_one_that_has_come_back_gets_clients_once_it_lacks_nothing() -> None:
-    """Though it takes itself for well."""
-    zone = Zone("db.example", {name: Region((ip_address("192.0.2.1"),)) for name in ("r0", "r1")})
-    hearing = Hearing(zone, [])
+@pytest.mark.parametrize(("regions", "nodes"), [(2, 1), (3, 3)])
+def test_a_region_that_was_restarted_learns_that_it_isnt_back_yet(regions: int, nodes: int) -> None:
+    cluster = Cluster(13, regions, nodes)
+    cluster.empty.add(("r1", "2"))
+    cluster.lags["r1", "0"] = 20.0
+    cluster.run(10.0)
+    assert cluster.states("r1") == {State.HEALTHY}, "to be behind is no failure"
+    cluster.kill("r1")
+    cluster.run(10.0)
+    cluster.start("r1")
+    cluster.run(30.0)
+    assert cluster.states("r1") == {State.RECOVERING}
+    assert "r1" not in cluster.zone.serving(4)
+    cluster.lags["r1", "0"] = 0.0
+    cluster.run(10.0)
+    assert cluster.states("r1") == {State.HEALTHY}
 
-    def told(by: str, other: str, lacks: list[str]) -> View:
-        states = {by: "healthy", ({"r0", "r1"} - {by}).pop(): other}
-        regions = [
-            {"region": name, "state": state, "seconds": 9.0, "nodes": [{"lacks": lacks if name == by else []}]}
-            for name, state in states.items()
-        ]
-        return view_of({"region": by, "regions": regions})
 
-    for now, other, lacks, served in (
-        (1.0, "healthy", ["r0"], {"r0", "r1"}),  # a connection was made anew
-        (2.0, "recovering", ["r0"], {"r0"}),
-        (3.0, "recovering", [], {"r0", "r1"}),
-    ):
-        hearing.heard(now, 0, told("r0", other, []))
-        hearing.heard(now, 1, told("r1", "healthy", lacks))
-        hearing.note(now)
-        assert {*zone.serving(4)} == served
+def test_two_regions_that_catch_up_with_each_other_both_serve() -> None:
+    cluster = Cluster(14, 2, 1)
+    cluster.cuts.add(frozenset(cluster.regions))
+    cluster.run(10.0)
+    cluster.lags = dict.fromkeys(cluster.places, 60.0)
+    cluster.cuts.clear()
+    cluster.run(10.0)
+    assert cluster.states("r0", seen_by="r0") == cluster.states("r1", seen_by="r1") == {State.HEALTHY}
 
 
 @pytest.mark.parametrize(

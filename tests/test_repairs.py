@@ -67,6 +67,18 @@ def test_who_is_away_is_left_out_and_named() -> None:
     assert found["nodes"]["us-d-0"]["partitions_left"] > 0
     assert not found["equal"]
     assert found["nodes"]["us-b-0"]["partitions_left"] == 0
+    assert not network.nodes["us-a"].replicator.filling.repairs.broken_off(), "nobody waits for a dead neighbour"
+
+
+def test_it_says_what_may_explain_a_difference() -> None:
+    network = FillingNetwork(3, 3, settings=RARELY)
+    network.run(1.0)
+    network.nodes["us-c"].halt()
+    network.run(30.0)
+    assert repair(network.nodes["us-a"])["nodes"]["us-b-0"]["why"] == []
+    add_states(network.nodes["us-b"], 3, 10)
+    [why] = repair(network.nodes["us-a"])["nodes"]["us-b-0"]["why"]
+    assert "us-c-0 can't be reached" in why
 
 
 def test_what_moves_meanwhile_is_left_to_others() -> None:

@@ -143,6 +143,16 @@ def test_an_end_is_told_after_what_it_ends() -> None:
     assert [each["status"] for each in told.alerts] == ["firing", "resolved"]
 
 
+def test_what_couldnt_be_told_is_tried_again() -> None:
+    class Away(Told):
+        async def send(self, alert: Mapping[str, Any]) -> bool:
+            return trio.current_time() > 100.0 and await super().send(alert)
+
+    told = Away()
+    telling(told, Ledger(), [(5.0, WELL), (400.0, None)])
+    assert [each["status"] for each in told.alerts] == ["firing"]
+
+
 def test_alerts_go_to_a_command_and_to_a_web_server(tmp_path: Path) -> None:
     bodies: list[bytes] = []
 
