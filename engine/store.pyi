@@ -76,6 +76,7 @@ class Store:
         store_ids: Collection[int] | None = None,
         partitions: bytes | None = None,
         bits: int = 0,
+        progress: Callable[[int], object] | None = None,
     ) -> Iterator[bytes]: ...
     def select_changes(
         self, batch: bytes, partitions: bytes, bits: int, passed: bytes | None = None

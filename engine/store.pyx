@@ -149,7 +149,7 @@ cdef class Store(InboundKeyspace):
             raise LogCutError(f"{self.path}: the log was cut past what the receiver holds; a full resync is needed")
         return Stream(self, WalReader(self.files, self._file("wal"), best), since, store_ids, partitions, bits)
 
-    def resync_batches(self, since, store_ids=None, partitions=None, int bits=0):
+    def resync_batches(self, since, store_ids=None, partitions=None, int bits=0, progress=None):
         """Yield batches of the full states of all keys that `since` doesn't cover, and a claim at the end.
 
         For a receiver that the log no longer serves. Applied in order by `apply`, they bring it to
@@ -160,12 +160,15 @@ cdef class Store(InboundKeyspace):
         partitions, as far as they are filled here. Then only updates of origins of `store_ids` (None: all) are claimed,
         and only states that hold some of these are sent. So it is also for whoever wants all, and
         names `store_ids`, while this store has yet to fill some.
+
+        `progress` is called with the number of keys looked at so far, deleted ones among them.
         """
         cdef PartitionSet scope = None
         cdef Vector held
         cdef Vector only
         cdef uint64_t count
         cdef size_t batches = 0
+        cdef uint64_t looked_at = 0
         cdef Buffer states
         cdef int status
         claim, horizon = self._applied_and_horizon()
@@ -194,7 +197,7 @@ cdef class Store(InboundKeyspace):
                 vector_load(&held, sent)
                 if scope is not None and settled:
                     vector_load(&only, claim)
-                start, count, large = self._collect_states(
+                start, count, large, keys = self._collect_states(
                     start, &held, settled, &only if scope is not None and settled else NULL, scope, &states
                 )
                 data = states.data[: states.size] if states.size else b""
@@ -205,8 +208,11 @@ cdef class Store(InboundKeyspace):
             if self.horizon_dict() != horizon or (store_ids is not None and self._lets_go(scope)):
                 # Keys that were collected meanwhile must not be taken for ones that the old horizon speaks of, nor
                 # those that were purged for deleted ones.
-                yield from self.resync_batches(since, store_ids, partitions, bits)
+                yield from self.resync_batches(since, store_ids, partitions, bits, progress)
                 return
+            looked_at += keys
+            if progress is not None:
+                progress(looked_at)
             if count or large is not None:
                 with nogil:
                     status = self._write_log(True)
@@ -268,7 +274,9 @@ cdef class Store(InboundKeyspace):
     ):
         """States of the next RESYNC_KEYS keys from the entry key `start` on, or RESYNC_BATCH bytes of them.
 
-        Returns (next start or None, count, large one). Of those in `scope` (None: all) that have updates, by origins in
+        Returns (next start or None, count, large one, keys looked at).
+
+        Of those in `scope` (None: all) that have updates, by origins in
         `only` (NULL: any), which `held` doesn't cover. It covers the horizon if `settled`: else that speaks for some
         updates of any key.
         """
@@ -336,7 +344,7 @@ cdef class Store(InboundKeyspace):
                 self.lsm.iterator_free(it)
             self.unlock()
             buffer_free(&state)
-        return following, count, whole
+        return following, count, whole, keys
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""

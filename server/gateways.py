@@ -203,7 +203,7 @@ class Gateways:
         """How this node's changes get to a peer: whether through another node of its region, and by way of which other
         region, if any."""
         own = self._own.region
-        via = self._view.paths.way(own, peer.region)[1] if peer.region != own else own
+        via = self._view.paths.way(own, peer.region)[1] if peer.region != own and self._passes_on else own
         return self._reached_otherwise(peer), None if via in (own, peer.region) else via
 
     def _linked(self) -> set[str]:

@@ -322,7 +322,7 @@ class _Routes:
         parameters = _parameters(request, known=("consistency", "max_staleness"))
         level, headers = _level(parameters), dict[str, str]()
         if "max_staleness" in parameters:
-            ages = await self.node.sessions.within(_milliseconds(parameters["max_staleness"]))
+            ages = await self.node.sessions.within(_milliseconds(parameters["max_staleness"].removesuffix("ms")))
             headers["x-everwrite-age"] = ", ".join(f"{region}={age * 1000:.0f}" for region, age in sorted(ages.items()))
         if self._is_serial(key, level):
             found = await self._shown(key, self.serial.get)

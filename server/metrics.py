@@ -383,6 +383,9 @@ PEER: Final[Mapping[str, Family]] = {
         "1 while whole states are sent instead of the log: it was cut, or most of it was overwritten.",
         *_PEER,
     ),
+    "resync_progress": _gauge(
+        "replication_resync_progress", "About what part of the keys the resync under way has gone through.", *_PEER
+    ),
     "lag_seconds": _gauge(
         "replication_lag_seconds", "Age of the oldest change that the peer hasn't acknowledged; 0 if none.", *_PEER
     ),

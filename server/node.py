@@ -59,6 +59,7 @@ from everwrite.server.ports import close_all, listen, trio_listeners
 from everwrite.server.region_calls import Reach
 from everwrite.server.region_paths import Topology
 from everwrite.server.remote import Remote
+from everwrite.server.repair_pace import RepairPace
 from everwrite.server.replication import Replicator
 from everwrite.server.reports import origin_names
 from everwrite.server.request_kinds import CONFIG, HEALTH, HOLD, POSITIONS, PROVE, REGION
@@ -325,6 +326,7 @@ class Node:
         )
         gate, shedding = self.coordination.gate, self.frontend.shedding
         gate.open, shedding.client_seconds = config.admit_all, config.client_timeout_ms / 1000
+        self.replicator.filling.reconciliations.pace = RepairPace(self.frontend.latency, lambda: gate.crowded)
         self.http = HttpServer(
             shedding_low(admitted(app, gate, config.request_timeout_ms / 1000), shedding),
             Limits(drain_seconds=DRAIN_HTTP_SECONDS),

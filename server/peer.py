@@ -211,6 +211,7 @@ class Peer:
             "sending": sender is not None,
             "receiving": receiving,
             "resyncing": sender is not None and sender.resyncing,
+            "resync_progress": sender.resync_progress() if sender is not None else None,
             "standby": standby,
             "via": via,
             "relayed": sender is not None and sender.route is Route.RELAYED,

@@ -7,7 +7,7 @@ Invariants:
 - At most one a peer as the side that asks, and one a connection as the side that answers; each has at most one message
   under way, so that memory is bounded.
 - What takes long is done in portions, one in `PORTION_INTERVAL` whatever else happens, so that requests and heartbeats
-  get their turn in between and have most of the time.
+  get their turn in between and have most of the time; fewer while requests are slow (`pace`).
 - What is sent and received, both sides together, is at most `reconcile_bytes_per_second` on the average.
 """
 
@@ -27,6 +27,7 @@ from everwrite.reconcile_messages import Root, decode_message
 from everwrite.server.effects import Effect, Log, SendFrame
 from everwrite.server.messages import Reconcile, Reconciling
 from everwrite.server.receiver import Receiver
+from everwrite.server.repair_pace import RepairPace
 from everwrite.server.sender import Sender
 from everwrite.server.settings import ReplicationSettings
 from everwrite.store import Store
@@ -87,6 +88,7 @@ class Reconciliations:
         self.covers: Callable[[Mapping[int, int]], bool] = lambda after: True
         # Whether this node may be asked about some partitions.
         self.holds: Callable[[bytes], bool] = lambda partitions: True
+        self.pace = RepairPace()
         self.finished = 0
         self.unfinished = 0
         self.answered = 0
@@ -269,7 +271,7 @@ class Reconciliations:
 
     def _resume(self, now: float, work: _Work) -> None:
         """Do a portion. Raises what the reconciliation raises."""
-        self._work_at = now + PORTION_INTERVAL
+        self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)
         payload, worked = None, True
         try:
             next(work.portions)

@@ -5,7 +5,7 @@ It lets the pure tests run on a slow twin; see `everwrite.Store` for what each m
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from everwrite.freshness import Conversation
@@ -66,6 +66,7 @@ class ReplicatedStore(Protocol):
         store_ids: Collection[int] | None = None,
         partitions: bytes | None = None,
         bits: int = 0,
+        progress: Callable[[int], object] | None = None,
     ) -> Iterator[bytes]: ...
     def settle(self, batch: bytes) -> bool: ...
     def apply_batch(self, batch: bytes) -> Need | None: ...

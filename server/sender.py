@@ -96,6 +96,7 @@ class Sender:
         self._backlog = Backlog(store)
         self._relay_stalls = Stalls(settings.stalled_after)
         self._resync: Iterator[bytes] | None = None
+        self._resync_keys = 0  # that it has looked at
         self._log_may_do = False  # once the peer has got further by others, the log may serve it after all
         # Which origins reach the peer neither here nor over another link.
         self.stalls = Stalls(settings.stalled_after)
@@ -273,6 +274,13 @@ class Sender:
         """Whether whole states go to the peer because its log position was cut."""
         return self.session.state in (State.RESYNCING, State.POSITIONING)
 
+    def resync_progress(self) -> float | None:
+        """About what part of the keys the resync has gone through, 1 when all is sent; None: there is none."""
+        if self._resync is None:
+            return 1.0 if self.resyncing else None
+        # Deleted keys are looked at, too, and their number isn't known.
+        return min(0.99, self._resync_keys / max(1, self._store.statistics().get("keys", 0)))
+
     def behind_since(self) -> float | None:
         """Since when the oldest change that the peer hasn't acknowledged waits; None when there is none."""
         if self._unacked:
@@ -372,10 +380,14 @@ class Sender:
         self.resyncs += 1
         self._log_may_do = False
         self._resync = self._store.resync_batches(
-            self._since(), self._selection.store_ids, *_filter(self._selection.partitions)
+            self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at
         )
+        self._resync_keys = 0
         self.flush_at = now
         return [self.session.encode(Resync(reason[:1000]))]
+
+    def _looked_at(self, keys: int) -> None:
+        self._resync_keys = keys
 
     def _flush_resync(self, now: float) -> list[bytes]:
         assert self._resync is not None

@@ -180,6 +180,7 @@ def fake_peer(**changes: Any) -> dict[str, Any]:
         "sending": True,
         "receiving": True,
         "resyncing": False,
+        "resync_progress": 0.5,
         "lag_seconds": 0.25,
         "lag_changes": 12,
         "acked": (1_700_000_000_500 << 16) | 3,

@@ -190,6 +190,7 @@ class FakeStore:
         store_ids: Collection[int] | None = None,
         partitions: bytes | None = None,
         bits: int = 0,
+        progress: Callable[[int], object] | None = None,
     ) -> Iterator[bytes]:
         self.resyncs += 1
         whole = store_ids is None or partitions is None

@@ -473,7 +473,7 @@ def test_a_session_goes_along_to_another_node() -> None:
 def test_a_read_may_bound_how_old_it_is() -> None:
     node = FakeNode()
     node.store.values[b"k"] = b"v"
-    status, headers, content = raw(node, "GET", "/v1/keys/k?max_staleness=200")
+    status, headers, content = raw(node, "GET", "/v1/keys/k?max_staleness=200ms")
     assert (status, headers[b"x-everwrite-age"], content) == (200, b"apac=41, eu-west=35", b"v")
     status, answer = call(node, "GET", "/v1/keys/k?max_staleness=20")
     assert (status, answer["error"]["code"], answer["error"]["ages"]) == (504, "stale", {"apac": 200, "eu-west": None})

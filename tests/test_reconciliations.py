@@ -11,6 +11,7 @@ import everwrite
 from everwrite.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.server.messages import Reconcile, Reconciling
+from everwrite.server.repair_pace import RepairPace
 from everwrite.server.sender import Sender
 from everwrite.server.settings import ReplicationSettings
 from tests.filling_support import FillingNetwork, StoreNode
@@ -104,6 +105,26 @@ def test_portions_have_a_bounded_share_of_the_time_however_much_happens(monkeypa
         other.call("timer")
     assert portions - before <= 1
     network.run_until(lambda: equal(one, other), seconds=10.0)
+
+
+def test_the_pace_follows_the_99th_percentile_of_the_last_requests() -> None:
+    counts = [0, 0]
+    pace, found = RepairPace(lambda: ((0.01,), {"write": counts})), []
+    for second, slow in enumerate((10, 11, 11, 11, 500, 10, 0, 0, 0)):
+        counts[:] = counts[0] + 1000 - slow, counts[1] + slow
+        found.append(pace.slowdown(second))
+    assert found == [1, 2, 4, 8, 8, 4, 2, 1, 1]
+
+
+def test_they_hold_back_while_requests_are_slow_and_end_all_the_same() -> None:
+    def virtual_seconds(*, crowded: bool) -> float:
+        network, one, other = pair(OFTEN)
+        add_states(other, 5000, 10)
+        other.replicator.filling.reconciliations.pace = RepairPace(crowded=lambda: crowded)
+        network.run_until(lambda: equal(one, other), seconds=10.0)
+        return network.now
+
+    assert virtual_seconds(crowded=True) > virtual_seconds(crowded=False)
 
 
 def test_they_leave_room_for_other_traffic() -> None:

@@ -127,6 +127,28 @@ def test_needs_are_what_applying_asks_for() -> None:
         store.close()
 
 
+def test_a_resync_shows_how_far_it_is() -> None:
+    network, [us, _] = regions("us", "eu", **SMALL)
+    network.cut("us", "eu")
+    network.run(7.0)
+    for number in range(20_000):
+        us.writes()[b"k%d" % number] = b"x" * 100
+    us.wrote()
+    us.db.maintain()
+    network.heal("us", "eu")
+    shown = []
+
+    def over() -> bool:
+        if (progress := us.status("eu")["resync_progress"]) is not None:
+            shown.append(progress)
+        return progress is None and bool(shown)
+
+    network.run_until(over)
+    assert shown == sorted(shown)
+    assert shown[-1] == 1.0
+    assert any(0.3 < each < 0.7 for each in shown)
+
+
 def test_a_cut_log_is_made_up_for_by_whole_states() -> None:
     network, [us, eu] = regions("us", "eu", **SMALL)
     network.cut("us", "eu")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -206,11 +206,12 @@ class Replica(Observer):
         store_ids: Collection[int] | None = None,
         partitions: bytes | None = None,
         bits: int = 0,
+        progress: Callable[[int], object] | None = None,
     ) -> Iterator[bytes]:
         # To whoever lacks what lies behind the horizon all keys are sent, those that it has, too.
         settled = all(since.get(origin, 0) >= stamp for origin, stamp in getattr(self.store, "horizon", {}).items())
         covered = dict(since) if settled else {}
-        for batch in self.store.resync_batches(since, store_ids, partitions, bits):
+        for batch in self.store.resync_batches(since, store_ids, partitions, bits, progress):
             # Of keys that were collected nothing is sent: what has become of them, the claim says.
             claims = decode_batch(batch).kind == CLAIM
             keys = [key for key in self.history.effects if claims is not bool(self.store.kept_context(key))]
