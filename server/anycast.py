@@ -139,6 +139,9 @@ class Anycast:
         state = self._health.states().get(self._region, State.HEALTHY)
         if not fresh:
             return Verdict(Level.WITHDRAWN, "no node of the region answers")
+        # After a cut its nodes are well, and only they hear from other regions that it has yet to catch up.
+        if state.value in SERVING and 2 * sum(told.state == State.RECOVERING.value for told in fresh) > len(fresh):
+            state = State.RECOVERING
         why = f"region {self._region} is {state.value}"
         if reasons := self._health.reasons(now, self._region):
             why += f": {'; '.join(reasons)}"

@@ -14,6 +14,7 @@ from everwrite.clock import merge
 from everwrite.server.replicated_store import ReplicatedStore
 from everwrite.server.replication import Replicator
 from everwrite.server.reports import origin_names
+from everwrite.server.session import State
 
 __all__ = ["Arrears"]
 
@@ -44,9 +45,11 @@ class Arrears:
         wanted = merge(*missing.values())
         applied = self._store.applied
         come = {origin: applied.get(origin, 0) for origin in wanted}
-        if come != self._come:
-            self._come, self._come_at = come, now
         peers = self._replicator.peers
+        # A resync moves no position before its end.
+        resyncs = any(peer.receiver is not None and peer.receiver.session.state is State.RESYNCING for peer in peers)
+        if come != self._come or resyncs:
+            self._come, self._come_at = come, now
         senders = {peer.origin for peer in peers if peer.receiver is not None}
         stuck = now - self._come_at >= STUCK_SECONDS and any(origin not in senders for origin in wanted)
         if stuck and not self._awaited and self._compare():

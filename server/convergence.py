@@ -25,6 +25,7 @@ import trio
 from everwrite.clock import covers, merge
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.remote import Outcome
+from everwrite.server.repair_pace import SLOWDOWN_MAX
 from everwrite.server.request_kinds import PROVE
 from everwrite.server.ring import Ring, quorum_of
 
@@ -36,8 +37,9 @@ __all__ = ["Comparing", "Convergence"]
 logger = logging.getLogger("everwrite.convergence")
 
 POLL_SECONDS: Final = 0.02
-# For all that one node compares.
-PART_SECONDS: Final = 120.0
+# For all that one node compares, also while it gives way to requests; and for it to come as far as the cut.
+PART_SECONDS: Final = 120.0 * SLOWDOWN_MAX
+CUT_SECONDS: Final = 60.0
 # So often at most: what only one region had has got to the node here that compares with it after the first time, to all
 # nodes here after the second, and from these to all regions after the third.
 ROUNDS: Final = 3
@@ -104,6 +106,7 @@ class Convergence:
         self._reason = ""
         self._proven: tuple[str, ...] = ()
         self._keys = 0
+        self._ended = 0
 
     async def run(self) -> None:
         """Prove when asked to, and at intervals if that is this node's task, until cancelled."""
@@ -113,6 +116,7 @@ class Convergence:
             wanted, self._wanted = self._wanted.is_set(), trio.Event()
             if wanted or self._leads():
                 await self._prove()
+                self._ended += 1
             self._running = self._wanted.is_set()
 
     def start(self) -> None:
@@ -128,6 +132,7 @@ class Convergence:
             "as_of_ms": self.as_of_ms or None,
             "regions": list(self._proven),
             "keys_differed": self._keys,
+            "ended": self._ended,
         }
 
     def _leads(self) -> bool:
@@ -205,7 +210,7 @@ class Convergence:
     async def serve(self, payload: bytes, seconds: float) -> bytes:
         """Compare what this node holds, once it has come as far as the cut. Raises `Unavailable`."""
         cut = msgspec.msgpack.decode(payload, type=dict[int, int])
-        with trio.move_on_after(seconds / 2) as waiting:
+        with trio.move_on_after(min(CUT_SECONDS, seconds / 2)) as waiting:
             # Nobody tells of the one, and the other happens in the replication machine.
             while not covers(self._store.applied, cut) or not self._comparing.begin(cut):  # noqa: ASYNC110
                 await trio.sleep(POLL_SECONDS)

@@ -82,7 +82,8 @@ class Hearing:
                 region.state = state
                 self._zone.changed()
             elif region.back_seconds < RAMP_SECONDS:
-                seconds = max((view.states[name][1] for view in fresh if name in view.states), default=0.0)
+                said = [view.states[name] for view in fresh if name in view.states]
+                seconds = max((lasts for how, lasts in said if how == state), default=0.0)
                 if seconds >= RAMP_SECONDS or abs(ramp(seconds) - region.ramp) >= RAMP_STEP:
                     region.back_seconds = seconds
                     self._zone.version += 1

@@ -207,7 +207,7 @@ class Health:
         self._reports: dict[str, dict[str, _Heard]] = {}
         self._standings: dict[str, _Standing] = {region: _Standing(now, since=now)}
         self._failed: Mapping[str, str] = {}
-        self._held_back = False
+        self._held_until: float | None = None  # see `_is_held_back`
 
     def heard(self, now: float, report: Report) -> None:
         """A node has told how it is; this one, too."""
@@ -284,7 +284,13 @@ class Health:
         for region in sorted(wanted):
             self._standings.setdefault(region, _Standing(now, since=now))
         changes += [change for region in sorted(wanted) if (change := self._step(now, region)) is not None]
-        self._held_back = self._is_held_back(now)
+        was_held = self._held_until is not None
+        if self._is_held_back(now):
+            self._held_until = now + TABLE[State.RECOVERING][Signal.CAUGHT_UP].seconds
+        elif self._held_until is not None and self._held_until <= now:
+            self._held_until = None
+        if was_held != (self._held_until is not None):
+            self._standings[self._own[0]].since = now
         return changes
 
     def regions(self) -> list[str]:
@@ -294,7 +300,7 @@ class Health:
     def states(self) -> dict[str, State]:
         """How each region counts of which anything is known."""
         states = {region: standing.state for region, standing in self._standings.items() if standing.known}
-        if self._held_back and states.get(self._own[0]) is not State.UNHEALTHY:
+        if self._held_until is not None and states.get(self._own[0]) is not State.UNHEALTHY:
             states[self._own[0]] = State.RECOVERING
         return states
 

@@ -209,6 +209,7 @@ class HealthAgent:
         self._began = trio.current_time()
         self._met = False  # whether this node has seen a quorum of its region since its start
         self._late = set[str]()  # the regions that it is far behind
+        self._down_at: dict[str, float] = {}  # when it last found each down
         self._lacks: tuple[str, ...] = ()  # see `Report`
         self.telling = Telling(cluster, (region, node), self.health, alerts)
         self._nursery: trio.Nursery | None = None
@@ -282,7 +283,10 @@ class HealthAgent:
             names = " and ".join(unheard)
             reasons.append(f"it hears nothing of {names}, and can't tell whether it is cut off itself")
         # A link that is cut condemns neither end, and a hub may bring the changes all the same.
-        up = {region for region, found in self.health.sees(now).items() if found is not Finding.DOWN}
+        sees = self.health.sees(now)
+        self._down_at |= {region: now for region, found in sees.items() if found is Finding.DOWN}
+        # Everybody is behind a region that has just come back.
+        up = {region for region in sees if now - self._down_at.get(region, -math.inf) > LATE_SECONDS}
         for region in behind.keys() | self._late:
             seconds, changes = behind.get(region, (0.0, 0))
             if region not in up or seconds <= (LATE_SECONDS / 2 if region in self._late else LATE_SECONDS):

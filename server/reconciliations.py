@@ -218,6 +218,7 @@ class Reconciliations:
             return
         if self._working and self._work_at <= now:
             work = self._working.popleft()
+            self._pause(now)
             self._guard(now, work.link, partial(self._resume, now, work))
         for connection, waiting in list(self._waiting.items()):
             if self.covers(waiting.question.after):
@@ -269,9 +270,14 @@ class Reconciliations:
         self.uncommitted = True
         self._queue(now, link, Reconciling(number, payload or b""))
 
+    def _pause(self, now: float) -> None:
+        self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)
+
     def _resume(self, now: float, work: _Work) -> None:
         """Do a portion. Raises what the reconciliation raises."""
-        self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)
+        # Messages that come in quick succession mustn't put off for ever what waits.
+        if not self._working:
+            self._pause(now)
         payload, worked = None, True
         try:
             next(work.portions)

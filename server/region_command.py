@@ -205,7 +205,11 @@ def converged(address: str, output: str) -> None:
 def _prove(address: str) -> Any:
     """Have a node prove that all regions are equal; what came of it."""
     found = call_node(address, "POST", "/v1/regions/converged")
+    before = found.get("ended", 0)
     while found["state"] == "running":
+        # Others may ask for proofs all the time. The second that ends has begun after this one was asked for.
+        if found.get("ended", 0) >= before + 2:
+            return found | {"state": "failed" if found["reason"] else "done"}
         found = _look_again(address, "/v1/regions/converged")
     return found
 

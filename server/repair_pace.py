@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-__all__ = ["RepairPace"]
+__all__ = ["SLOWDOWN_MAX", "RepairPace"]
 
 P99_SECONDS: Final = 0.01
 WINDOW_SECONDS: Final = 0.25

@@ -40,6 +40,7 @@ class Repairs:
         self._filled = filled
         self._number = 0
         self._comparisons: dict[str, _Comparison] = {}
+        self._there_at_first: set[str] = set()
         # Regions of which no node is connected with this one.
         self._regions_left_out: tuple[str, ...] = ()
 
@@ -55,6 +56,7 @@ class Repairs:
         self.dry_run, self.thorough, self.after = dry_run, thorough, after or {}
         shares = self._shares(all_replicas=after is not None)
         self._comparisons = {name: _Comparison(partitions) for name, partitions in shares.items() if partitions}
+        self._there_at_first = {called(self._own.region, peer) for peer in self._there()}
         known = {peer.region for peer in self._membership.peers if not peer.former} - {self._own.region}
         reached = {peer.region for peer in self._there()}
         self._regions_left_out = tuple(sorted(known - reached))
@@ -110,10 +112,9 @@ class Repairs:
         return done, sum(each.found.keys for each in self._comparisons.values())
 
     def broken_off(self) -> frozenset[str]:
-        """The other regions of which a node has gone before all was compared with it."""
-        return frozenset(
-            name.partition("/")[0] for name, each in self._comparisons.items() if each.left and "/" in name
-        )
+        """The regions of which a node was there at the beginning, and has gone before all was compared with it."""
+        gone = [name for name, each in self._comparisons.items() if each.left and name in self._there_at_first]
+        return frozenset(name.rpartition("/")[0] or self._own.region for name in gone)
 
     def status(self) -> dict[str, Any]:
         """What /v1/repair shows."""

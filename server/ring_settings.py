@@ -99,8 +99,10 @@ def ordered(
 def _checked(ring: Ring, wanted: Nodes, before: Settings) -> tuple[RingNode, ...]:
     """The nodes that a ring would have. Raises ValueError that says why it can't."""
     listed = _nodes(before, ring.region)
+    if ring.epoch < _epoch(before, ring):
+        raise ValueError(f"its ring is older than the list: try again, or if it was built anew set {SWITCH} off and on")
     # An epoch that is passing would be over before the order gets there.
-    if ring.target is not None or ring.epoch < _epoch(before, ring) or _change(ring, listed) != Change():
+    if ring.target is not None or _change(ring, listed) != Change():
         raise ValueError("an earlier change is under way: wait for its end, or use `everwrite ring apply` there")
     for name, node in wanted.items():
         if name not in listed and not node.address:

@@ -98,6 +98,13 @@ def test_a_region_is_announced_while_it_serves() -> None:
     assert clock.level(8, told()) is Level.FULL
 
 
+def test_a_region_that_catches_up_after_a_cut_is_withdrawn() -> None:
+    clock = Clock()
+    assert clock.level(1, told()) is Level.FULL
+    assert clock.level(1, told(states={"eu": "recovering"})) is Level.WITHDRAWN
+    assert clock.level(1, told()) is Level.FULL
+
+
 def test_a_region_whose_nodes_are_silent_is_withdrawn_and_comes_back_later_each_time() -> None:
     clock = Clock()
     clock.level(1, told("eu-0"), told("eu-1"))

@@ -46,7 +46,7 @@ class Store:
 
 def peer(region: str, origin: int, connection: int, applied: dict[int, int]) -> Any:
     """One that is connected, and has said how far it has each log."""
-    session = SimpleNamespace(connection=connection, hello=SimpleNamespace(applied=applied))
+    session = SimpleNamespace(connection=connection, state=None, hello=SimpleNamespace(applied=applied))
     return SimpleNamespace(region=region, origin=origin, receiver=SimpleNamespace(session=session), sender=None)
 
 

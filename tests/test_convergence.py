@@ -91,6 +91,7 @@ def test_all_that_was_acknowledged_before_the_proof_is_everywhere() -> None:
     found = region.prove()
     assert found == {
         "state": "done", "reason": "", "as_of_ms": NOW_MS - DRIFT_MS, "regions": ["ap", "eu", "us"], "keys_differed": 0,
+        "ended": 1,
     }  # fmt: skip
     assert region.asked == ["eu-0", "eu-1"]
     assert region.begun == [{FAR: 5}] * 2

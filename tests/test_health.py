@@ -235,9 +235,13 @@ def test_a_region_that_was_restarted_learns_that_it_isnt_back_yet(regions: int, 
     cluster.start("r1")
     cluster.run(30.0)
     assert cluster.states("r1") == {State.RECOVERING}
-    assert "r1" not in cluster.zone.serving(4)
+    for lag in (4.0, 9.0) * 3:
+        cluster.lags["r1", "0"] = lag
+        cluster.run(2.0)
+        assert "r1" not in cluster.zone.serving(4)
     cluster.lags["r1", "0"] = 0.0
     cluster.run(10.0)
+    assert cluster.zone.regions["r1"].ramp < 0.2
     assert cluster.states("r1") == {State.HEALTHY}
 
 
@@ -434,6 +438,11 @@ def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
             why = f"what was written in eu in the last {seconds:.0f} s, 198000 changes or more, may be missing"
             reasons = (why,) if late else ()
             assert node.found == (Finding.PARTIAL if late else Finding.WELL, reasons)
+        evidence.seconds = 600.0
+        for finding in (Finding.DOWN, Finding.WELL):
+            node.health.heard(trio.current_time(), Report("eu", "eu-0", True, finding, (), 0.0, {}, {}))
+            node.look()
+            assert node.found == (Finding.WELL, ()), "a region that comes back degrades no other one"
 
     trio.run(run)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.cluster.processes import HOST, REGIONS, environment, everwrite, running_lab
+from tests.cluster.processes import HOST, REGIONS, environment, everwrite, http_get, running_lab
 from tests.support import eventually, free_port
 
 
@@ -74,3 +74,23 @@ def test_clients_lose_nothing_when_a_region_dies(tmp_path: Path) -> None:
         assert "reads that missed what their session had written: 0" in told
         wrong = lab.command("failover", "nowhere", check=False)
         assert (wrong.returncode, "isn't one of several regions" in wrong.stderr) == (1, True)
+
+
+@pytest.mark.slow
+def test_a_region_is_back_once_it_has_what_a_dead_one_has_written_meanwhile(tmp_path: Path) -> None:
+    with running_lab(tmp_path, nodes=3) as lab:
+        writer, witness, away = REGIONS
+
+        def state(at: str) -> str:
+            regions = json.loads(http_get(lab.port(at, "http"), "/v1/health")[1])["regions"]
+            return next((each["state"] for each in regions if each["region"] == away), "unknown")
+
+        eventually(lambda: state(witness) == "healthy", seconds=90)
+        lab.command("kill", away)
+        eventually(lambda: state(witness) == "unhealthy")
+        lab.client(writer).set("meanwhile", "yes")
+        eventually(lambda: lab.client(witness).get("meanwhile") == b"yes")
+        lab.command("kill", writer)
+        lab.command("start", away)
+        eventually(lambda: state(witness) == state(away) == "healthy", seconds=180, what="it is back")
+        assert lab.client(away).get("meanwhile") == b"yes"

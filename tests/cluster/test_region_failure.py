@@ -60,6 +60,7 @@ def test_a_region_is_declared_failed_until_it_is_restored(tmp_path: Path) -> Non
             lab.command("kill", name)
             lab.command("start", name)
         eventually(lambda: states(lab, THIRD) == {"unhealthy"}, what="it stays so")
+        eventually(lambda: states(lab, FIRST) == {"healthy"}, what="the first one has caught up")
         region(lab, "fail", SECOND)
         refused = region(lab, "fail", FIRST, status=1)
         assert "no other region serves" in refused

@@ -47,6 +47,8 @@ def test_eight_regions_pass_changes_on_and_get_round_a_hub_that_is_gone(tmp_path
             return vias == {region: None if region == "us-east" else "us-east" for region in vias}
 
         eventually(has_hubs, seconds=30, what="ways by the hubs")
+        far = set(lab.regions) - {"apac", "oceania"}
+        eventually(lambda: all(peers_of(lab, region)["oceania"]["via"] for region in far), what="ways to oceania")
         before = {region: peer["received_changes"] for region, peer in peers_of(lab, "oceania").items()}
         write_and_wait(lab, "first", lab.regions)
         got = {region: peer["received_changes"] - before[region] for region, peer in peers_of(lab, "oceania").items()}
