@@ -4,7 +4,8 @@ python bench/failover.py
 python bench/failover.py --kills 5 --nodes 3 --output json
 
 Measured is for how long `everwrite dns` goes on sending clients there, and the longest time that the Python client,
-whose home it was, is without an answer.
+whose home it was, is without an answer; and the same for 50 Redis clients there that know only the name, and keep
+answers for their TTL.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import signal
 import statistics
 import tempfile
@@ -22,17 +24,18 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from processes import environment, running_lab
 
 from everwrite.client import Client
 from everwrite.errors import EverwriteError
+from tests.cluster.dns_clients import DnsClients
 from tests.cluster.name_server import running_name_server, serving
 from tests.cluster.processes import HOST, REGIONS, Lab
 from tests.support import eventually
 
 LOOK_SECONDS = 0.01
-# A region that has died several times has to be well for longer until it counts as that.
 BACK_SECONDS_MAX = 300
 BAR_WIDTH = 40
 BAR_SECONDS = 0.25
@@ -66,13 +69,16 @@ class Writer:
         self._thread.join()
 
 
-def kill(lab: Lab, region: str, port: int) -> tuple[float, float, int]:
-    """End a region: for how many seconds clients were sent there, and the one there had no answer; what failed."""
+def kill(lab: Lab, region: str, port: int) -> dict[str, float]:
+    """End a region: for how many seconds clients were sent there, and had no answer; what failed, and what is lost."""
     eventually(lambda: serving(port) == {*REGIONS}, seconds=BACK_SECONDS_MAX, what="all regions serve")
     pids = [node["pid"] for node in lab.status()["nodes"] if node["region"] == region]
-    writer = Writer(lab, region)
-    try:
-        eventually(lambda: len(writer.answered) > 10, what="the client is connected")
+    writer, named = Writer(lab, region), DnsClients(lab, port, region)
+    with ExitStack() as stack:
+        stack.callback(writer.end)
+        stack.enter_context(named.running())
+        eventually(lambda: len(writer.answered) > 10 and named.served(), what="the clients are connected")
+        time.sleep(1.0 + random.random())  # at any moment between two reports of health
         began = time.perf_counter()
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
@@ -80,12 +86,28 @@ def kill(lab: Lab, region: str, port: int) -> tuple[float, float, int]:
             time.sleep(LOOK_SECONDS)
         withdrawn = time.perf_counter() - began
         answers = len(writer.answered)
-        eventually(lambda: len(writer.answered) > answers + 1, what="the client has answers again")
-    finally:
-        writer.end()
+        eventually(lambda: len(writer.answered) > answers + 1 and named.served(outside=region), what="all have answers")
     lab.command("start", region)
-    silences = [after - before for before, after in pairwise(writer.answered) if after > began]
-    return withdrawn, max(silences), writer.failed
+    eventually(lambda: named.lost() == 0, what="all that was acknowledged is everywhere")
+
+    def silence(answered: Sequence[float]) -> float:
+        return max(after - before for before, after in pairwise(answered) if after > began)
+
+    return {
+        "withdrawn": withdrawn, "client": silence(writer.answered), "failed": writer.failed,
+        "named": max(map(silence, named.answered)), "acknowledged": len(named.acknowledged),
+        "anew": named.counts["anew"], "wrong": named.counts["wrong"],
+    }  # fmt: skip
+
+
+def kill_in_new_lab(folder: Path, region: str, nodes: int) -> dict[str, float]:
+    """A region that dies again and again would have to be well for minutes until it gets all its clients back."""
+    folder.mkdir()
+    near = ",".join(sorted(REGIONS, key=lambda name: name != region))
+    with running_lab(folder, wan=True, nodes=nodes) as lab:
+        sources = [f"{HOST}:{node['http_port']}" for node in lab.status()["nodes"]]
+        with running_name_server(folder, REGIONS, sources, f"--near=127.0.0.0/8={near}") as port:
+            return kill(lab, region, port)
 
 
 def shown(name: str, seconds: Sequence[float]) -> str:
@@ -111,22 +133,25 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=1, help="of each region")
     parser.add_argument("--output", choices=["text", "json"], default="text")
     arguments = parser.parse_args()
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="everwrite-bench-")))
-        lab = stack.enter_context(running_lab(folder, wan=True, nodes=arguments.nodes))
-        nodes = [f"{HOST}:{node['http_port']}" for node in lab.status()["nodes"]]
-        port = stack.enter_context(running_name_server(folder, REGIONS, nodes))
-        machine = environment(folder)
-        found = [kill(lab, REGIONS[number % len(REGIONS)], port) for number in range(arguments.kills)]
-    withdrawn, away, failed = zip(*found, strict=True)
-    result = {"environment": machine, "withdrawn": withdrawn, "client": away, "failed": failed}
+    with tempfile.TemporaryDirectory(prefix="everwrite-bench-") as folder:
+        result: dict[str, Any] = {"environment": environment(Path(folder))}
+        found = [
+            kill_in_new_lab(Path(folder, str(number)), REGIONS[number % len(REGIONS)], arguments.nodes)
+            for number in range(arguments.kills)
+        ]
+    result |= {name: [each[name] for each in found] for name in found[0]}
     if arguments.output == "json":
         print(json.dumps(result, indent=2))
         return
     print("; ".join(f"{name}: {value}" for name, value in result["environment"].items()))
-    print(f"\n{shown('out of the answers of the name server', withdrawn)}")
-    print(f"\n{shown('without an answer for the client', away)}")
-    print(f"\n{sum(failed)} calls of the client failed in {arguments.kills} kills")
+    print(f"\n{shown('out of the answers of the name server', result['withdrawn'])}")
+    print(f"\n{shown('without an answer for the client', result['client'])}")
+    print(f"\n{shown('without an answer for the slowest of those that go by the name', result['named'])}")
+    print(f"\n{sum(result['failed'])} calls of the client failed in {arguments.kills} kills")
+    print(
+        f"by the name: all {sum(result['acknowledged'])} acknowledged writes are everywhere, {sum(result['wrong'])} "
+        f"reads missed their session's write, {sum(result['anew'])} sessions were refused and began anew"
+    )
 
 
 if __name__ == "__main__":

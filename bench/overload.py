@@ -47,8 +47,8 @@ NORMAL_LOAD = 0.7
 SETTLE_SECONDS_MAX = 5.0
 RECOVERY_PART_MAX = 4  # of the time for each load
 RECOVERY_STEP_SECONDS = 0.5
-# More requests under way have to bring so many times as many answers to be worth while.
-GAIN = 1.1
+# The multiples of `Clients.busy` among which the best is looked for.
+BUSY_TIMES = (1, 2, 4, 8, 16)
 # How much of the clients' time a node may take before it gives a request up: the way back takes some, too.
 TOLD_PART = 0.8
 # Clients wait so much of their time for a free connection, or for room in a socket: who waited for all of it there
@@ -246,11 +246,8 @@ def most(clients: Clients, busy: int, seconds: float, pid: int) -> tuple[float, 
 
 
 def best_busy(clients: Clients, seconds: float, pid: int) -> int:
-    """With how many requests under way the node does most: the number is doubled as long as that brings more."""
-    busy, before = clients.busy, 0.0
-    while (rate := most(clients, busy, seconds, pid)[0]) >= GAIN * before:
-        busy, before = 2 * busy, rate
-    return busy if rate > before else busy // 2
+    """With how many requests under way the node does most."""
+    return max((clients.busy * times for times in BUSY_TIMES), key=lambda busy: most(clients, busy, seconds, pid)[0])
 
 
 def settle(clients: Clients, patience: float) -> None:

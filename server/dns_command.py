@@ -51,7 +51,7 @@ _OPTIONS: Final = {
 )  # fmt: skip
 @click.option("--weight", "weights", multiple=True, metavar="REGION=NUMBER", help="Its share of clients; 0: none.")
 @click.option("--name-server", "servers", multiple=True, metavar="NAME", help="A name of this server, for NS and SOA.")
-@click.option("--ttl", type=click.IntRange(0, 86400), default=5, show_default=True, help="Seconds an answer is kept.")
+@click.option("--ttl", type=click.IntRange(0, 86400), default=1, show_default=True, help="Seconds an answer is kept.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option("--port", type=click.IntRange(0, 65535), default=5353, show_default=True, help="Port, for UDP and TCP.")
 @click.option(

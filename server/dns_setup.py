@@ -31,7 +31,7 @@ def zone_of(
     near: Sequence[str] = (),
     weights: Sequence[str] = (),
     servers: Sequence[str] = (),
-    ttl: int = 5,
+    ttl: int = 1,
     places: Sequence[str] = (),
     geoip: Path | None = None,
 ) -> Zone:

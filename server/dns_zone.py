@@ -84,7 +84,7 @@ class Zone:
     regions: Mapping[str, Region]
     near: Mapping[Network, Sequence[str]] = field(default_factory=dict)
     servers: tuple[str, ...] = ()
-    ttl: int = 5
+    ttl: int = 1
     serial: int = 1
     version: int = 0
     map: Map = NOWHERE

@@ -156,7 +156,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             extra={"allowed": "a list of texts like REGION=53.3,-6.3"},
         ),
     ] = ()
-    ttl: Annotated[int, msgspec.Meta(ge=0, le=86400, description="Seconds that clients keep an answer.")] = 5
+    ttl: Annotated[int, msgspec.Meta(ge=0, le=86400, description="Seconds that clients keep an answer.")] = 1
     host: Annotated[
         str,
         msgspec.Meta(description="Address of this listener.", extra={"allowed": "a host name or an IP address"}),

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
+from tests.cluster.dns_clients import DnsClients
+from tests.cluster.name_server import running_name_server, serving
 from tests.cluster.processes import HOST, REGIONS, environment, everwrite, http_get, running_lab
 from tests.support import eventually, free_port
 
@@ -94,3 +96,20 @@ def test_a_region_is_back_once_it_has_what_a_dead_one_has_written_meanwhile(tmp_
         lab.command("start", away)
         eventually(lambda: state(witness) == state(away) == "healthy", seconds=180, what="it is back")
         assert lab.client(away).get("meanwhile") == b"yes"
+
+
+@pytest.mark.slow
+def test_clients_that_know_only_a_name_lose_nothing_when_their_region_dies(tmp_path: Path) -> None:
+    with running_lab(tmp_path, wan=True) as lab:
+        nodes = [f"{HOST}:{node['http_port']}" for node in lab.status()["nodes"]]
+        with running_name_server(tmp_path, REGIONS, nodes, f"--near=127.0.0.0/8={','.join(REGIONS)}") as port:
+            eventually(lambda: serving(port) == {*REGIONS})
+            clients = DnsClients(lab, port, "key")
+            with clients.running():
+                eventually(clients.served)
+                home = clients.regions[0]
+                lab.command("kill", home)
+                eventually(lambda: clients.served(outside=home), what="all are served elsewhere")
+        lab.command("start", home)
+        eventually(lambda: clients.lost() == 0, what="all that was acknowledged is everywhere")
+        assert not clients.counts["wrong"]
