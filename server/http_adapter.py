@@ -117,7 +117,7 @@ class HttpServer:
         """Accept and serve until `drain` or cancellation; the listeners are closed at the end."""
         async with trio.open_nursery() as connections:
             async with trio.open_nursery() as acceptors:
-                acceptors.start_soon(self.lobby.run)
+                await acceptors.start(self.lobby.run)
                 for listener in listeners:
                     acceptors.start_soon(self._accept, listener, connections)
                 task_status.started()

@@ -27,10 +27,11 @@ class Lobby:
         self._poller: select.epoll | None = None
         self._waiting: dict[int, tuple[trio.lowlevel.Task, Callable[[], bool]]] = {}
 
-    async def run(self) -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Look at those who wait, until cancelled; after that they wait by themselves."""
         with select.epoll() as poller:
             self._poller = poller
+            task_status.started()
             try:
                 while True:
                     await trio.lowlevel.wait_readable(poller)
