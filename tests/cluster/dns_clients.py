@@ -20,7 +20,7 @@ __all__ = ["DnsClients"]
 
 CONNECTIONS: Final = 50
 PAUSE_SECONDS: Final = 0.2
-# How long a read waits for what its session has seen; a node would by itself for `request_timeout_ms`.
+# How long a command waits for what its session has seen; a node would by itself for `request_timeout_ms`.
 DEADLINE_MS: Final = 500
 
 
@@ -68,9 +68,9 @@ class DnsClients:
                 kept_until = time.perf_counter() + ttl
             try:
                 with closing(client(self._lab.port(region, node=number % self._lab.nodes))) as there:
+                    there.execute_command("EW.DEADLINE", DEADLINE_MS, "EACH")
                     there.execute_command("EW.TOKEN", token)
                     while not self._over.is_set():
-                        there.execute_command("EW.DEADLINE", DEADLINE_MS)
                         if last is not None and there.get(last) != last:
                             self.counts["wrong"] += 1
                         there.set(key := next(keys), key)
