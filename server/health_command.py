@@ -61,6 +61,9 @@ def _tell_event(event: Any, output: str) -> None:
         click.echo(json.dumps(event))
         return
     why = "; ".join(event["reasons"]) or event["signal"]
+    if "missed" in event:  # no change of its state
+        click.echo(f"{shown_time(event['at_ms'])} {event['region']}: {event['signal']}: {why}")
+        return
     lag, behind = event.get("lag_seconds") or 0.0, ""
     # One that was heard a moment ago still sends what it has.
     if lag >= HEARD_SECONDS:
