@@ -3,23 +3,32 @@
 Each hello says how far its sender has every log, also those of nodes that this one can't reach. It has caught up with
 the sender once it has come as far itself. What nobody sends it, since whoever wrote it is out of reach, others hold all
 the same: then this node compares what it holds with theirs, which brings it what it lacks.
+
+Vectors say what a node should hold, digests what it does: one whose region was down compares these, too (`Agreement`).
 """
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from everwrite.clock import merge
+from everwrite.server.repairs import Repairs
 from everwrite.server.replicated_store import ReplicatedStore
 from everwrite.server.replication import Replicator
 from everwrite.server.reports import origin_names
 from everwrite.server.session import State
 
-__all__ = ["Arrears"]
+__all__ = ["Agreement", "Arrears"]
+
+logger = logging.getLogger("everwrite.health")
 
 # What hasn't come any further for so long nobody sends.
 STUCK_SECONDS: Final = 5.0
+# Others may be unable to compare, as with a full disk: that mustn't keep a region out of service for ever.
+PATIENCE_SECONDS: Final = 120.0
 
 
 class Arrears:
@@ -93,3 +102,46 @@ class Arrears:
         if not self._repeated:
             self._brought = merge(self._brought, *self._awaited.values())
             self._awaited, self._come_at = {}, now
+
+
+class Agreement:
+    """One comparison by Merkle digests with all others, each time that this node's region recovers.
+
+    What differs is joined on the way. `compare` begins `comparison`; False: it can't now.
+    """
+
+    def __init__(self, comparison: Repairs, compare: Callable[[], bool]) -> None:
+        self._comparison = comparison
+        self._compare = compare
+        self._awaited = self._owed = self._begun = False
+        # The fewest partitions that were ever left this time, and since when.
+        self._left = math.inf
+        self._left_at = 0.0
+
+    def look(self, now: float, *, awaited: bool, level: bool) -> bool:
+        """See to the comparison; whether it is yet to end.
+
+        `awaited`: the region counts as recovering for others. `level`: the logs have brought what they can; a
+        comparison before that would fetch it all a second time.
+        """
+        if awaited != self._awaited:
+            self._awaited = self._owed = awaited
+            self._begun, self._left, self._left_at = False, math.inf, now
+        if not self._owed:
+            return False
+        comparison = self._comparison
+        if self._begun and not comparison.running:
+            self._begun, self._owed = False, bool(comparison.broken_off())
+        elif self._begun and comparison.left < self._left:
+            self._left, self._left_at = comparison.left, now
+        elif not self._begun and not level:
+            self._left_at = now
+        elif now - self._left_at >= PATIENCE_SECONDS:
+            logger.warning(
+                "the comparison with the others hasn't got on for %.0f s: the region comes back without it; "
+                "`everwrite repair` shows with whom it fails [event=comparison_given_up]", PATIENCE_SECONDS,
+            )  # fmt: skip
+            self._owed = False
+        elif not self._begun:
+            self._begun = self._compare()
+        return self._owed

@@ -49,6 +49,10 @@ _OPTIONS: Final = {
     "--place", "places", multiple=True, metavar="REGION=LATITUDE,LONGITUDE",
     help="Where a region is for --geoip, in degrees north and east, as eu-west=53.3,-6.3.",
 )  # fmt: skip
+@click.option(
+    "--by-latency", is_flag=True,
+    help="Send clients whose place isn't known to the region whose --node answers this server soonest.",
+)  # fmt: skip
 @click.option("--weight", "weights", multiple=True, metavar="REGION=NUMBER", help="Its share of clients; 0: none.")
 @click.option("--name-server", "servers", multiple=True, metavar="NAME", help="A name of this server, for NS and SOA.")
 @click.option("--ttl", type=click.IntRange(0, 86400), default=1, show_default=True, help="Seconds an answer is kept.")
@@ -65,6 +69,7 @@ def dns(
     near: tuple[str, ...],
     geoip: Path | None,
     places: tuple[str, ...],
+    by_latency: bool,
     weights: tuple[str, ...],
     servers: tuple[str, ...],
     ttl: int,
@@ -86,8 +91,9 @@ def dns(
 
     try:
         served = zone_of(
-            zone, regions, near=near, weights=weights, servers=servers, ttl=ttl, places=places, geoip=geoip
-        )
+            zone, regions, near=near, weights=weights, servers=servers, ttl=ttl, places=places, geoip=geoip,
+            by_latency=by_latency,
+        )  # fmt: skip
     except ZoneError as error:
         raise click.BadParameter(str(error), param_hint=_OPTIONS[error.part]) from None
     try:

@@ -11,6 +11,7 @@ import trio
 from everwrite.server.asking import ANSWER_SECONDS, ask
 from everwrite.server.dns_zone import Zone
 from everwrite.server.health import RAMP_SECONDS, ramp
+from everwrite.server.places import RoundTrips
 from everwrite.server.serving import States, View, is_drained, most_say
 
 __all__ = ["UNHEARD", "Hearing", "Source", "View", "told_by", "view_of"]
@@ -24,6 +25,9 @@ STALE_SECONDS: Final = 30.0
 UNHEARD: Final = "unheard"
 # By so much the share of a region that has come back grows at a time: with each step all replies are made anew.
 RAMP_STEP: Final = 0.05
+# A region takes another one's clients once its round trip is shorter by this part, and these seconds: not by jitter.
+FASTER_PART: Final = 0.2
+FASTER_SECONDS: Final = 0.002
 
 Source = Callable[[], Awaitable[View]]
 
@@ -31,10 +35,15 @@ Source = Callable[[], Awaitable[View]]
 class Hearing:
     """Asks `sources` again and again how the regions are, and has `zone` go by it.
 
-    A source raises OSError or ValueError when it has nothing to say.
+    A source raises OSError or ValueError when it has nothing to say. `round_trip` gives the seconds to a region and
+    back, None where they aren't known; without it they are how long the region's sources take.
     """
 
-    def __init__(self, zone: Zone, sources: Sequence[Source]) -> None:
+    def __init__(
+        self, zone: Zone, sources: Sequence[Source], round_trip: Callable[[str], float | None] | None = None
+    ) -> None:
+        self._took = RoundTrips()
+        self._round_trip = round_trip or self._took.seconds
         self._zone = zone
         self._sources = sources
         self._told: dict[int, tuple[float, View]] = {}
@@ -49,7 +58,9 @@ class Hearing:
         while True:
             asked = trio.current_time()
             try:
-                self.heard(asked, number, await source())
+                view = await source()
+                self._took.add(view.region, trio.current_time() - asked)
+                self.heard(asked, number, view)
             except (OSError, ValueError) as error:
                 logger.debug("a source says nothing: %s", error)
             self.note(trio.current_time())
@@ -87,6 +98,23 @@ class Hearing:
                 if seconds >= RAMP_SECONDS or abs(ramp(seconds) - region.ramp) >= RAMP_STEP:
                     region.back_seconds = seconds
                     self._zone.version += 1
+        if self._zone.by_latency:
+            self._rank()
+
+    def _rank(self) -> None:
+        zone = self._zone
+        seconds = {name: took for name in zone.regions if (took := self._round_trip(name)) is not None}
+        left = list(dict.fromkeys((*zone.fastest, *sorted(seconds, key=seconds.__getitem__))))
+        order = []
+        while left:
+            least = min(seconds[name] for name in left)
+            order.append(next(name for name in left if seconds[name] * (1 - FASTER_PART) <= least + FASTER_SECONDS))
+            left.remove(order[-1])
+        if tuple(order) != zone.fastest:
+            shown = ", ".join(f"{name} {seconds[name] * 1000:.0f} ms" for name in order)
+            logger.info("regions by latency: %s [event=regions_ranked]", shown)
+            zone.fastest = tuple(order)
+            zone.changed()
 
 
 def _plainly(states: States, meant: Mapping[str, str]) -> States:

@@ -33,6 +33,7 @@ class NodeNames:
             ttl=config.ttl,
             places=config.places,
             geoip=config.geoip,
+            by_latency=config.by_latency,
         )
         self._geoip = GeoFile(zone, config.geoip, strict=False) if config.geoip is not None else None
         self._health = health
@@ -40,7 +41,7 @@ class NodeNames:
         configuration.followers.append(self._weigh)
         self._weigh(configuration.document.settings)
         self._server = NameServer(zone)
-        self._hearing = Hearing(zone, [self._view])
+        self._hearing = Hearing(zone, [self._view], health.round_trip)
         self.port = self._server.listen(config.host, config.port)
         self.close = self._server.close
 

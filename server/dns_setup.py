@@ -34,12 +34,14 @@ def zone_of(
     ttl: int = 1,
     places: Sequence[str] = (),
     geoip: Path | None = None,
+    by_latency: bool = False,
 ) -> Zone:
     """The zone of this name. Raises ZoneError.
 
     `regions`: REGION=ADDRESS[,ADDRESS] each; `near`: NETWORK=REGION[,REGION], where instead of a network there
     may be country:DE or continent:EU; `weights`: REGION=NUMBER; `servers`: names of the name servers; `places`:
-    REGION=LATITUDE,LONGITUDE; `geoip`: the file that says where clients are, which isn't read here.
+    REGION=LATITUDE,LONGITUDE; `geoip`: the file that says where clients are, which isn't read here; `by_latency`: see
+    `Zone`.
     """
     named = [text.partition("=")[0] for text in regions]
     for part, names in (("zone", [zone]), ("servers", servers), ("regions", named)):
@@ -81,7 +83,7 @@ def zone_of(
         raise ZoneError(part, "where clients are is known only by a file with their places (geoip)")
     if geoip is not None and not told:
         raise ZoneError("geoip", "it tells nothing without the places of the regions, as eu-west=53.3,-6.3")
-    return Zone(zone.strip("."), known, nearest, tuple(servers), ttl, map=told)
+    return Zone(zone.strip("."), known, nearest, tuple(servers), ttl, map=told, by_latency=by_latency)
 
 
 def _places(given: Sequence[str], regions: dict[str, Region]) -> dict[str, Place]:

@@ -77,7 +77,8 @@ class Zone:
     `near`: the regions that are nearest to the clients of a network, the nearest first; it never changes. `servers`:
     names of the name servers. `serial`: raised when the state of a region changes. `version`: raised with each change
     of a region, so that others know how long `replies` hold. `map`: where the regions are; `places`: how near they are
-    by that, where `near` says nothing.
+    by that, where `near` says nothing. `by_latency`: where neither does, clients go to the `fastest` regions, those
+    that answer this server soonest.
     """
 
     name: str
@@ -89,6 +90,8 @@ class Zone:
     version: int = 0
     map: Map = NOWHERE
     places: Places | None = None
+    by_latency: bool = False
+    fastest: tuple[str, ...] = ()
     wire: bytes = field(init=False)  # its name as packets have it, in lower case
     _near: Prefixes[Sequence[str]] = field(init=False)
     _authority: tuple[int, Data | None] = field(init=False, default=(0, None))  # with the serial that it has
@@ -208,7 +211,7 @@ class Zone:
         return self.places.nearest(address)[0] if self.places is not None else ()
 
     def _shares(self, nearest: Sequence[str], version: int) -> dict[str, float]:
-        serving = self.serving(version)
+        serving, nearest = self.serving(version), nearest or self.fastest
         shares, left = dict.fromkeys(serving, 0.0), 1.0
         for name in nearest:
             if name in serving:

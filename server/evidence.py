@@ -8,7 +8,7 @@ from collections.abc import Callable
 import trio
 
 import everwrite
-from everwrite.server.arrears import Arrears
+from everwrite.server.arrears import Agreement, Arrears
 from everwrite.server.receiver import Receiver
 from everwrite.server.replication import Replicator
 from everwrite.server.ring import quorum_of
@@ -25,6 +25,7 @@ class LocalEvidence:
         self._store = store
         self._replicator = replicator
         self._arrears = Arrears(store, replicator, compare)
+        self._agreement = Agreement(replicator.filling.catching_up, compare)
         # By region, when it was last connected, and by how many seconds and changes this node was behind it then.
         self._behind: dict[str, tuple[float, float, int]] = {}
 
@@ -73,6 +74,10 @@ class LocalEvidence:
     def lacks(self) -> tuple[str, ...]:
         """See to it that the node gets all that others had when it met them; where that was written which it lacks."""
         return self._arrears.look(trio.current_time()) if self.stores else ()
+
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
+        """See `Agreement.look`."""
+        return self.stores and self._agreement.look(trio.current_time(), awaited=awaited, level=level)
 
     def behind(self) -> dict[str, tuple[float, int]]:
         """By how many seconds and changes the node is behind each other region, by the last word from there.

@@ -119,8 +119,9 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     clients; `behind`: by how many seconds and changes it is behind each region; `away`: the nodes of its own region
     that it doesn't reach; `elsewhere`: where clients reach those of other regions, by region and node, for who has no
     links with these; `lacks`: the regions of which it is yet to get what others had when it met them; `returning`: the
-    regions that were down and say so of themselves, or that they are behind. Nodes of earlier versions don't say the
-    last six."""
+    regions that were down and say so of themselves, or that they are behind; `recovering`: the other regions that count
+    as that for it; `comparing`: it is yet to compare what it holds with the others, as its own region does for them.
+    Nodes of earlier versions don't say the last eight."""
 
     region: str
     node: str
@@ -136,14 +137,17 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     elsewhere: dict[str, dict[str, str]] = {}
     lacks: tuple[str, ...] = ()
     returning: tuple[str, ...] = ()
+    recovering: tuple[str, ...] = ()
+    comparing: bool = False
 
     @property
     def awaits(self) -> str:
         """What it has to get before it is back after a failure, in words; empty: nothing."""
         if self.lacks:
             return f"it is yet to get what was written in {' and '.join(self.lacks)}"
-        late = self.lag_seconds > BEHIND_SECONDS
-        return f"it is {self.lag_seconds:.0f} s behind, and is back at {BEHIND_SECONDS:.0f} s" if late else ""
+        if self.lag_seconds > BEHIND_SECONDS:
+            return f"it is {self.lag_seconds:.0f} s behind, and is back at {BEHIND_SECONDS:.0f} s"
+        return "it is comparing what it holds with the others" if self.comparing else ""
 
 
 class Transition(NamedTuple):
@@ -246,6 +250,15 @@ class Health:
         """The regions that were down, and of which a node says that it has yet to get something."""
         away = sorted(region for region, state in self.states().items() if state in _AWAY)
         return tuple(region for region in away if self._awaits(now, region))
+
+    def recovering(self) -> tuple[str, ...]:
+        """The other regions that count as recovering, for this node's report."""
+        states = self.states().items()
+        return tuple(sorted(name for name, state in states if state is State.RECOVERING and name != self._own[0]))
+
+    def is_awaited(self, now: float) -> bool:
+        """Whether this node's region counts as recovering in another one."""
+        return any(self._own[0] in each.recovering for name in self._standings for each in self.fresh(now, name))
 
     def _awaits(self, now: float, region: str) -> bool:
         return any(each.awaits for each in self.fresh(now, region))

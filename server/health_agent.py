@@ -24,6 +24,7 @@ from everwrite.errors import EverwriteError
 from everwrite.server.alerts import Alerts
 from everwrite.server.failures import Failure, counting
 from everwrite.server.health import (
+    BEHIND_SECONDS,
     EVENTS_MAX,
     FIRST_SECONDS,
     LATE_SECONDS,
@@ -91,6 +92,10 @@ class Evidence(Protocol):
 
     def lacks(self) -> tuple[str, ...]:
         """The regions of which it is yet to get what others had when it met them; it sees to that."""
+        ...
+
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
+        """Whether it is yet to compare what it holds with the others; it sees to that. See `arrears.Agreement`."""
         ...
 
     def away(self) -> tuple[str, ...]:
@@ -211,6 +216,7 @@ class HealthAgent:
         self._late = set[str]()  # the regions that it is far behind
         self._down_at: dict[str, float] = {}  # when it last found each down
         self._lacks: tuple[str, ...] = ()  # see `Report`
+        self._comparing = False
         self.telling = Telling(cluster, (region, node), self.health, alerts)
         self._nursery: trio.Nursery | None = None
         # What others were told last, and when; by whether they hold data.
@@ -229,6 +235,8 @@ class HealthAgent:
         """Note how all are now, and ask others how they are."""
         now, regions = trio.current_time(), self._regions()
         self._lacks = self._evidence.lacks()
+        level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
+        self._comparing = self._evidence.comparing(awaited=self.health.is_awaited(now), level=level)
         report = self._report(now)
         self.found = report.finding, report.reasons
         self.health.heard(now, report)
@@ -273,7 +281,7 @@ class HealthAgent:
             max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
             self._evidence.away(), self._elsewhere(now) if elsewhere else {}, self._lacks,
-            self.health.returning(now),
+            self.health.returning(now), self.health.recovering(), self._comparing,
         )  # fmt: skip
 
     def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
@@ -326,6 +334,10 @@ class HealthAgent:
             answer = msgspec.msgpack.encode(self._report(now, elsewhere=not stores))
             self._answers[stores] = now, answer
         return answer
+
+    def round_trip(self, region: str) -> float | None:
+        """Seconds to a region and back, 0 to this node's own; None: it has never answered."""
+        return 0.0 if region == self._region else self._round_trips.seconds(region)
 
     def places(self) -> list[Place]:
         """The nodes that clients can ask, by region and name, as far as they are known."""

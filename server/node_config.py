@@ -156,6 +156,9 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             extra={"allowed": "a list of texts like REGION=53.3,-6.3"},
         ),
     ] = ()
+    by_latency: Annotated[
+        bool, msgspec.Meta(description="Send clients whose place isn't known to the region that answers here soonest.")
+    ] = False
     ttl: Annotated[int, msgspec.Meta(ge=0, le=86400, description="Seconds that clients keep an answer.")] = 1
     host: Annotated[
         str,
@@ -393,8 +396,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         msgspec.Meta(
             ge=0,
             le=1 << 40,
-            description="Bytes of its log that this node sends a second to each node of another region, on the "
-            "average; 0: as many as the link takes.",
+            description="Bytes of its log and of repairs that this node sends a second to each node of another "
+            "region, on the average; repairs take half at most. 0: as many as the link takes.",
         ),
     ] = 0
     anti_entropy_seconds: Annotated[

@@ -9,6 +9,7 @@ Invariants:
 - What takes long is done in portions, one in `PORTION_INTERVAL` whatever else happens, so that requests and heartbeats
   get their turn in between and have most of the time; fewer while requests are slow (`pace`).
 - What is sent and received, both sides together, is at most `reconcile_bytes_per_second` on the average.
+- What is sent to a peer takes at most `LINK_SHARE` of `link_bytes_per_second`, and the log gets that much less.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -26,9 +27,11 @@ from everwrite.reconcile import Initiator, Reconciled, Responder
 from everwrite.reconcile_messages import Root, decode_message
 from everwrite.server.effects import Effect, Log, SendFrame
 from everwrite.server.messages import Reconcile, Reconciling
+from everwrite.server.peer import Peer
 from everwrite.server.receiver import Receiver
 from everwrite.server.repair_pace import RepairPace
 from everwrite.server.sender import Sender
+from everwrite.server.session import Identity
 from everwrite.server.settings import ReplicationSettings
 from everwrite.store import Store
 
@@ -38,6 +41,8 @@ __all__ = ["Reconciliations"]
 ANSWER_SECONDS: Final = 600.0
 # From the beginning of one portion to the next. Most take less than half a millisecond.
 PORTION_INTERVAL: Final = 0.002
+# A log that is far behind mustn't keep a repair waiting, nor the other way round.
+LINK_SHARE: Final = 0.5
 
 Done = Callable[[float, Reconciled | None], None]
 
@@ -80,6 +85,7 @@ class Reconciliations:
     def __init__(
         self,
         store: Store | None,
+        peers: Iterable[Peer],
         settings: ReplicationSettings,
         emit: Callable[[Effect], None],
         guard: Callable[[float, Receiver | Sender, Callable[[], None]], None],
@@ -97,6 +103,7 @@ class Reconciliations:
         self.keys = 0
         self.uncommitted = False  # something was joined that no commit covers yet
         self._store = store
+        self._peers = peers
         self._settings = settings
         self._emit = emit
         self._guard = guard
@@ -107,6 +114,7 @@ class Reconciliations:
         self._work_at = float("-inf")  # no portion before that
         self._outgoing: deque[tuple[Receiver | Sender, Reconcile | Reconciling]] = deque()
         self._free_at = float("-inf")
+        self._link_free_at: dict[Identity | None, float] = {}
         self._next_number = 1
 
     def __len__(self) -> int:
@@ -238,8 +246,7 @@ class Reconciliations:
             return None
         times = [each.deadline for each in self._waiting.values()]
         times += [each.deadline for each in self._asking.values()]
-        if self._outgoing:
-            times.append(self._free_at)
+        times += [self._sendable_at(link) for link, _ in self._outgoing]
         if self._working:
             times.append(self._work_at)
         return min(times, default=None)
@@ -305,11 +312,25 @@ class Reconciliations:
         self._send(now)
 
     def _send(self, now: float) -> None:
-        while self._outgoing and self._free_at <= now:
+        for _ in range(len(self._outgoing)):
             link, message = self._outgoing.popleft()
+            if self._sendable_at(link) > now:
+                self._outgoing.append((link, message))
+                continue
             frame = link.session.encode(message)
             self._charge(now, len(frame))
+            self._charge_link(now, link, len(frame))
             self._emit(SendFrame(link.session.connection, frame))
+
+    def _sendable_at(self, link: Receiver | Sender) -> float:
+        return max(self._free_at, self._link_free_at.get(link.session.identity, -math.inf))
+
+    def _charge_link(self, now: float, link: Receiver | Sender, size: int) -> None:
+        if rate := link.settings.link_bytes_per_second:
+            self._link_free_at[link.session.identity] = now + size / (rate * LINK_SHARE)
+            for peer in self._peers:
+                if peer.sender is not None and link in (peer.sender, peer.receiver):
+                    peer.sender.charge(now, size)
 
     def _charge(self, now: float, size: int) -> None:
         self.bytes += size

@@ -70,6 +70,11 @@ class Repairs:
         there = {called(self._own.region, peer) for peer in self._there()}
         return any(each.left and name in there for name, each in self._comparisons.items())
 
+    @property
+    def left(self) -> int:
+        """How many partitions are yet to be compared, with all nodes together."""
+        return sum(len(each.left) for each in self._comparisons.values())
+
     def due(self, name: str) -> set[int]:
         """What is yet to be compared with a node."""
         comparison = self._comparisons.get(name)

@@ -82,7 +82,7 @@ class Replicator:
         self.region = Region(store, self.membership, self.settings, self._emit)
         self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region)
-        reconciliations = Reconciliations(setup.database, self.settings, self._emit, self._guard)
+        reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
         self.filling = Filling(store, self.membership, self.region, self._reporter, reconciliations, self.settings, rng)
         parts = (self._gateways, self._relays, self.forwards, self.filling, self.membership, self.watching)
         self.handlers: list[Callable[[float, Receiver | Sender, Message], bool]] = [part.handle for part in parts]

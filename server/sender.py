@@ -249,6 +249,11 @@ class Sender:
                 self.flush_at = now
         return [frame]
 
+    def charge(self, now: float, size: int) -> None:
+        """So many bytes go to the peer: where the link has a limit the next batch waits for as long as they take."""
+        if self.settings.link_bytes_per_second:
+            self._paced_until = max(now, self._paced_until) + size / self.settings.link_bytes_per_second
+
     def heartbeat(self, complete: bool, reaches: tuple[str, ...] = ()) -> bytes:
         """The frame of a heartbeat; see `Heartbeat`."""
         store = self._store
@@ -417,8 +422,7 @@ class Sender:
     def _batch(self, now: float, data: bytes, changes: int, last_timestamp: int) -> bytes:
         self._sequence += 1
         frame = self.session.encode(Batch(self._sequence, changes, last_timestamp, data))
-        if self.settings.link_bytes_per_second:
-            self._paced_until = max(now, self._paced_until) + len(frame) / self.settings.link_bytes_per_second
+        self.charge(now, len(frame))
         since = self._waiting_since if self._waiting_since is not None else now
         self._unacked.append(_Sent(self._sequence, len(frame), changes, since, now))
         self.unacked_bytes += len(frame)

@@ -18,7 +18,7 @@ class ReplicationSettings:
     batch_bytes_max: int = 1 << 20
     window_bytes: int = 4 << 20
     coalesce_bytes: int = 16 << 20  # of the log that a peer lacks: then states go to it if they are much less
-    link_bytes_per_second: int = 0  # of batches to a node of another region, on the average; 0: no limit
+    link_bytes_per_second: int = 0  # of log and repairs to a node of another region, on the average; 0: no limit
     heartbeat_interval: float = 1.0
     dead_after: float = 5.0
     dial_timeout: float = 5.0

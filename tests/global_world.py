@@ -179,7 +179,7 @@ class WorldNode:
 
         async def ask() -> None:
             await self.world.travel(self.node, name)
-            outcome = await self.world.nodes[name].serve(kind, payload, seconds)
+            outcome = await self.world.nodes[name].serve(kind, payload, max(0.001, seconds))  # as `Remote` does
             await self.world.travel(name, self.node)
             now = trio.current_time()
             if kind in TIMED:

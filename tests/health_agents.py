@@ -38,6 +38,9 @@ class FakeEvidence:
     def lacks(self) -> tuple[str, ...]:
         return ()
 
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
+        return False
+
     def away(self) -> tuple[str, ...]:
         return ()
 

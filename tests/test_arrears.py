@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from everwrite.server.arrears import Arrears
+from everwrite.server.arrears import PATIENCE_SECONDS, Agreement, Arrears
 
 OWN, US, EU = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
 
@@ -18,6 +18,8 @@ class Comparison:
     def __init__(self) -> None:
         self.begun = 0
         self.running = False
+        self.left = 256
+        self.gone = frozenset[str]()
 
     def begin(self) -> bool:
         self.begun += 1
@@ -25,7 +27,7 @@ class Comparison:
         return True
 
     def broken_off(self) -> frozenset[str]:
-        return frozenset()
+        return self.gone
 
 
 class Store:
@@ -92,3 +94,37 @@ def test_a_node_doesnt_wait_for_those_that_only_its_gateway_can_compare_with() -
     follower = peer("eu", EU, 2, {US: 90})
     follower.sender, follower.receiver = follower.receiver, None
     assert arrears([follower])[0].look(0.0) == ()
+
+
+def agreement() -> tuple[Agreement, Comparison]:
+    comparison = Comparison()
+    return Agreement(comparison, comparison.begin), comparison  # type: ignore[arg-type]
+
+
+def test_digests_are_compared_once_for_each_recovery_and_after_the_logs() -> None:
+    node, comparison = agreement()
+    for before, at in enumerate((0.0, 5000.0)):
+        assert not node.look(at, awaited=False, level=True)
+        assert all(node.look(at + seconds, awaited=True, level=False) for seconds in (1, 1000))
+        assert comparison.begun == before
+        assert all(node.look(at + seconds, awaited=True, level=True) for seconds in (1001, 1002, 1003))
+        comparison.running = False
+        assert not any(node.look(at + seconds, awaited=True, level=True) for seconds in (1004, 1005))
+        assert comparison.begun == before + 1
+
+
+def test_a_comparison_that_was_broken_off_is_made_again() -> None:
+    node, comparison = agreement()
+    assert node.look(0.0, awaited=True, level=True)
+    comparison.running, comparison.gone = False, frozenset({"eu"})
+    assert all(node.look(at, awaited=True, level=True) for at in (1.0, 2.0))
+    assert comparison.begun == 2
+
+
+def test_a_comparison_is_waited_for_as_long_as_it_gets_on() -> None:
+    node, comparison = agreement()
+    for step in range(5):
+        comparison.left -= 16
+        assert node.look(step * PATIENCE_SECONDS, awaited=True, level=True)
+    assert node.look(4.9 * PATIENCE_SECONDS, awaited=True, level=True)
+    assert not node.look(5 * PATIENCE_SECONDS, awaited=True, level=True)

@@ -8,6 +8,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from ipaddress import ip_address, ip_network
 from random import Random
@@ -321,6 +322,37 @@ def test_it_serves_packets_and_connections_by_what_nodes_tell() -> None:
 
     with nodes_that_tell(states) as node:
         trio.run(run, node)
+
+
+async def _goes_by_latency() -> None:
+    zone, took = make_zone(), {"us": 0.08, "eu": 0.05, "apac": 0.2}
+    zone.by_latency = True
+    states, kept = dict.fromkeys(took, ("healthy", 100.0)), KeptReplies(zone, Random(1))
+
+    async def source(region: str) -> View:
+        await trio.sleep(took[region])
+        return View(region, dict(states))
+
+    async def sent_to(client: str = str(CLIENT)) -> set[str]:
+        await trio.sleep(20)
+        replies = (kept.answer(bytes(DNSRecord.question(NAME).pack()), client, udp=True) for _ in range(20))
+        return {addresses(DNSRecord.parse(reply))[0] for reply in replies}
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Hearing(zone, [partial(source, region) for region in took]).run)
+        assert await sent_to() == {"192.0.2.2"}
+        assert await sent_to("203.0.113.9") == {"192.0.2.3"}, "what the table says comes first"
+        took["eu"] = 0.09
+        assert await sent_to() == {"192.0.2.2"}, "not for so little"
+        took["eu"] = 0.15
+        assert await sent_to() == {"192.0.2.1"}
+        states["us"] = "unhealthy", 1.0
+        assert await sent_to() == {"192.0.2.2"}
+        nursery.cancel_scope.cancel()
+
+
+def test_clients_of_no_known_place_go_to_the_region_that_answers_soonest() -> None:
+    trio.run(_goes_by_latency, clock=MockClock(autojump_threshold=0))
 
 
 def test_a_region_has_one_vote_however_many_nodes_it_has() -> None:

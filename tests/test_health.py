@@ -515,6 +515,10 @@ def peer_that(*, idle: bool, refuses: bool) -> Any:
 def test_whose_clock_is_wrong_is_what_most_say(others: tuple[int, int], wrong: int) -> None:
     differ, agree = others
     peers = [peer_that(idle=True, refuses=True)] * differ + [peer_that(idle=False, refuses=False)] * agree
-    replicator: Any = SimpleNamespace(peers=peers, region=SimpleNamespace(statistics=lambda: {"recovering": 0}))
+    replicator: Any = SimpleNamespace(
+        filling=SimpleNamespace(catching_up=None),
+        peers=peers,
+        region=SimpleNamespace(statistics=lambda: {"recovering": 0}),
+    )
     store: Any = SimpleNamespace(read_only_because=None)
     assert len(LocalEvidence(store, replicator).reasons()) == wrong

@@ -10,11 +10,13 @@ import pytest
 import everwrite
 from everwrite.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
+from everwrite.server.membership import RingSetup
 from everwrite.server.messages import Reconcile, Reconciling
 from everwrite.server.repair_pace import RepairPace
+from everwrite.server.ring import RingNode, initial_ring
 from everwrite.server.sender import Sender
 from everwrite.server.settings import ReplicationSettings
-from tests.filling_support import FillingNetwork, StoreNode
+from tests.filling_support import PARTITIONS, FillingNetwork, StoreNode
 from tests.replication_support import messages
 
 OFTEN = ReplicationSettings(anti_entropy_interval=2.0)
@@ -136,6 +138,27 @@ def test_they_leave_room_for_other_traffic() -> None:
     assert seconds > 3.0, "6 MB went faster than 1 MiB a second, give or take a message and both sides' parts"
     network.run(1.0)
     assert all(len(message.payload) < 3 << 20 for _, message in messages(other, Reconciling))  # type: ignore[union-attr]
+
+
+def test_a_repair_and_the_log_share_the_limit_of_a_link() -> None:
+    rate = 1 << 20
+    network = FillingNetwork(1, 1, settings=ReplicationSettings(link_bytes_per_second=rate))
+    ring = initial_ring("eu", [RingNode("eu-a-0")], PARTITIONS, 1)
+    network.ring_setup = lambda node: RingSetup(ring, PARTITIONS, database=node.store)
+    network.region_of["eu-a"] = "eu"
+    network.heal("eu-a", "us-a", 0.001)
+    us = network.nodes["us-a"]
+    eu = network.nodes["eu-a"] = StoreNode(network, "eu-a", 2, ["us-a"], "test", "eu")
+    network.run(1.0)
+    us.store.set_time(us.clock_ms())
+    add_states(us, 1500, 10_000)
+    for number in range(1500):
+        us.set(b"logged-%d" % number, random.Random(number).randbytes(10_000))
+    assert eu.replicator.filling.repair(dry_run=False, thorough=False)
+    network.run(10.0)
+    assert 8 * rate < sender_to(us).session.bytes_sent < 12 * rate
+    assert 3 * rate < us.figures()["bytes_moved"] < 7 * rate
+    network.run_until(lambda: equal(us, eu), seconds=60.0)
 
 
 def test_one_that_a_lost_link_ends_is_begun_again() -> None:

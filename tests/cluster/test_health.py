@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
+from everwrite import open as open_store
 from tests.cluster.dns_clients import DnsClients
 from tests.cluster.name_server import running_name_server, serving
 from tests.cluster.processes import HOST, REGIONS, environment, everwrite, http_get, running_lab
@@ -66,6 +67,28 @@ def test_a_region_that_is_killed_is_known_as_down_and_comes_back(tmp_path: Path)
         shown = everwrite("health", f"--node=127.0.0.1:{port}", cwd=tmp_path).stdout
         assert [line.split()[3] for line in shown.splitlines() if f" {dead} is " in line] == ["is", "is", "is"]
         assert f"{dead} is unhealthy: " in shown
+
+
+@pytest.mark.slow
+def test_a_region_is_back_once_its_digests_agree(tmp_path: Path) -> None:
+    with running_lab(tmp_path) as lab:
+        here, _, away = REGIONS
+
+        def state() -> str:
+            regions = json.loads(http_get(lab.port(here, "http"), "/v1/health")[1])["regions"]
+            return next((each["state"] for each in regions if each["region"] == away), "unknown")
+
+        eventually(lambda: state() == "healthy")
+        lab.command("kill", away)
+        eventually(lambda: state() == "unhealthy")
+        # A difference of which no version vector tells.
+        [folder] = [probe.parent for probe in tmp_path.rglob("health-probe") if away in str(probe)]
+        with open_store(folder) as store, open_store(tmp_path / "other") as other:
+            other[b"in no log"] = b"yes"
+            store.join_states(other.answer(store.question([b"in no log"])))
+        lab.command("start", away)
+        eventually(lambda: state() == "healthy", seconds=60, what="it is back")
+        assert lab.client(here).get("in no log") == b"yes"
 
 
 @pytest.mark.slow
