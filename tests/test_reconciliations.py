@@ -157,7 +157,7 @@ def test_a_repair_and_the_log_share_the_limit_of_a_link() -> None:
     assert eu.replicator.filling.repair(dry_run=False, thorough=False)
     network.run(10.0)
     assert 8 * rate < sender_to(us).session.bytes_sent < 12 * rate
-    assert 3 * rate < us.figures()["bytes_moved"] < 7 * rate
+    assert 3 * rate < us.figures()["bytes_moved"] < 8 * rate, "half, and a message, and what was received"
     network.run_until(lambda: equal(us, eu), seconds=60.0)
 
 
