@@ -7,6 +7,7 @@ bytes serve embedded stores (`Store.changes`) and the links between servers.
 from __future__ import annotations
 
 import struct
+import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, TypeGuard
@@ -57,7 +58,17 @@ MAX_BATCH_BODY = 160 << 20
 _MAX_SPANS = 1 << 16
 _CHECKSUM_BYTES = 4
 _DOT = struct.Struct("<QQ")
-_COMPRESS = zstandard.ZstdCompressor(level=1, write_content_size=True)
+
+
+class _Contexts(threading.local):
+    """Those of zstd work without the GIL, so no two threads may share one; a new one costs more than a small batch."""
+
+    def __init__(self) -> None:
+        self.compress = zstandard.ZstdCompressor(level=1, write_content_size=True).compress
+        self.decompress = zstandard.ZstdDecompressor().decompress
+
+
+_ZSTD = _Contexts()
 
 
 class Span(NamedTuple):
@@ -84,7 +95,7 @@ def encode_batch(
     kind: int, spans: list[tuple[int, int, int]], count: int, body: bytes, *, resync: int = 0, index: int = 0
 ) -> bytes:
     """The bytes of a batch of `count` changes, states or (for a claim) state batches."""
-    packed: bytes = msgpack.packb([VERSION, kind, spans, count, len(body), _COMPRESS.compress(body), resync, index])
+    packed: bytes = msgpack.packb([VERSION, kind, spans, count, len(body), _ZSTD.compress(body), resync, index])
     return packed + checksum(packed).to_bytes(_CHECKSUM_BYTES, "little")
 
 
@@ -113,7 +124,7 @@ def decode_scope(body: bytes) -> tuple[PartitionSet, dict[int, int]]:
 
 
 def _unsigned(value: object) -> TypeGuard[int]:
-    return isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 1 << 64
+    return type(value) is int and 0 <= value < 1 << 64
 
 
 def _refuse(reason: str) -> ProtocolError:
@@ -145,7 +156,7 @@ def decode_batch(data: bytes) -> Batch:
     _, kind, raw_spans, count, size, packed, resync, index = fields
     if kind not in (CHANGES, STATES, CLAIM, SELECTED, SELECTED_CLAIM):
         raise _refuse(f"kind {kind!r}")
-    if not all(_unsigned(number) for number in (count, size, resync, index)) or not isinstance(packed, bytes):
+    if not all(map(_unsigned, (count, size, resync, index))) or not isinstance(packed, bytes):
         raise _refuse("a number or the body has the wrong type")
     if not isinstance(raw_spans, list) or len(raw_spans) > _MAX_SPANS:
         raise _refuse("the spans")
@@ -166,7 +177,7 @@ def _open_body(packed: bytes, size: int) -> bytes:
         parameters = zstandard.get_frame_parameters(packed)
         if parameters.content_size != size:
             raise _refuse("the body's announced sizes differ")
-        body = zstandard.ZstdDecompressor().decompress(packed, max_output_size=size)
+        body = _ZSTD.decompress(packed, max_output_size=size)
     except zstandard.ZstdError as error:
         raise _refuse(f"the body can't be decompressed ({error})") from None
     if len(body) != size:

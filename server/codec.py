@@ -20,7 +20,10 @@ FRAME_BYTES_MAX: Final = 161 << 20
 # With the ring of a region: 4096 partitions that all move take some 100 KiB.
 HELLO_BYTES_MAX: Final = 512 << 10
 
+# To copy so much costs less than to make a view of it.
+_COPIED_BYTES_MAX: Final = 4096
 _LENGTH: Final = struct.Struct("<I")
+_LENGTH_BYTES: Final = 4
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
 
@@ -34,15 +37,13 @@ def encode(message: Message) -> bytes:
 
     Raises `OversizedError` when it would be over `FRAME_BYTES_MAX`.
     """
-    frame = bytearray(_LENGTH.size)
-    _encoder.encode_into(message, frame, _LENGTH.size)
-    length = len(frame) - _LENGTH.size
+    body = _encoder.encode(message)
+    length = len(body)
     if length > FRAME_BYTES_MAX:
         raise OversizedError(
             f"a {type(message).__name__} message of {length} bytes is over the limit of {FRAME_BYTES_MAX} bytes"
         )
-    _LENGTH.pack_into(frame, 0, length)
-    return bytes(frame)
+    return _LENGTH.pack(length) + body
 
 
 def decode(body: bytes | bytearray | memoryview) -> Message:
@@ -72,6 +73,14 @@ class FrameDecoder:
         """Bytes that are held and not yet handed out as a message."""
         return len(self._buffer) - self._start
 
+    @property
+    def ready(self) -> bool:
+        """Whether `next_message` has a message to give, or an error."""
+        body = len(self._buffer) - self._start - _LENGTH_BYTES
+        if self._error is not None or body < 0:
+            return self._error is not None
+        return not body < _LENGTH.unpack_from(self._buffer, self._start)[0] <= self.limit
+
     def feed(self, data: bytes | bytearray | memoryview) -> None:
         """Add received bytes."""
         if self._start:
@@ -88,19 +97,22 @@ class FrameDecoder:
         """
         if self._error is not None:
             raise self._error
-        if self.buffered < _LENGTH.size:
+        if self.buffered < _LENGTH_BYTES:
             return None
         (length,) = _LENGTH.unpack_from(self._buffer, self._start)
         if length > self.limit:
             self._fail(
                 OversizedError(f"a frame announces {length} bytes, over the limit of {self.limit} bytes at this point")
             )
-        end = self._start + _LENGTH.size + length
+        end = self._start + _LENGTH_BYTES + length
         if len(self._buffer) < end:
             return None
         try:
-            with memoryview(self._buffer) as view, view[self._start + _LENGTH.size : end] as body:
-                message = decode(body)
+            if length <= _COPIED_BYTES_MAX:
+                message = decode(self._buffer[end - length : end])
+            else:
+                with memoryview(self._buffer) as view, view[end - length : end] as body:
+                    message = decode(body)
         except ProtocolError as error:
             self._fail(error)
         self._start = end

@@ -22,8 +22,9 @@ from everwrite.database import Database
 from everwrite.server.membership import Membership
 from everwrite.server.peer import PeerTable
 from everwrite.server.replicated_store import ReplicatedStore
-from everwrite.server.reports import ReportEntry, origin_names
+from everwrite.server.reports import origin_names
 from everwrite.server.ring import Ring
+from everwrite.server.system_entries import ReportEntry
 from everwrite.stability import Stability, report_name
 
 __all__ = ["Collection"]

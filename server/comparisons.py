@@ -106,7 +106,7 @@ class Comparisons:
 
     def next_time(self) -> float | None:
         """When `tick` has something to do."""
-        return min(self._at.values(), default=None)
+        return min(self._at.values()) if self._at else None
 
     def look(self, now: float) -> None:
         """Look who is gone: what such a node has told only some of its co-replicas, they tell each other."""

@@ -20,13 +20,13 @@ from everwrite.server.messages import Goodbye, Hello
 from everwrite.server.replicated_store import ReplicatedStore
 from everwrite.server.reports import origin_names
 from everwrite.server.ring import Ring
+from everwrite.server.system_entries import Expelled
 
 if TYPE_CHECKING:
     from everwrite.server.peer import Peer
 
 __all__ = [
     "EXPELLED",
-    "Expelled",
     "check_expelled",
     "consequences",
     "expel",
@@ -45,14 +45,6 @@ EXPELLED: Final = "expelled"
 _PREFIX: Final = b"expelled/"
 # How long after a region was expelled others may have had something new of it: one that had yet to hear of it.
 HEARD_MS: Final = 60_000
-
-
-class Expelled(msgspec.Struct, frozen=True):
-    """An entry of the log about a store; its name ends with the store's id. `at_ms` is in Unix time."""
-
-    region: str
-    node: str
-    at_ms: int
 
 
 def expelled_stores(store: ReplicatedStore) -> dict[int, Expelled]:
@@ -101,6 +93,8 @@ def stores_over(
 
     `places`: region and node of each store; `there`: those of nodes that are connected, and this one's.
     """
+    if all(store in there for store in places):
+        return frozenset()
     stores: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for store, place in places.items():
         stores[place].append(store)

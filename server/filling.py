@@ -45,6 +45,7 @@ from everwrite.server.sender import Sender
 from everwrite.server.session import State
 from everwrite.server.settings import ReplicationSettings
 from everwrite.server.survey import Survey
+from everwrite.server.system_entries import FilledEntry
 
 __all__ = ["Filling", "filled_partitions"]
 
@@ -57,28 +58,11 @@ LATE_SECONDS: Final = 0.5
 LOOK_INTERVAL: Final = 1.0
 
 
-class _Entry(msgspec.Struct, array_like=True):
-    """What is kept across restarts, an entry of the store: so it is as durable as what it speaks of. Bitmaps.
-
-    `epoch` is that of the ring that it was made by, `restricted` whether streams carried less than everything, and
-    `patched` whether something was filled, since the last survey.
-    """
-
-    origin: int
-    epoch: int
-    restricted: bool
-    held: bytes
-    filled: bytes
-    leaving: bytes
-    purging: bytes
-    patched: bool = True
-
-
 def filled_partitions(store: ReplicatedStore) -> bytes:
     """The partitions that a store, taken from its node, was held to have when that last wrote it down (a bitmap; empty:
     all)."""
     noted = store.system_get(_name_of(store))
-    return msgspec.msgpack.decode(noted, type=_Entry).filled if noted else b""
+    return msgspec.msgpack.decode(noted, type=FilledEntry).filled if noted else b""
 
 
 def _name_of(store: ReplicatedStore) -> bytes:
@@ -199,7 +183,7 @@ class Filling:
         held: frozenset[int] = frozenset()
         epoch = 0
         if noted:
-            entry = msgspec.msgpack.decode(noted, type=_Entry)
+            entry = msgspec.msgpack.decode(noted, type=FilledEntry)
             held, epoch = partitions_in(entry.held), entry.epoch
             self._restricted, self._survey.patched = entry.restricted, entry.patched
             # An origin that goes on has lost nothing; with durability `always` none has.
@@ -293,7 +277,8 @@ class Filling:
     def next_time(self) -> float | None:
         """When `tick` or `note_changes` has something to do; None: not before something happens."""
         times = [self.reconciliations.next_time(), self._comparisons.next_time()]
-        if not self._vectors or self._comparisons or any(each.running for each in self._asked_for):
+        asked_for = self.repairs.running or self.proofs.running or self.catching_up.running
+        if not self._vectors or self._comparisons or asked_for:
             times += [self._look_at, *self._retry_at.values()]
         due = [at for at in times if at is not None]
         return max(min(due), self._blocked_until) if due else None
@@ -409,7 +394,7 @@ class Filling:
             return
         sets = (self._membership.holdings(), self._filled, self._hand_off.leaving, self._hand_off.purging)
         held, filled, leaving, purging = (bitmap_of(each, ring.partitions) for each in sets)
-        noted = _Entry(
+        noted = FilledEntry(
             self._store.origin, ring.epoch, self._restricted, held, filled, leaving, purging, self._survey.patched
         )
         entry = msgspec.msgpack.encode(noted)

@@ -34,6 +34,7 @@ BEHIND: Final = "!"
 NAMES_INTERVAL: Final = 0.2
 # The cause with which a node leaves a peer that another node of its region follows.
 STANDBY: Final = "standby"
+_NOBODY: Final[frozenset[str]] = frozenset()
 
 
 class Gateways:
@@ -80,15 +81,19 @@ class Gateways:
         self._was_complete: bool | None = None
         # Of nodes that may not hold everything those that can relay to each other: they needn't have what they pass on.
         self._there: frozenset[str] = frozenset()
-        # All that the view was made of, and what followed from it for links, by the stores that there were.
+        # What the view's places were made of, and what followed from it for links, by the stores that there were.
         self._made_of: tuple[object, ...] = ()
+        # The links with the logs of other regions, by region, those of them that are far behind, and `_look_at_links`.
+        self._far: list[tuple[str, Receiver]] = []
+        self._late: list[str] = []
+        self._linked: set[str] = set()
+        self._news = False  # a heartbeat has told something new, or the log may have
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
 
     @property
     def anywhere(self) -> bool:
         """Whether changes may come by way of others than their authors: then positions that change so are told, too."""
-        regions = {self._own.region, *(peer.region for peer in self._peers)}
-        return self._passes_on or len(regions) < len(self._peers) + 1
+        return self._passes_on or len({self._own.region, *[peer.region for peer in self._peers]}) <= len(self._peers)
 
     @property
     def _several(self) -> bool:
@@ -108,7 +113,7 @@ class Gateways:
     def look(self, *, stirred: bool) -> bool:
         """Look who is there; True when it isn't as it was the last time.
 
-        `stirred`: something may have happened to a link since, or a peer has told how it is.
+        `stirred`: something may have happened to a link since.
         """
         if self._expels:
             self._expels = False
@@ -129,12 +134,19 @@ class Gateways:
             kept = self._membership.holdings() | leaving
             self._kept_by = ring, leaving, None if ring is None or len(kept) == ring.partitions else kept
         # A node that has caught up may relay from then on.
-        stirred |= anew or self._region.complete is not self._was_complete
+        stirred |= anew or self._news or self._region.complete is not self._was_complete
+        self._news = False
         if not self._several or not (stirred or self._passes_on):
             return anew
-        linked, brought = self._linked() if self._passes_on else None, self._note_brought()
-        if not stirred and (linked, brought) == self._made_of[:2]:
-            return anew
+        brought = self._view.brought
+        if self._passes_on:
+            stirred |= self._look_at_links(stirred)
+            brought = self._note_brought()
+        return ((stirred or brought != self._view.brought) and self._renew_view(brought)) or anew
+
+    def _renew_view(self, brought: frozenset[int]) -> bool:
+        """Whether it is another one."""
+        ring = self._membership.ring
         self._was_complete = self._region.complete
         # Suspected ones included: to take over from a node that is slow for a second costs more than to wait.
         alive = self._region.others_connected()
@@ -142,42 +154,45 @@ class Gateways:
         if self._region.complete or not alive:
             alive |= {self._own.node}
         holders = ring.data_nodes() if ring is not None and not self._whole and not self._stores_nothing else ()
-        there = frozenset(self._membership.heard().intersection(holders)) if holders else frozenset[str]()
-        told = [(peer.region, peer.node, peer.origin, *peer.reaches()) for peer in self._peers]
-        made_of = linked, brought, alive, there, self._whole, self._names, told
-        if made_of == self._made_of:
-            return anew
-        self._made_of = made_of
-        places = {**self._names, **self._told(), self._store.store_id: self._own}
-        paths = self._paths() if self._passes_on else Paths()
-        if paths == self._view.paths:
-            paths = self._view.paths  # which knows the ways already that it was asked for
-        view = View(self._own, self._store.store_id, alive, places, self._whole, paths, brought)
-        anew = anew or view != self._view or there != self._there
+        there = frozenset(self._membership.heard().intersection(holders)) if holders else _NOBODY
+        before, places = self._view, self._view.places
+        made_of = self._names, [(peer.region, peer.node, peer.origin) for peer in self._peers]
+        if made_of != self._made_of:
+            self._made_of, places = made_of, {**self._names, **self._told(), before.own_store: self._own}
+        paths = self._paths()
+        view = View(self._own, before.own_store, alive, places, self._whole, paths, brought)
+        if view == before and there == self._there:
+            return False
         self._view, self._there = view, there
         self._shares.clear()
-        return anew
+        return True
 
     # -- between regions --------------------------------------------------------------------------
 
     def handle(self, _now: float, link: Receiver | Sender, message: Message) -> bool:
         """Note whom others reach, and over which links changes come. It is for the links to take the message."""
         if isinstance(message, Heartbeat):
-            link.session.reaches = frozenset(message.reaches)
-        elif isinstance(message, Batch | KeyState) and link.session.identity is not None:
+            before, link.session.reaches = link.session.reaches, frozenset(message.reaches)
+            self._news |= link.session.reaches != before
+            self._news |= isinstance(link, Receiver) and link.complete != message.complete
+        elif isinstance(message, (Batch, KeyState)) and link.session.identity is not None:
             self._brings = link.session.identity.region
         return False
 
     def _note_brought(self) -> frozenset[int]:
         """The stores whose updates this node is the first of its region to have."""
         brought, places = self._view.brought, self._view.places
-        if not self._passes_on or (applied := self._store.applied) == self._positions:
+        if (applied := self._store.applied) == self._positions:
             return brought
         before, self._positions = self._positions, dict(applied)
-        stores = {origin >> 16 for origin, at in self._positions.items() if at != before.get(origin)}
-        # Neighbours send their own updates themselves.
-        stores -= {store for store in stores if store in places and places[store].region == self._own.region}
-        return brought - stores if self._brings == self._own.region else brought | stores
+        far = self._brings != self._own.region
+        for origin, at in self._positions.items():
+            if at == before.get(origin) or ((store := origin >> 16) in brought) == far:
+                continue
+            # Neighbours send their own updates themselves.
+            if store not in places or places[store].region != self._own.region:
+                brought ^= {store}
+        return brought
 
     def reaches(self, link: Receiver | Sender) -> tuple[str, ...]:
         """What a heartbeat says there of the regions that changes can be passed on to from here."""
@@ -189,7 +204,7 @@ class Gateways:
         before = self._told_reach
         if self._passes_on:
             there = self._view.paths.reach[self._own.region] if self._whole else ()
-            self._told_reach = tuple(sorted(self._linked())), tuple(sorted(there))
+            self._told_reach = tuple(sorted(self._linked)), tuple(sorted(there))
         return self._told_reach != before
 
     def committed(self, positions: Mapping[int, int]) -> None:
@@ -206,31 +221,38 @@ class Gateways:
         via = self._view.paths.way(own, peer.region)[1] if peer.region != own and self._passes_on else own
         return self._reached_otherwise(peer), None if via in (own, peer.region) else via
 
-    def _linked(self) -> set[str]:
-        """The other regions whose logs this node receives, with BEHIND before those of which it is far behind some."""
-        own, linked, behind = self._own.region, set[str](), set[str]()
-        for peer in self._peers:
-            link = peer.receiver
-            if link is not None and peer.region != own and link.session.hello is not None:
-                (behind if link.lag_seconds() >= PASSED_SECONDS else linked).add(peer.region)
-        return linked - behind | {BEHIND + region for region in behind} if behind else linked
+    def _look_at_links(self, stirred: bool) -> bool:
+        """Note the other regions whose logs this node receives, with BEHIND before those of which it is far behind
+        some; whether these may be others than before."""
+        if stirred:
+            links = [(peer.region, peer.receiver) for peer in self._peers if peer.region != self._own.region]
+            self._far = [(name, link) for name, link in links if link is not None and link.session.hello is not None]
+        late = [region for region, link in self._far if link.lag_seconds() >= PASSED_SECONDS]
+        if not stirred and late == self._late:
+            return False
+        self._late, self._linked = late, {BEHIND + region if region in late else region for region, _ in self._far}
+        return True
 
     def _paths(self) -> Paths:
-        """The ways between regions, as they are now."""
-        reach = {self._own.region: self._linked()}
-        for peer in self._peers:
-            for link in (peer.receiver, peer.sender):
-                if link is not None:
-                    reach.setdefault(peer.region, set()).update(link.session.reaches)
-        # What one node is behind with, the region can't pass on.
-        near = reach[self._own.region]
-        reach[self._own.region] = {name for name in near if name[0] != BEHIND and BEHIND + name not in near}
-        return Paths(self._topology, {region: frozenset(regions) for region, regions in reach.items()})
+        """The ways between regions, as they are now: the same object as long as they are, which keeps what it found."""
+        reach: dict[str, frozenset[str]] = {}
+        if self._passes_on:
+            own = self._own.region
+            for peer in self._peers:
+                for link in (peer.receiver, peer.sender):
+                    if link is not None:
+                        reach[peer.region] = reach.get(peer.region, _NOBODY) | link.session.reaches
+            # What one node is behind with, the region can't pass on.
+            near = reach.get(own, _NOBODY) | self._linked
+            reach[own] = frozenset([name for name in near if name[0] != BEHIND and BEHIND + name not in near])
+        paths = self._view.paths
+        return paths if paths.reach == reach and paths.topology is self._topology else Paths(self._topology, reach)
 
     def read_names(self, now: float) -> None:
         """Take in what stores have told of themselves in their logs, and who was expelled, if it is time to."""
         if now < self._read_at:
             return
+        self._news = True
         self._read_at = now + NAMES_INTERVAL
         expelled = expelled_stores(self._store)
         if expelled != self._expelled:
@@ -265,9 +287,9 @@ class Gateways:
             return False
         if peer.region != self._own.region and self._stores_nothing:
             return False
-        if not self._several or peer.node is None or self._owes(peer) or (peer.region, peer.node) in self._unmet:
+        if not self._several or peer.node is None or (peer.region, peer.node) in self._unmet:
             return True
-        return self._view.follows(Place(peer.region, peer.node))
+        return self._view.follows(Place(peer.region, peer.node)) or self._owes(peer)
 
     def relay(self, peer: Peer) -> str | None:
         """The node that takes the log of another region's node for all of this region, whose nodes hold some partitions

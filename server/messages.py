@@ -315,5 +315,5 @@ Message = (
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what
 # follows is taken with the quorums of the new ring.
 HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile, Reconciling)
-# What tells nothing of who is there and how they are, only of changes and how far they have got.
-CALM: Final = (Batch, Ack, Ask, Answer, Forward, Forwarded, Changed)
+# What makes no link begin or end. Where one of the last two tells something new, `Gateways` notices that itself.
+CALM: Final = (Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Heartbeat, RingNews)

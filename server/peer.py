@@ -81,13 +81,6 @@ class Peer:
         """Whether there is neither a connection with it nor a dial under way."""
         return self.receiver is None and self.sender is None and self.dialling is None
 
-    def reaches(self) -> tuple[frozenset[str] | None, frozenset[str] | None]:
-        """The regions to which it can pass changes on, by what it says on either connection; None without one."""
-        return (
-            self.receiver.session.reaches if self.receiver is not None else None,
-            self.sender.session.reaches if self.sender is not None else None,
-        )
-
     def matches(self, identity: Identity) -> bool:
         """Whether a node of this identity may be this peer."""
         return identity.region == self.region and (self.any_node or identity.node == self.node)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Hashable, Iterator, Mapping
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -27,11 +26,9 @@ class Awaited(NamedTuple):
     replica: int
 
 
-@dataclass(slots=True)
 class _Wait(Generic[Name]):
-    name: Name
-    number: int
-    positions: Mapping[int, int]
+    def __init__(self, name: Name, number: int, positions: Mapping[int, int]) -> None:
+        self.name, self.number, self.positions = name, number, positions
 
 
 class PositionWaits(Generic[Name]):

@@ -124,6 +124,8 @@ class Region:
         self._alive: frozenset[int] = frozenset()  # the replicas that were, then
         self._settings = settings
         self._event_at = math.inf
+        self._suspicion_at = math.inf  # when the first of those that are alive is suspected, if it stays silent
+        self._shown_of: list[object] = []
 
     @property
     def complete(self) -> bool:
@@ -220,20 +222,20 @@ class Region:
     def tick(self, now: float) -> None:
         """Do what is due."""
         self._notice_pause(now)
-        self._take(self._asks.tick(now, self._available(now)))
+        if self._asks:
+            self._take(self._asks.tick(now, self._available(now)))
         for token, replica in self._positions.expired(now):
             if self._asks.waits_for(token, replica):
                 self._asked_whole += 1
                 self._send(token, replica, self._asks.question(token))
 
     def next_time(self, now: float) -> float | None:
-        """When `tick` is due; None: not before something happens."""
+        """When `tick` is due, after `note_changes`; None: not before something happens."""
         # Suspicion is a change that nothing but time brings.
-        peers = self._members.values()
-        times = [at for peer in peers if (at := self._suspected_at(peer)) is not None and at > now]
+        times = [self._suspicion_at] if now < self._suspicion_at < math.inf else []
         if self._asks or self._positions:
             times += [at for at in (self._asks.next_time(), self._positions.next_time()) if at is not None]
-        return min(times, default=None)
+        return min(times) if times else None
 
     def is_alive(self, now: float, peer: Peer) -> bool | None:
         """Whether a peer can take part in a quorum; None when it is no replica of the region."""
@@ -251,8 +253,20 @@ class Region:
                 self._take(self._asks.answered(now, token, replica))
         if self._asks.fillable:
             self._take(self._asks.fill(now, self._available(now)))
+        self._suspicion_at = math.inf
         if not self._members and self._shown is not None and not self._shown.alive[1:]:
             return
+        of: list[object] = [self.complete]
+        for peer in self._members.values():
+            at = self._suspected_at(peer)
+            if at is not None and now < at < self._suspicion_at:
+                self._suspicion_at = at
+            of += (peer.node or peer.address, at is not None and now < at, peer.acked.get(self._store.origin, 0))
+        if of != self._shown_of:
+            self._shown_of = of
+            self._show(now)
+
+    def _show(self, now: float) -> None:
         others, origin = sorted(self._members.values(), key=_by_name), self._store.origin
         shown = RegionChanged(
             (self._own.node, *[str(peer.node or peer.address) for peer in others]),

@@ -12,17 +12,17 @@ order of the configuration that both ends of a way can use. Where there is none,
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import product
 from typing import Final
-
-import msgspec
 
 __all__ = ["MESH", "Paths", "Topology"]
 
 
-class Topology(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Topology:
     """Which regions may be hubs, in the order in which they are wanted as such.
 
     `hubs` are those of all regions; or each of `areas` names its regions, every one of which may be its hub.
@@ -76,7 +76,7 @@ class Paths:
         """The regions that what `source` writes comes through on its way to `target`, these two included."""
         way = self._found.get((source, target))
         if way is None:
-            way = next((way for way in self._ways(source, target) if self._is_open(way)), (source, target))
+            way = next(filter(self._is_open, self._ways(source, target)), (source, target))
             self._found[source, target] = way
         return way
 
@@ -84,16 +84,21 @@ class Paths:
         """Whether `target` gets from `own` what `source` has written."""
         return source != target and self.way(source, target)[-2] == own
 
-    def _ways(self, source: str, target: str) -> Iterator[tuple[str, ...]]:
+    def _ways(self, source: str, target: str) -> tuple[tuple[str, ...], ...]:
         """All ways that the topology has, the best first."""
-        near, far = self.topology.hubs_of(source), self.topology.hubs_of(target)
         if not self.topology.passes_on:
-            return
-        for hubs in ((hub,) for hub in near) if near == far else product(near, far):
-            yield tuple(dict.fromkeys((source, *hubs, target)))
+            return ()
+        return _through(self.topology.hubs_of(source), self.topology.hubs_of(target), source, target)
 
     def _is_open(self, way: tuple[str, ...]) -> bool:
         if len(way) == 2:
             return way[1] in self.reach.get(way[0], ()) or way[0] in self.reach.get(way[1], ())
         # A hub speaks for itself: it may be connected and still unable to pass anything on.
         return all({way[at - 1], way[at + 1]} <= self.reach.get(way[at], frozenset()) for at in range(1, len(way) - 1))
+
+
+@lru_cache(maxsize=4096)
+def _through(near: tuple[str, ...], far: tuple[str, ...], source: str, target: str) -> tuple[tuple[str, ...], ...]:
+    """The ways by one of the hubs `near` the source, and one of those `far` from it."""
+    through: Iterable[tuple[str, ...]] = [(hub,) for hub in near] if near == far else product(near, far)
+    return tuple(tuple(dict.fromkeys((source, *hubs, target))) for hubs in through)

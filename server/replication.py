@@ -28,7 +28,7 @@ from everwrite.server.filling import Filling
 from everwrite.server.forwards import Forwards
 from everwrite.server.gateways import STANDBY, Gateways
 from everwrite.server.membership import Membership, RingSetup
-from everwrite.server.messages import CALM, HEAVY, Answer, Ask, Goodbye, Hello, Message, Reroute, Resync, Route, Want
+from everwrite.server.messages import CALM, HEAVY, Ack, Answer, Ask, Goodbye, Hello, Message, Reroute, Resync, Want
 from everwrite.server.own_log import OwnLog
 from everwrite.server.peer import Peer, PeerAddress, PeerTable
 from everwrite.server.receiver import Receiver
@@ -65,6 +65,7 @@ class Replicator:
         topology: Topology = MESH,
     ) -> None:
         self.identity, self.settings = identity, settings or ReplicationSettings()
+        self._near_settings = self.settings.within_region()
         self.peers = PeerTable(identity.region, peers)
         self._store, self._software = store, software
         self._links: dict[int, Receiver | Sender] = {}
@@ -121,8 +122,7 @@ class Replicator:
 
     def dialled(self, now: float, connection: int, identity: Identity) -> list[Effect]:
         """A dial has succeeded and the peer's certificate says `identity`."""
-        peer = self._dialler.ended(connection)
-        if peer is None:
+        if (peer := self._dialler.ended(connection)) is None:
             return [Close(connection, "no longer wanted")]
         self._peer_of[connection] = peer
         session = Session(connection, Role.RECEIVER, identity, now)
@@ -134,14 +134,13 @@ class Replicator:
         except PeerError as error:
             self._refuse(now, receiver, error.cause, str(error))
             return self._finish(now)
-        route = self._relays.first_route(peer, connection)
-        receiver.begin(self._send_hello(session, route), self.membership.wanted(), route)
+        receiver.route = self._relays.first_route(peer, connection)
+        receiver.begin(self._send_hello(receiver), self.membership.wanted(), receiver.route)
         return self._finish(now)
 
     def dial_failed(self, now: float, connection: int, reason: str) -> list[Effect]:
         """A dial has failed."""
-        peer = self._dialler.ended(connection)
-        if peer is not None:
+        if (peer := self._dialler.ended(connection)) is not None:
             self._unreachable(now, peer, reason)
         return self._finish(now)
 
@@ -149,8 +148,8 @@ class Replicator:
         """Bytes have arrived, in any division; None: go on with those that have arrived before."""
         if (link := self._links.get(connection)) is None or self._failed:
             return []
-        if data is not None:
-            link.session.feed(now, data)
+        if data is not None and not link.session.feed(now, data) and not link.has_held:
+            return []
         self._drain(now, link)
         return self._finish(now, stirred=False)
 
@@ -222,7 +221,7 @@ class Replicator:
             self._wake_senders(now)
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)
-        return self._finish(now)
+        return self._finish(now, stirred=self._timers.stirs(now))
 
     def stop(self, now: float) -> list[Effect]:
         """Say goodbye to every peer; no effects but those follow."""
@@ -304,7 +303,7 @@ class Replicator:
                 heavy = isinstance(message, HEAVY)
             if ok and heavy and (session.buffered or link.has_held):
                 self._effects.append(Resume(connection))
-            if heavy or not ok:
+            if heavy or not ok or not (session.buffered or link.has_held):
                 return
 
     def _handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
@@ -319,7 +318,7 @@ class Replicator:
                 peer.retry_soon = message.cause == "stopping"
             self._effects += [Close(link.session.connection, text), *consequences(message)]
             self._drop(now, link)
-        elif any(handle(now, link, message) for handle in self.handlers):
+        elif not isinstance(message, Ack) and any(handle(now, link, message) for handle in self.handlers):
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
@@ -330,7 +329,7 @@ class Replicator:
         else:
             acked_before = link.acked.get(self._store.origin, 0)
             self._send(link, link.handle(now, message), urgent=isinstance(message, Ask))
-            if isinstance(message, Want | Reroute) and not self._arrange_link(now, link):
+            if isinstance(message, (Want, Reroute)) and not self._arrange_link(now, link):
                 return False
             if link.acked.get(self._store.origin, 0) != acked_before:
                 self._peer_of[link.session.connection].acked = link.acked
@@ -351,7 +350,7 @@ class Replicator:
                 self._refuse(now, peer.sender, "replaced", f"{session.who} has connected anew", quiet=True)
             peer.sender = link
             self._peer_of[session.connection] = peer
-            self._send_hello(session)
+            self._send_hello(link)
             self.membership.greeted(now, link, hello)
             self.filling.greeted(peer)
             self._told(now, peer, hello)
@@ -397,25 +396,26 @@ class Replicator:
         self._effects.append(effect)
 
     def _settings_for(self, identity: Identity) -> ReplicationSettings:
-        return self.settings.within_region() if identity.region == self.identity.region else self.settings
+        return self._near_settings if identity.region == self.identity.region else self.settings
 
     def _send(self, link: Receiver | Sender, frames: list[bytes], *, urgent: bool = False) -> bool:
-        self._effects += [SendFrame(link.session.connection, frame, urgent) for frame in frames]
+        for frame in frames:
+            self._effects.append(SendFrame(link.session.connection, frame, urgent))
         return True
 
     def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
         link.session.heartbeat_at = now
         self._send(link, [link.heartbeat(self.region.complete, self._gateways.reaches(link))], urgent=True)
 
-    def _send_hello(self, session: Session, route: Route = Route.DIRECT) -> Mapping[int, int]:
-        store = self._store
+    def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
+        store, session = self._store, link.session
         applied = dict(self._committed)
         # Own updates beyond the last commit aren't to be sent back to their author.
         applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
         if not applied[store.origin]:
             del applied[store.origin]
-        frame = session.greeting(self.identity, store, applied, self._software, self.membership.greeting(), route)
-        self._effects.append(SendFrame(session.connection, frame))
+        frame = session.greeting(self.identity, store, applied, self._software, self.membership.greeting(), link.route)
+        self._send(link, [frame])
         return applied
 
     def _wake_senders(self, now: float) -> None:
@@ -576,8 +576,7 @@ class Replicator:
             self.region.set_members(now, self.membership.members())
             self._dialler.arrange(now)
         if self._committing is None and not self._failed:
-            links = self._links.items()
-            marks = {number: link.progress for number, link in links if isinstance(link, Receiver) and link.uncommitted}
+            marks = {n: one.progress for n, one in self._links.items() if isinstance(one, Receiver) and one.uncommitted}
             if marks or self.region.uncommitted or self.filling.reconciliations.uncommitted:
                 self.region.uncommitted = self.filling.reconciliations.uncommitted = False
                 self._committing = (dict(self._store.applied), marks)

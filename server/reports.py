@@ -14,30 +14,19 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from everwrite.server.replicated_store import ReplicatedStore
+from everwrite.server.system_entries import OriginEntry, ReportEntry
 from everwrite.stability import report_name
 
 if TYPE_CHECKING:
     from everwrite.server.session import Identity
 
-__all__ = ["ReportEntry", "Reporter", "announce_origin", "origin_names"]
-
-
-class _OriginEntry(msgspec.Struct):
-    region: str
-    node: str
-
-
-class ReportEntry(msgspec.Struct):
-    """How far a store has come, durably, and by which rings (region: epoch) it says so: see collection.py."""
-
-    applied: dict[int, int]
-    rings: dict[str, int] = {}
+__all__ = ["Reporter", "announce_origin", "origin_names"]
 
 
 def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
     """Write the name of this node's origin, once an origin and name."""
     name = b"origin/%016x" % store.origin
-    value = msgspec.msgpack.encode(_OriginEntry(identity.region, identity.node))
+    value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node))
     if store.system_get(name) != value:
         store.system_set(name, value)
 
@@ -47,7 +36,7 @@ def origin_names(store: ReplicatedStore) -> dict[int, tuple[str, str]]:
     names: dict[int, tuple[str, str]] = {}
     for name, value in store.system_items(b"origin/"):
         try:
-            entry = msgspec.msgpack.decode(value, type=_OriginEntry)
+            entry = msgspec.msgpack.decode(value, type=OriginEntry)
             names[int(name.removeprefix(b"origin/"), 16)] = (entry.region, entry.node)
         except ValueError:
             continue  # of a later release: the origin stays unnamed

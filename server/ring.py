@@ -328,6 +328,7 @@ def bitmap_of(partitions: Iterable[int], count: int) -> bytes:
     return bytes(bitmap)
 
 
+@lru_cache(maxsize=16)
 def partitions_in(bitmap: bytes) -> frozenset[int]:
     """The partitions whose bits are set in a bitmap of `bitmap_of`."""
     return frozenset(

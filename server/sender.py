@@ -50,7 +50,7 @@ LOG_BYTES_AT_ONCE: Final = 4 << 20
 OVERWRITTEN: Final = "most of what the peer lacks was overwritten since"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Sent:
     sequence: int
     size: int

@@ -321,13 +321,14 @@ class Session:
         """Bytes received and not yet taken as messages."""
         return self._decoder.buffered
 
-    def feed(self, now: float, data: bytes | bytearray) -> None:
-        """Take received bytes."""
-        if self._decoder.buffered:
+    def feed(self, now: float, data: bytes | bytearray) -> bool:
+        """Take received bytes. False: they are just the beginning of a message, from which nothing follows."""
+        if goes_on := self._decoder.buffered > 0:
             self.held_up(now)  # by a long message
         self.heard_at = now
         self.bytes_received += len(data)
         self._decoder.feed(data)
+        return goes_on or self._decoder.ready
 
     def held_up(self, now: float) -> None:
         """The peer lives, though its heartbeats may have to wait: so much goes one way or the other."""

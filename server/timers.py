@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 
 from everwrite.server.dialler import Dialler
 from everwrite.server.receiver import Receiver
@@ -22,10 +22,10 @@ class Timers:
 
     def __init__(
         self,
-        links: Mapping[int, Receiver | Sender],
+        links: dict[int, Receiver | Sender],
         dialler: Dialler,
         region: Region,
-        sources: Sequence[Callable[[], float | None]],
+        sources: list[Callable[[], float | None]],
     ) -> None:
         self._links = links
         self._dialler = dialler
@@ -33,18 +33,26 @@ class Timers:
         self._sources = sources
         self._calm_until = math.inf
 
+    def stirs(self, now: float) -> bool:
+        """Whether a heartbeat, the end of a silent link or a dial may be due."""
+        return self._calm_until <= now
+
     def next_time(self, now: float, *, stirred: bool) -> float | None:
         """When the machine has to be called, perhaps in vain; None: not before something happens.
 
         `stirred`: a link or a dial has begun or ended since the last time, or what was due was done.
         """
-        links = self._links.values()
         if stirred:
             dial_at = self._dialler.next_time()
-            dues = [link.session.due_at(link.settings) for link in links]
+            dues = [link.session.due_at(link.settings) for link in self._links.values()]
             self._calm_until = min(dues if dial_at is None else [dial_at, *dues], default=math.inf)
-        times = [self._calm_until, self._region.next_time(now)]
-        times += [source() for source in self._sources]
-        times += [link.flush_at if isinstance(link, Sender) else link.settle_at for link in links]
-        at = min([at for at in times if at is not None])
-        return None if at == math.inf else at
+        first = self._calm_until
+        if (at := self._region.next_time(now)) is not None and at < first:
+            first = at
+        for source in self._sources:
+            if (at := source()) is not None and at < first:
+                first = at
+        for link in self._links.values():
+            if (at := link.flush_at if isinstance(link, Sender) else link.settle_at) is not None and at < first:
+                first = at
+        return None if first == math.inf else first

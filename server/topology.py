@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -45,20 +44,19 @@ class Selection(NamedTuple):
     relayed: bytes = b""
 
 
-def gateway_of(followed: Place, alive: Iterable[str]) -> str:
+# Of the same few nodes whenever a link is arranged.
+@lru_cache(maxsize=4096)
+def gateway_of(followed: Place, alive: frozenset[str]) -> str:
     """The one of the nodes `alive` of a region that follows a node of another region, or speaks for one of its own."""
 
     return max(alive, key=lambda node: (_weight(node, followed), node))
 
 
-# Of the same few nodes whenever a link is arranged.
-@lru_cache(maxsize=4096)
 def _weight(node: str, followed: Place) -> bytes:
     return hashlib.blake2b(f"{node}\0{followed.region}\0{followed.node}".encode(), digest_size=8).digest()
 
 
-@dataclass(frozen=True, slots=True)
-class View:
+class View(NamedTuple):
     """What a node knows when it decides: itself, which nodes of its region are alive (itself among them), and which
     node each store, by its id, belongs or belonged to. `whole`: the nodes of its region hold everything, each of them.
     `paths`: the ways between regions; `brought`: the stores whose updates come to the region by way of another one, and
@@ -70,7 +68,7 @@ class View:
     alive: frozenset[str]
     places: Mapping[int, Place]
     whole: bool = True
-    paths: Paths = field(default_factory=Paths)
+    paths: Paths = Paths()
     brought: frozenset[int] = frozenset()
 
     def follows(self, peer: Place) -> bool:
@@ -87,11 +85,7 @@ class View:
         stores of which nobody has told whose they are. From a node that may not hold everything its own alone.
         """
         own, near = self.own, peer.region == self.own.region
-        passes = {
-            region: near or self.paths.passes(own.region, region, peer.region)
-            for region in {own.region, *(place.region for place in self.places.values())}
-        }
-        carried = {self.own_store} if passes[own.region] else set()
+        carried = {self.own_store} if near or self.paths.passes(own.region, own.region, peer.region) else set()
         if not self.whole:
             return frozenset(carried)
         carried.add(peer_store)
@@ -99,7 +93,7 @@ class View:
             place = self.places.get(store)
             if place is None:
                 wanted = near
-            elif not passes[place.region]:
+            elif not near and not self.paths.passes(own.region, place.region, peer.region):
                 wanted = False
             elif near and place.region != own.region and self.paths.way(place.region, own.region)[-2] != place.region:
                 # Which node of a hub passes it on is settled there.

@@ -95,7 +95,7 @@ class Watching:
 
     def flush(self) -> bool:
         """Tell what the log has got since the last time; whether there was anything. Raises what reading it raises."""
-        return sum(self._flush(watcher) for watcher in self._watchers.values()) > 0
+        return bool(self._watchers) and sum(self._flush(watcher) for watcher in self._watchers.values()) > 0
 
     def link_lost(self, link: Link) -> None:
         """A connection is over."""

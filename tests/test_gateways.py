@@ -41,7 +41,7 @@ def followers(network: Network, followed: Node, region: str) -> list[Node]:
 def gateway(network: Network, followed: Node, region: str) -> Node:
     """Who should follow the node in a region of which all nodes that are up are seen by each other."""
     names = frozenset(node.identity.node for node in members(network, region) if node.up)
-    chosen = gateway_of(Place(followed.identity.region, followed.identity.node), names)
+    chosen = gateway_of(Place(followed.identity.region, followed.identity.node), frozenset(names))
     return next(node for node in network.nodes.values() if node.identity.node == chosen)
 
 

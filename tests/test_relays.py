@@ -20,7 +20,7 @@ def region(network: Network, name: str) -> list[Node]:
 def gateway(network: Network, author: Node, name: str) -> Node:
     """The node of a region that relays an author's log, given who is up."""
     able = {node.identity.node: node for node in region(network, name) if node.up}
-    return able[gateway_of(Place(author.identity.region, author.identity.node), able)]
+    return able[gateway_of(Place(author.identity.region, author.identity.node), frozenset(able))]
 
 
 def crossings(network: Network, author: Node, name: str) -> int:

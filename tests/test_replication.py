@@ -12,8 +12,8 @@ import pytest
 from everwrite.errors import StorageError
 from everwrite.server import codec
 from everwrite.server.messages import Ack, Batch, Hello, Message, Resync, ResyncEnd
-from everwrite.server.reports import ReportEntry
 from everwrite.server.settings import ReplicationSettings
+from everwrite.server.system_entries import ReportEntry
 from tests.replication_support import (
     Network,
     connected,

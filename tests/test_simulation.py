@@ -158,6 +158,15 @@ def test_a_seed_is_one_run_in_any_process() -> None:
     assert replay.stdout.splitlines() == [*lines, str(dict(sorted(counts.items())))]
 
 
+@pytest.mark.slow
+def test_a_seed_is_the_same_run_when_compiled() -> None:
+    for mode, seeds in {"regions": 30, "sessions": 30, "quorum": 5, "relayed": 2, "policies": 5}.items():
+        command = [sys.executable, "-m", "tests.simulation.compiled", f"--mode={mode}", f"--count={seeds}"]
+        compiled = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        assert compiled.returncode == 0, compiled.stdout + compiled.stderr
+        assert compiled.stdout.splitlines()[0] == str(dict(sorted(run_seeds(mode, "engine", range(seeds)).items())))
+
+
 def keep_mine(one: Any, other: Any) -> Any:
     """A last-writer-wins tie that each side decides for itself."""
     return one if one[0].timestamp >= other[0].timestamp else newer_register(one, other)

@@ -130,8 +130,8 @@ def test_no_views_keep_an_update_from_a_region_that_follows_any_node_of_its_own(
             assert reached(cluster[origin], holder, with_help) >= expected
 
 
-@given(st.sets(st.text("abc-", min_size=1), min_size=2), st.data())
-def test_when_a_node_goes_only_what_it_followed_moves(nodes: set[str], data: st.DataObject) -> None:
+@given(st.frozensets(st.text("abc-", min_size=1), min_size=2), st.data())
+def test_when_a_node_goes_only_what_it_followed_moves(nodes: frozenset[str], data: st.DataObject) -> None:
     gone = data.draw(st.sampled_from(sorted(nodes)))
     for number in range(8):
         followed = Place("far", f"far-{number}")
@@ -140,7 +140,7 @@ def test_when_a_node_goes_only_what_it_followed_moves(nodes: set[str], data: st.
 
 
 def test_the_work_is_spread() -> None:
-    nodes = ["us-0", "us-1", "us-2"]
+    nodes = frozenset({"us-0", "us-1", "us-2"})
     shares = [gateway_of(Place("eu", f"eu-{number}"), nodes) for number in range(300)]
     assert all(60 < shares.count(node) < 140 for node in nodes)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from random import Random
 from typing import Any
 from zlib import crc32
@@ -32,20 +33,12 @@ class Observer:
 
     # What replication looks at in every event: of the store, too, without a detour.
 
-    @property
-    def applied(self) -> Mapping[int, int]:
-        applied: Mapping[int, int] = self.store.applied
-        return applied
-
-    @property
-    def origin(self) -> int:
-        origin: int = self.store.origin
-        return origin
-
-    @property
-    def last_timestamp(self) -> int:
-        timestamp: int = self.store.last_timestamp
-        return timestamp
+    applied = property(attrgetter("store.applied"))
+    origin = property(attrgetter("store.origin"))
+    store_id = property(attrgetter("store.store_id"))
+    last_timestamp = property(attrgetter("store.last_timestamp"))
+    user_changes = property(attrgetter("store.user_changes"))
+    now_ms = property(attrgetter("store.now_ms"))
 
     # What it must hold.
 
@@ -254,9 +247,11 @@ class WatchedStream:
     def __init__(self, replica: Replica, stream: Any) -> None:
         self.replica = replica
         self.stream = stream
+        self.pending, self.caught_up, self.close = stream.pending, stream.caught_up, stream.close
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.stream, name)
+    changes, body_bytes, last_timestamp, passed = (
+        property(attrgetter(f"stream.{name}")) for name in ("changes", "body_bytes", "last_timestamp", "passed")
+    )
 
     def next_batch(self, *limits: int) -> bytes | None:
         batch: bytes | None = self.stream.next_batch(*limits)

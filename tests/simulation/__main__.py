@@ -6,6 +6,7 @@ Without `--seed` it is a soak: `--count` seeds from `--start` on; each failure p
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 import time
 
@@ -25,6 +26,9 @@ def main() -> int:
         print(dict(sorted(counts.items())))
         return 0
     seeds = range(arguments.start, arguments.start + arguments.count)
+    # A run's objects live until its end: looking through them any sooner is in vain.
+    gc.freeze()
+    gc.set_threshold(50_000)
     began = time.process_time()
     totals = run_seeds(arguments.mode, arguments.store, seeds, lambda error: print(error, flush=True))
     minutes = (time.process_time() - began) / 60

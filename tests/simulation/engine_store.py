@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import lru_cache
+from operator import attrgetter, methodcaller
 from typing import Any, Literal
 
 from everwrite import access, ordered_access, register_access
@@ -43,8 +45,9 @@ class EngineStore:
     def __init__(self, database: Database) -> None:
         self.database = database
         # Looked up often, by the oracle and by replication.
-        self.now_ms = database.now_ms
+        self.now_ms = database.wall_ms
         self.origin = database.origin
+        self.store_id = database.store_id
         self._applied = database.applied_dict
         # Every other store writes multi-value registers in the way of buckets with siblings.
         self.keeps_siblings = database.store_id % 2 == 0
@@ -57,9 +60,9 @@ class EngineStore:
             setattr(self, name, found)  # the next time it is there
         return found
 
-    @property
-    def applied(self) -> dict[int, int]:
-        return self._applied()
+    applied = property(methodcaller("_applied"))
+    last_timestamp = property(attrgetter("database.last_timestamp"))
+    user_changes = property(attrgetter("database.user_changes"))
 
     def execute(self, request: Request) -> Reply:
         """Run one operation: its answer, or why it is refused."""
@@ -162,7 +165,9 @@ class EngineStore:
         while message is not None:
             message = asking.receive(answering.receive(message))
 
-    def pushed_states(self, batch: bytes) -> list[tuple[bytes, Dot]]:
+    @staticmethod
+    @lru_cache(maxsize=256)  # the same one goes to several peers
+    def pushed_states(batch: bytes) -> list[tuple[bytes, Dot]]:
         """The users' keys whose states go ahead of a change in a batch, and the changes' dots."""
         return [(key[1:], dot) for key, dot in read_pushed_states(decode_batch(batch).body) if key[:1] == USER]
 

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from mypy_extensions import mypyc_attr
 
 from everwrite.errors import StorageError
 from everwrite.server.effects import (
@@ -47,13 +51,14 @@ PORT = ":1"
 SETTINGS = ReplicationSettings(heartbeat_interval=2.0, dead_after=6.0, dial_timeout=2.0, backoff_max=1.0)
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Node:
     """`up` while a process runs; `life` counts the processes, so that what an earlier one planned is dropped.
 
     Without `region` it is the only node of a region of its name.
     """
 
-    settings = SETTINGS
+    settings: ClassVar[ReplicationSettings] = SETTINGS
 
     def __init__(self, world: World, network: Network, history: History, disk: Disk, region: str | None = None) -> None:
         self.world = world
@@ -68,6 +73,7 @@ class Node:
         self.latest_ms = 0  # of all that its clock has shown
         self._within_bound: dict[int, int] = {}  # what was applied when it was last checked
         self.up = False
+        self.missed: list[Callable[[], None]] | None = None  # what has come while it stands still
         self.life = 0
         self.failed = False
         self.errors: set[str] = set()
@@ -89,7 +95,7 @@ class Node:
     @property
     def awake(self) -> bool:
         """Whether a process runs, and doesn't stand still."""
-        return self.up
+        return self.up and self.missed is None
 
     # Life and death.
 
@@ -197,8 +203,21 @@ class Node:
         if not self.up and self.life == life:
             self.start()
 
+    def pause(self, seconds: float) -> None:
+        """Stand still, as after SIGSTOP, and then take what has come meanwhile, in order."""
+        self.world.tell(f"{self} stands still for {seconds} s")
+        self.missed = []
+        self.world.after(seconds, self._go_on, self.life)
+
+    def _go_on(self, life: int) -> None:
+        if self._lives(life):
+            missed, self.missed = self.missed or [], None
+            for event in missed:
+                if self._lives(life):
+                    event()
+
     def _end(self) -> None:
-        self.up = False
+        self.up, self.missed = False, None
         self.network.ended(self)
 
     # Time.
@@ -224,7 +243,8 @@ class Node:
         except StorageError as error:
             self.fail(error)
             raise
-        self.world.tell(f"{self.name} {request} -> {reply!r} at {self.store.last_timestamp}")
+        if self.world.tells:
+            self.world.tell(f"{self.name} {request} -> {reply!r} at {self.store.last_timestamp}")
         self.world.count("operations")
         self.perform(self.replicator.local_write(now))
         return reply
@@ -266,18 +286,21 @@ class Node:
     def perform(self, effects: list[Effect]) -> None:
         life = self.life
         for effect in effects:
-            if self._lives(life):
+            if not self.up or self.life != life:
+                break
+            # Nearly all are of these two kinds, and `match` is slow.
+            if type(effect) is SendFrame:
+                if effect.connection in self.connections:
+                    self._send(effect.connection, effect.data, effect.urgent)
+            elif type(effect) is SetTimer:
+                self.timer_at = at = effect.at
+                if at is not None:
+                    self.world.after(max(0.0, at - self.world.now), self._timer, life, at)
+            else:
                 self._perform(effect)
 
     def _perform(self, effect: Effect) -> None:
         match effect:
-            case SendFrame(number, data, urgent):
-                if number in self.connections:
-                    self._send(number, data, urgent)
-            case SetTimer(at):
-                self.timer_at = at
-                if at is not None:
-                    self.world.after(max(0.0, at - self.world.now), self._timer, self.life, at)
             case Dial(number, address):
                 # Rings have whole addresses.
                 target = next(peer for peer in self.peers if peer.name == address.removesuffix(PORT))
@@ -352,12 +375,16 @@ class Node:
         return self.up and self.life == life
 
     def _timer(self, life: int, at: float) -> None:
-        if self._lives(life) and self.timer_at == at:
+        if self.missed is not None:
+            self.missed.append(partial(self._timer, life, at))
+        elif self._lives(life) and self.timer_at == at:
             self.timer_at = None
             self.perform(self.replicator.timer(self.enter()))
 
     def _persist(self, life: int) -> None:
-        if self._lives(life):
+        if self.missed is not None:
+            self.missed.append(partial(self._persist, life))
+        elif self._lives(life):
             now = self.enter()
             try:
                 self.store.commit()
@@ -367,7 +394,9 @@ class Node:
             self.perform(self.replicator.persisted(now))
 
     def _resume(self, life: int, number: int) -> None:
-        if self._lives(life) and number in self.connections:
+        if self.missed is not None:
+            self.missed.append(partial(self._resume, life, number))
+        elif self._lives(life) and number in self.connections:
             self.perform(self.replicator.resume(self.enter(), number))
 
     # What the network calls.
@@ -379,14 +408,22 @@ class Node:
         self.perform(effects)
 
     def dialled(self, connection: Connection, number: int, target: Node) -> None:
+        if self.missed is not None:
+            self.missed.append(partial(self.dialled, connection, number, target))
+            return
         self.connections[number] = connection
         self.perform(self.replicator.dialled(self.enter(), number, target.identity))
 
     def dial_failed(self, number: int, reason: str) -> None:
+        if self.missed is not None:
+            self.missed.append(partial(self.dial_failed, number, reason))
+            return
         self.perform(self.replicator.dial_failed(self.enter(), number, reason))
 
     def receive(self, number: int, data: bytes) -> None:
-        if number in self.connections:
+        if self.missed is not None:
+            self.missed.append(partial(self.receive, number, data))
+        elif number in self.connections:
             self.perform(self.replicator.received(self.enter(), number, data))
             self._check_drift()
 
@@ -402,7 +439,9 @@ class Node:
             )
 
     def lost(self, number: int, reason: str) -> None:
-        if self.connections.pop(number, None) is not None:
+        if self.missed is not None:
+            self.missed.append(partial(self.lost, number, reason))
+        elif self.connections.pop(number, None) is not None:
             self.perform(self.replicator.disconnected(self.enter(), number, reason))
 
 

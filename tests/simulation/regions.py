@@ -5,7 +5,6 @@ All that holds in `scenario.py` must hold.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -19,46 +18,6 @@ if TYPE_CHECKING:
 SIZES = ((1, 1, 1), (1, 1, 1, 1), (1, 1, 1, 1, 1), (2, 1, 1), (2, 2, 1), (3, 1, 2), (2, 2, 2, 1))
 # This part of the runs has regions of any sizes: with up to 15 nodes they take as long as ten others.
 ANY_SIZES = 0.03
-
-
-def _when_awake(event: Callable[..., None]) -> Callable[..., None]:
-    def take(node: PausingNode, *arguments: Any) -> None:
-        if node.missed is None:
-            event(node, *arguments)
-        else:
-            node.missed.append((event, arguments))
-
-    return take
-
-
-class PausingNode(Node):
-    """One that may stand still, as after SIGSTOP: it takes what has come meanwhile, in order, when it goes on."""
-
-    missed: list[tuple[Callable[..., None], tuple[Any, ...]]] | None = None
-
-    @property
-    def awake(self) -> bool:
-        return self.up and self.missed is None
-
-    def pause(self, seconds: float) -> None:
-        self.world.tell(f"{self} stands still for {seconds} s")
-        self.missed = []
-        self.world.after(seconds, self._go_on, self.life)
-
-    def _go_on(self, life: int) -> None:
-        if self._lives(life):
-            missed, self.missed = self.missed or [], None
-            for event, arguments in missed:
-                if self._lives(life):
-                    event(self, *arguments)
-
-    def _end(self) -> None:
-        self.missed = None
-        super()._end()
-
-    receive, lost = _when_awake(Node.receive), _when_awake(Node.lost)
-    dialled, dial_failed = _when_awake(Node.dialled), _when_awake(Node.dial_failed)
-    _timer, _persist, _resume = _when_awake(Node._timer), _when_awake(Node._persist), _when_awake(Node._resume)
 
 
 class RegionsScenario(Scenario):
@@ -87,7 +46,7 @@ class RegionsScenario(Scenario):
         )
 
     def make_node(self, disk: Disk) -> Node:
-        node = PausingNode(self.world, self.network, self.history, disk, self.region_of[disk.number - 1])
+        node = Node(self.world, self.network, self.history, disk, self.region_of[disk.number - 1])
         node.topology = Topology.parse(self.topology)
         return node
 

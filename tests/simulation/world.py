@@ -21,6 +21,7 @@ class World:
         self.random = Random(seed)
         self.now = 0.0
         self.counts: dict[str, int] = {}
+        self.tells = tell is not None
         self._tell = tell
         self._queue: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._sequence = 0
