@@ -10,7 +10,6 @@ Vectors say what a node should hold, digests what it does: one whose region was 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -29,6 +28,7 @@ logger = logging.getLogger("everwrite.health")
 STUCK_SECONDS: Final = 5.0
 # Others may be unable to compare, as with a full disk: that mustn't keep a region out of service for ever.
 PATIENCE_SECONDS: Final = 120.0
+PASSES_MAX: Final = 4
 
 
 class Arrears:
@@ -105,7 +105,7 @@ class Arrears:
 
 
 class Agreement:
-    """One comparison by Merkle digests with all others, each time that this node's region recovers.
+    """A comparison by Merkle digests with all others, each time that this node's region recovers.
 
     What differs is joined on the way. `compare` begins `comparison`; False: it can't now.
     """
@@ -114,8 +114,9 @@ class Agreement:
         self._comparison = comparison
         self._compare = compare
         self._awaited = self._owed = self._begun = False
-        # The fewest partitions that were ever left this time, and since when.
-        self._left = math.inf
+        self._passes = 0
+        # How many partitions are left, and since when.
+        self._left = 0
         self._left_at = 0.0
 
     def look(self, now: float, *, awaited: bool, level: bool) -> bool:
@@ -126,22 +127,23 @@ class Agreement:
         """
         if awaited != self._awaited:
             self._awaited = self._owed = awaited
-            self._begun, self._left, self._left_at = False, math.inf, now
+            self._begun, self._passes, self._left_at = False, 0, now
         if not self._owed:
             return False
         comparison = self._comparison
-        if self._begun and not comparison.running:
-            self._begun, self._owed = False, bool(comparison.broken_off())
-        elif self._begun and comparison.left < self._left:
+        if comparison.left != self._left or not (level or self._begun):
             self._left, self._left_at = comparison.left, now
-        elif not self._begun and not level:
-            self._left_at = now
-        elif now - self._left_at >= PATIENCE_SECONDS:
+        if self._begun and (result := comparison.result()) is not None:
+            # Neighbours that were compared first have yet to get what has come from the others.
+            again = bool(comparison.broken_off()) or (self._passes == 1 and result[1] > 0)
+            self._begun, self._owed = False, again
+        elif now - self._left_at >= PATIENCE_SECONDS or (not self._begun and self._passes >= PASSES_MAX):
             logger.warning(
-                "the comparison with the others hasn't got on for %.0f s: the region comes back without it; "
-                "`everwrite repair` shows with whom it fails [event=comparison_given_up]", PATIENCE_SECONDS,
-            )  # fmt: skip
+                "the comparison with the others doesn't get to its end: the region comes back without it; "
+                "`everwrite repair` shows with whom it fails [event=comparison_given_up]"
+            )
             self._owed = False
-        elif not self._begun:
+        elif level and not self._begun:
             self._begun = self._compare()
+            self._passes += self._begun
         return self._owed

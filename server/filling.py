@@ -328,7 +328,7 @@ class Filling:
             return
         kept = {p for p in self._filled & holdings if not (epoch and _joins(ring.assignments[p], own, epoch))}
         had = self._filled | held
-        if restricted and (unfilled := holdings - kept - self._fills.keys()):
+        if restricted and (unfilled := holdings.difference(kept, self._fills)):
             # First of all: should that fail, all is as it was, but for the quorums: others go on with theirs.
             try:
                 self._store.mark_unfilled(bitmap_of(unfilled, ring.partitions), ring.bits)
@@ -430,7 +430,7 @@ class Filling:
                 short = frozenset[str]().union(*(self._short(each, peer) for each in of.values()))
                 after = self._far_enough(of.values(), short)
                 # Who isn't in the ring is followed by some only, and has nothing under way any more: see `_may_fill`.
-                met = {p: Meeting(p in state.filled, short & ring.nodes.keys()) for p in fill}
+                met = {p: Meeting(p in state.filled, short.intersection(ring.nodes)) for p in fill}
                 return _Task(fill, after, lambda done, result: self._met_for_filling(name, of, met), thorough=True)
             leave = _some(self._hand_off.due(name) - self._busy)
             if leave and state.epoch >= ring.epoch:
@@ -486,7 +486,7 @@ class Filling:
             return False
         if partition in state.filled:
             met = fill.met.get(name)
-            return met is None or not met.had or bool(met.short - self._short(fill, peer) - fill.met.keys())
+            return met is None or not met.had or bool(met.short.difference(self._short(fill, peer), fill.met))
         # One that isn't filled helps only where too few are: when all have lost something, all of them together
         # have what is left.
         states = self._membership.states

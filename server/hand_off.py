@@ -79,7 +79,7 @@ class HandOff:
 
     def met(self, name: str, partitions: frozenset[int]) -> None:
         """These were reconciled with a node that holds them."""
-        for partition in partitions & self._leaving.keys():
+        for partition in self._leaving.keys() & partitions:
             self._leaving[partition].add(name)
 
     def look(self, now: float) -> bool:

@@ -52,6 +52,8 @@ PAUSE_SECONDS: Final = 1.0
 BEHIND_SECONDS: Final = 5.0
 # And one that is so far behind another isn't well, until it is no more than half as far.
 LATE_SECONDS: Final = 30.0
+# That others wait for this node's region holds for so long without another word: a lossy link mustn't end it.
+AWAITED_SECONDS: Final = 30.0
 # Each time that a region got worse within this time doubles how long it has to be well.
 FLAPS_SECONDS: Final = 600.0
 DOUBLED_MAX: Final = 4
@@ -212,6 +214,7 @@ class Health:
         self._standings: dict[str, _Standing] = {region: _Standing(now, since=now)}
         self._failed: Mapping[str, str] = {}
         self._held_until: float | None = None  # see `_is_held_back`
+        self._away_too: set[str] = set()
 
     def heard(self, now: float, report: Report) -> None:
         """A node has told how it is; this one, too."""
@@ -252,13 +255,14 @@ class Health:
         return tuple(region for region in away if self._awaits(now, region))
 
     def recovering(self) -> tuple[str, ...]:
-        """The other regions that count as recovering, for this node's report."""
-        states = self.states().items()
-        return tuple(sorted(name for name, state in states if state is State.RECOVERING and name != self._own[0]))
+        """The other regions that count as recovering, or are about to, for this node's report."""
+        others = sorted((name, each) for name, each in self._standings.items() if name != self._own[0])
+        return tuple(name for name, each in others if each.state is State.RECOVERING or each.signal is Signal.BACK)
 
     def is_awaited(self, now: float) -> bool:
-        """Whether this node's region counts as recovering in another one."""
-        return any(self._own[0] in each.recovering for name in self._standings for each in self.fresh(now, name))
+        """Whether this node's region counts as recovering in another one, by the last word from there."""
+        heard = (each for nodes in self._reports.values() for each in nodes.values())
+        return any(self._own[0] in each.report.recovering and now - each.at < AWAITED_SECONDS for each in heard)
 
     def _awaits(self, now: float, region: str) -> bool:
         return any(each.awaits for each in self.fresh(now, region))
@@ -270,11 +274,16 @@ class Health:
         """
         own, node = self._own
         if not self._awaits(now, own):
+            self._away_too.clear()
             return False
+        self._away_too |= {name for name, each in self._standings.items() if each.state in _AWAY}
         if any(each.node == node and not each.stores for each in self.fresh(now, own)):
             witnesses = [own]
         else:
             witnesses = [name for name, each in self._standings.items() if name != own and each.state not in _AWAY]
+            if not any(each.lacks or each.lag_seconds > BEHIND_SECONDS for each in self.fresh(now, own)):
+                # Both sides of a cut compare, and the one that has the clients is the slower one.
+                witnesses = [name for name in witnesses if name not in self._away_too]
         return any(each.stores and own in each.returning for name in witnesses for each in self.fresh(now, name))
 
     def _of_others(self, find: Callable[[str], Finding | None]) -> dict[str, Finding]:

@@ -9,7 +9,7 @@ Invariants:
 - What takes long is done in portions, one in `PORTION_INTERVAL` whatever else happens, so that requests and heartbeats
   get their turn in between and have most of the time; fewer while requests are slow (`pace`).
 - What is sent and received, both sides together, is at most `reconcile_bytes_per_second` on the average.
-- What is sent to a peer takes at most `LINK_SHARE` of `link_bytes_per_second`, and the log gets that much less.
+- What is sent to a peer takes at most `REPAIRS_SHARE` of `link_bytes_per_second`, and the log gets that much less.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from everwrite.server.messages import Reconcile, Reconciling
 from everwrite.server.peer import Peer
 from everwrite.server.receiver import Receiver
 from everwrite.server.repair_pace import RepairPace
-from everwrite.server.sender import Sender
+from everwrite.server.sender import REPAIRS_SHARE, Sender
 from everwrite.server.session import Identity
 from everwrite.server.settings import ReplicationSettings
 from everwrite.store import Store
@@ -41,8 +41,6 @@ __all__ = ["Reconciliations"]
 ANSWER_SECONDS: Final = 600.0
 # From the beginning of one portion to the next. Most take less than half a millisecond.
 PORTION_INTERVAL: Final = 0.002
-# A log that is far behind mustn't keep a repair waiting, nor the other way round.
-LINK_SHARE: Final = 0.5
 
 Done = Callable[[float, Reconciled | None], None]
 
@@ -327,10 +325,10 @@ class Reconciliations:
 
     def _charge_link(self, now: float, link: Receiver | Sender, size: int) -> None:
         if rate := link.settings.link_bytes_per_second:
-            self._link_free_at[link.session.identity] = now + size / (rate * LINK_SHARE)
+            self._link_free_at[link.session.identity] = until = now + size / (rate * REPAIRS_SHARE)
             for peer in self._peers:
                 if peer.sender is not None and link in (peer.sender, peer.receiver):
-                    peer.sender.charge(now, size)
+                    peer.sender.shared_until = until
 
     def _charge(self, now: float, size: int) -> None:
         self.bytes += size

@@ -35,7 +35,7 @@ from everwrite.server.session import Local, Session, State, check_clock
 from everwrite.server.settings import ReplicationSettings
 from everwrite.server.topology import Selection, Stalls
 
-__all__ = ["Sender"]
+__all__ = ["REPAIRS_SHARE", "Sender"]
 
 TIMESTAMP_MAX: Final = (1 << 64) - 1
 # Whole states cost more than a log of the same size: keys are looked up, and each is sent once more if it is written.
@@ -47,6 +47,8 @@ BATCH_BYTES_MIN: Final = 8 << 10
 BATCH_BYTES_FIRST: Final = 64 << 10
 # What is read of the log at once, which may have little for the peer: others are to get their turn.
 LOG_BYTES_AT_ONCE: Final = 4 << 20
+# Of a link's limit: a log that is far behind mustn't keep a repair waiting, nor the other way round.
+REPAIRS_SHARE: Final = 0.5
 OVERWRITTEN: Final = "most of what the peer lacks was overwritten since"
 
 
@@ -71,6 +73,7 @@ class Sender:
         self.unacked_bytes = 0
         self.unacked_changes = 0
         self.flush_at: float | None = None
+        self.shared_until = float("-inf")  # so long a repair takes its share of the link's limit
         self.resyncs = 0
         self.pulls_served = 0
         self.asks_served = 0
@@ -249,11 +252,6 @@ class Sender:
                 self.flush_at = now
         return [frame]
 
-    def charge(self, now: float, size: int) -> None:
-        """So many bytes go to the peer: where the link has a limit the next batch waits for as long as they take."""
-        if self.settings.link_bytes_per_second:
-            self._paced_until = max(now, self._paced_until) + size / self.settings.link_bytes_per_second
-
     def heartbeat(self, complete: bool, reaches: tuple[str, ...] = ()) -> bytes:
         """The frame of a heartbeat; see `Heartbeat`."""
         store = self._store
@@ -422,7 +420,9 @@ class Sender:
     def _batch(self, now: float, data: bytes, changes: int, last_timestamp: int) -> bytes:
         self._sequence += 1
         frame = self.session.encode(Batch(self._sequence, changes, last_timestamp, data))
-        self.charge(now, len(frame))
+        if rate := self.settings.link_bytes_per_second:
+            share = 1 - REPAIRS_SHARE if now < self.shared_until else 1.0
+            self._paced_until = max(now, self._paced_until) + len(frame) / (rate * share)
         since = self._waiting_since if self._waiting_since is not None else now
         self._unacked.append(_Sent(self._sequence, len(frame), changes, since, now))
         self.unacked_bytes += len(frame)

@@ -6,8 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import pytest
 
-from everwrite.server.arrears import PATIENCE_SECONDS, Agreement, Arrears
+from everwrite.server.arrears import PASSES_MAX, PATIENCE_SECONDS, Agreement, Arrears
+from everwrite.server.health import Finding, Health, Report, State
 
 OWN, US, EU = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
 
@@ -19,12 +21,16 @@ class Comparison:
         self.begun = 0
         self.running = False
         self.left = 256
+        self.keys = 0
         self.gone = frozenset[str]()
 
     def begin(self) -> bool:
         self.begun += 1
         self.running = True
         return True
+
+    def result(self) -> tuple[dict[str, frozenset[int]], int] | None:
+        return None if self.running else ({}, self.keys)
 
     def broken_off(self) -> frozenset[str]:
         return self.gone
@@ -113,12 +119,14 @@ def test_digests_are_compared_once_for_each_recovery_and_after_the_logs() -> Non
         assert comparison.begun == before + 1
 
 
-def test_a_comparison_that_was_broken_off_is_made_again() -> None:
+@pytest.mark.parametrize(("gone", "keys", "passes"), [((), 0, 1), ((), 5, 2), (("eu",), 0, PASSES_MAX)])
+def test_one_that_found_something_or_was_broken_off_is_repeated(gone: tuple[str, ...], keys: int, passes: int) -> None:
     node, comparison = agreement()
-    assert node.look(0.0, awaited=True, level=True)
-    comparison.running, comparison.gone = False, frozenset({"eu"})
-    assert all(node.look(at, awaited=True, level=True) for at in (1.0, 2.0))
-    assert comparison.begun == 2
+    comparison.gone, comparison.keys = frozenset(gone), keys
+    for at in range(20):
+        comparing = node.look(at, awaited=True, level=True)
+        comparison.running = False
+    assert (comparing, comparison.begun) == (False, passes)
 
 
 def test_a_comparison_is_waited_for_as_long_as_it_gets_on() -> None:
@@ -128,3 +136,32 @@ def test_a_comparison_is_waited_for_as_long_as_it_gets_on() -> None:
         assert node.look(step * PATIENCE_SECONDS, awaited=True, level=True)
     assert node.look(4.9 * PATIENCE_SECONDS, awaited=True, level=True)
     assert not node.look(5 * PATIENCE_SECONDS, awaited=True, level=True)
+
+
+def report(region: str, **said: Any) -> Report:
+    finds = {"eu" if region == "us" else "us": said.pop("finds", Finding.WELL)}
+    return Report(region, f"{region}-0", True, Finding.WELL, (), 0.0, finds, {}, **said)
+
+
+def hear(health: Health, seconds: range, *reports: Report) -> None:
+    for now in seconds:
+        for each in reports:
+            health.heard(now, each)
+        health.look(now, ("us", "eu"))
+
+
+def test_a_gap_in_what_is_heard_ends_no_recovery() -> None:
+    health = Health("us", "us-0", 0.0)
+    hear(health, range(2), report("us"), report("eu", recovering=("us",)))
+    hear(health, range(2, 10), report("us"))
+    assert health.is_awaited(10.0)
+    hear(health, range(10, 11), report("us"), report("eu"))
+    assert not health.is_awaited(11.0)
+
+
+@pytest.mark.parametrize(("found", "state"), [(Finding.WELL, State.RECOVERING), (Finding.DOWN, State.HEALTHY)])
+def test_who_compares_stands_back_unless_the_other_was_away_too(found: Finding, state: State) -> None:
+    health = Health("us", "us-0", 0.0)
+    hear(health, range(5), report("us", finds=found))
+    hear(health, range(5, 30), report("us", comparing=True), report("eu", recovering=("us",), returning=("us",)))
+    assert health.states() == {"us": state, "eu": State.HEALTHY}

@@ -2,10 +2,12 @@
 
 import contextlib
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from everwrite import errors
+from everwrite.batch import STATES, decode_batch, encode_batch
 from everwrite.compression import Zstd
 
 SAMPLES = [b"", b"a", b"word " * 1_000, random.Random(1).randbytes(5_000), bytes(1 << 20)]
@@ -37,3 +39,12 @@ def test_damage_is_refused(native: bool) -> None:
     flipped[-5] ^= 0xFF
     with contextlib.suppress(errors.ProtocolError):
         assert len(zstd.content(bytes(flipped), 5_000)) == 5_000
+
+
+def test_threads_make_and_open_batches_at_the_same_time() -> None:
+    def comes_through(seed: int) -> bool:
+        body = random.Random(seed).randbytes(100_000).hex().encode()
+        return all(decode_batch(encode_batch(STATES, [], 1, body)).body == body for _ in range(50))
+
+    with ThreadPoolExecutor(4) as threads:
+        assert all(threads.map(comes_through, range(8)))

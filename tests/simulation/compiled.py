@@ -18,7 +18,7 @@ import everwrite
 import everwrite.server
 
 ROOT = Path(__file__).resolve().parents[2]
-COPY = ROOT / "build" / "simulation"
+COPIES = ROOT / "build" / "simulation"
 # What events go through, by package. None may define a `msgspec.Struct`: mypyc drops the options and `==` of these.
 COMPILED = {
     "everwrite": ["batch"],
@@ -54,36 +54,38 @@ def sources() -> dict[str, Path]:
     }
 
 
-def build() -> None:
-    """Make the compiled copy, unless it is of these sources. Exits with the compiler's words when that fails."""
-    wanted, stamp = sources(), COPY / "built"
+def build() -> Path:
+    """The compiled copy of these sources, made if need be. Exits with the compiler's words when that fails."""
+    wanted = sources()
     digest = hashlib.sha256(sys.implementation.cache_tag.encode())
     for name, source in sorted(wanted.items()):
         digest.update(name.encode() + source.read_bytes())
-    if stamp.exists() and stamp.read_text() == digest.hexdigest():
-        return
+    copy = COPIES / digest.hexdigest()[:16]
+    if (copy / "built").exists():
+        return copy
     print("compiling the simulator: that takes some minutes", file=sys.stderr)
-    shutil.rmtree(COPY, ignore_errors=True)
+    shutil.rmtree(copy, ignore_errors=True)
     for name, source in wanted.items():
-        (COPY / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(source, COPY / name)
+        (copy / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, copy / name)
     modules = [f"{package}/{name}.py" for package, names in COMPILED.items() for name in names]
-    built = subprocess.run([sys.executable, "-c", SETUP, *modules], cwd=COPY, capture_output=True, text=True)
+    built = subprocess.run([sys.executable, "-c", SETUP, *modules], cwd=copy, capture_output=True, text=True)
     if built.returncode:
         sys.exit(built.stdout + built.stderr)
-    stamp.write_text(digest.hexdigest())
+    (copy / "built").touch()
+    return copy
 
 
 def main() -> int:
-    COPY.parent.mkdir(exist_ok=True)
+    COPIES.mkdir(parents=True, exist_ok=True)
     # A soak has a process for each core.
-    with COPY.with_suffix(".lock").open("w") as lock:
+    with (COPIES / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        build()
+        copy = build()
     # Each run's stores would else get their memory from the kernel anew.
     kept = dict.fromkeys(("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"), str(32 << 20))
     command = [sys.executable, "-m", "tests.simulation", *sys.argv[1:]]
-    return subprocess.run(command, cwd=COPY, env={**os.environ, **kept}).returncode
+    return subprocess.run(command, cwd=copy, env={**os.environ, **kept}).returncode
 
 
 if __name__ == "__main__":
