@@ -15,6 +15,7 @@ cimport cython
 
 import errno as error_numbers
 import os
+from functools import lru_cache
 
 from everwrite.errors import LockedError, StorageError
 
@@ -91,12 +92,17 @@ class _Injection:
         self.partial = partial
 
 
+# Of the same few names, at each listing and sync of a folder.
+_normal = lru_cache(1024)(os.path.normpath)
+_dirname = lru_cache(1024)(os.path.dirname)
+
+
 cdef bytes _path(path):
-    return os.path.normpath(os.fsencode(path))
+    return _normal(os.fsencode(path))
 
 
 cdef bytes _folder(bytes path):
-    return os.path.dirname(path) or b"."
+    return _dirname(path) or b"."
 
 
 cdef void _copy_drop(void* memory) noexcept nogil:

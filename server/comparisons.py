@@ -52,7 +52,7 @@ class Comparisons:
         self._mourned = set(self.neighbours())
 
     def __bool__(self) -> bool:
-        return any(self._due.values())
+        return bool(self._due) and any(self._due.values())
 
     def due(self, name: str, near: bool) -> set[int]:
         """What is to be compared with a node."""

@@ -285,7 +285,9 @@ class Gateways:
         """Whether this node should dial the peer and receive its log."""
         if peer.region in self._membership.left_out:
             return False
-        if peer.region != self._own.region and self._stores_nothing:
+        if peer.region == self._own.region:
+            return True
+        if self._stores_nothing:
             return False
         if not self._several or peer.node is None or (peer.region, peer.node) in self._unmet:
             return True
@@ -318,12 +320,14 @@ class Gateways:
             return self._over.union(self._expelled, (self._store.store_id, hello.store_id))
         # Not what is durable: without durability `always` streams carry more than that, and it may never become so.
         place, here = Place(hello.region, hello.node), self._store.applied
-        stalled = {origin >> 16 for origin in link.stalls.look(now, link.acked, here)}
+        stalled = link.stalls.look(now, link.acked, here)
         peer_store, stores = hello.store_id, frozenset([origin >> 16 for origin in here])
         found = self._shares.get(place)
         if found is None or found[:2] != (peer_store, stores):
             self._shares[place] = found = peer_store, stores, self._view.carried(place, peer_store, stores)
-        helped = (store for store in stalled if self._view.may_help(place, store))
+        if not (stalled or self._expelled or self._over):
+            return found[2]
+        helped = [origin >> 16 for origin in stalled if self._view.may_help(place, origin >> 16)]
         return found[2].union(helped, self._expelled, self._over if self._whole else ())
 
     def _partitions(self, link: Sender, hello: Hello) -> bytes:

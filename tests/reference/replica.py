@@ -217,6 +217,8 @@ class Replica(Observer):
             yield batch
 
     def apply_batch(self, batch: bytes) -> Any:
+        if not self.history.shipments.get(batch):
+            return self.store.apply_batch(batch)
         before = dict(self.store.applied)
         need = self.store.apply_batch(batch)
         self._unpack(batch, before, whole=need is None)

@@ -26,9 +26,7 @@ def main() -> int:
         print(dict(sorted(counts.items())))
         return 0
     seeds = range(arguments.start, arguments.start + arguments.count)
-    # A run's objects live until its end: looking through them any sooner is in vain.
-    gc.freeze()
-    gc.set_threshold(50_000)
+    gc.freeze()  # else each full collection looks through all modules
     began = time.process_time()
     totals = run_seeds(arguments.mode, arguments.store, seeds, lambda error: print(error, flush=True))
     minutes = (time.process_time() - began) / 60

@@ -82,8 +82,9 @@ def main() -> int:
     with (COPIES / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         copy = build()
-    # Each run's stores would else get their memory from the kernel anew.
+    # Each run's stores would else get their memory from the kernel anew, page by page.
     kept = dict.fromkeys(("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"), str(32 << 20))
+    kept["GLIBC_TUNABLES"] = "glibc.malloc.hugetlb=1"
     command = [sys.executable, "-m", "tests.simulation", *sys.argv[1:]]
     return subprocess.run(command, cwd=copy, env={**os.environ, **kept}).returncode
 
