@@ -365,7 +365,6 @@ class Receiver:
             self.relays += 1
         self.changes += batch.changes
         self._pending = max(0, self._pending - batch.changes)
-        self._newest = max(self._newest, batch.last_timestamp)
         if batch.changes and batch.last_timestamp:
             self.delay_ms = self._store.now_ms() - (batch.last_timestamp >> 16)
         self._note_position()

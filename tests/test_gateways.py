@@ -11,6 +11,7 @@ import pytest
 
 from everwrite.server import codec
 from everwrite.server.messages import Batch
+from everwrite.server.settings import ReplicationSettings
 from everwrite.server.topology import Place, gateway_of
 from tests.fake_store import Envelope
 from tests.replication_support import Network, Node, converged, errors, regions_of
@@ -41,7 +42,7 @@ def followers(network: Network, followed: Node, region: str) -> list[Node]:
 def gateway(network: Network, followed: Node, region: str) -> Node:
     """Who should follow the node in a region of which all nodes that are up are seen by each other."""
     names = frozenset(node.identity.node for node in members(network, region) if node.up)
-    chosen = gateway_of(Place(followed.identity.region, followed.identity.node), frozenset(names))
+    chosen = gateway_of(Place(followed.identity.region, followed.identity.node), names)
     return next(node for node in network.nodes.values() if node.identity.node == chosen)
 
 
@@ -320,3 +321,13 @@ def test_after_any_storm_all_nodes_hold_the_same(seed: int) -> None:
         assert {"gap", "illegal_message", "bad_batch"}.isdisjoint(errors(node))
         for region in set(REGIONS) - {node.identity.region}:
             assert followers(network, node, region) == [gateway(network, node, region)]
+
+
+def test_nobody_is_behind_an_idle_node_for_what_that_has_passed_on() -> None:
+    network = regions_of(2, ("us", "eu"), settings=ReplicationSettings(report_interval=1e9))
+    network.run(5.0)
+    members(network, "eu")[0].set(b"key", b"value")
+    network.run(10.0)
+    assert converged(network)
+    links = [peer.receiver for node in network.nodes.values() for peer in node.replicator.peers]
+    assert {link.lag_seconds() for link in links if link is not None} == {0.0}
