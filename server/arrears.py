@@ -107,7 +107,8 @@ class Arrears:
 class Agreement:
     """A comparison by Merkle digests with all others, each time that this node's region recovers.
 
-    What differs is joined on the way. `compare` begins `comparison`; False: it can't now.
+    What differs is joined on the way. It is given up, with a warning, after PATIENCE_SECONDS in which no partition was
+    finished, or after PASSES_MAX passes. `compare` begins `comparison`; False: it can't now.
     """
 
     def __init__(self, comparison: Repairs, compare: Callable[[], bool]) -> None:
