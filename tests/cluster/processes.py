@@ -127,12 +127,18 @@ class Background:
     """One command running in the background, with its output in a file, and more variables in its environment."""
 
     def __init__(
-        self, arguments: list[str], folder: Path, name: str, variables: Mapping[str, str] | None = None
+        self,
+        arguments: list[str],
+        folder: Path,
+        name: str,
+        variables: Mapping[str, str] | None = None,
+        *,
+        python: str = sys.executable,
     ) -> None:
         self.log = folder / f"{name}.log"
         self._output = self.log.open("ab")
         self.process = subprocess.Popen(
-            [*EVERWRITE, *arguments],
+            [python, *EVERWRITE[1:], *arguments],
             cwd=folder,
             env=environment() | dict(variables or {}),
             stdin=subprocess.DEVNULL,
@@ -198,6 +204,7 @@ class Node:
         self.name = folder.name
         self.redis_port, self.http_port, self.peer_port = (base + offset for offset in NODE_OFFSETS)
         self.options = [*options]
+        self.python = sys.executable  # the interpreter, and thus the installed version, of the next start
         self._background: Background | None = None
 
     @property
@@ -221,7 +228,8 @@ class Node:
             f"--http-port={self.http_port}",
             f"--peer-port={self.peer_port}",
         ]
-        self._background = Background(["serve", "--data=data", *ports, *self.options], self.folder, "node")
+        arguments = ["serve", "--data=data", *ports, *self.options]
+        self._background = Background(arguments, self.folder, "node", python=self.python)
 
     def wait_ready(self) -> Self:
         self.background.wait_ready([self.http_port])
