@@ -1,0 +1,1 @@
+"""Compatibility with released versions: public surface, stored data and rolling upgrades."""

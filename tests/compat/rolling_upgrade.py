@@ -1,0 +1,230 @@
+"""Rolling upgrade from the last release under client load: `python -m tests.compat.rolling_upgrade`.
+
+A region of three nodes and a region of one start on the release. Each node in turn is stopped and restarted on the
+current code with the same data directory. At every stage, writes and session tokens must pass between all pairs of
+nodes. At the end, every node must hold every acknowledged write, and all stores must be equal.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+import redis
+
+import everwrite
+from tests.cluster.processes import Node, Region, environment
+from tests.cluster.quorum_history import violations
+from tests.cluster.quorum_load import NOT_APPLIED, Client, Load, NotApplied, Unknown, check_end
+from tests.golden.make import SHOW
+from tests.support import eventually
+
+RELEASE = "f15238b"
+ROOT = Path(__file__).resolve().parents[2]
+TRANSIENT_ERRORS = (*NOT_APPLIED, "WRITETIMEOUT", "BEHIND")
+TIMEOUT_SECONDS = 180.0  # Only bounds a hang.
+BACKOFF_SECONDS = 0.01
+
+
+def build_release() -> Path:
+    """Install the release from git history into a cached virtual environment. Returns its interpreter."""
+    venv = ROOT / "build" / f"release-{RELEASE}-{sys.implementation.cache_tag}"
+    python, complete = venv / "bin" / "python", venv / "complete"
+    if complete.exists() and python.exists():
+        return python
+    with tempfile.TemporaryDirectory() as scratch:
+        source = Path(scratch) / "release.tar"
+        archive = ["git", "archive", "--prefix=release/", f"--output={source}", RELEASE]
+        if subprocess.run(archive, cwd=ROOT, check=False).returncode:
+            sys.exit(f"cannot export commit {RELEASE}: run `git fetch --unshallow`, or pass --release-python")
+        print(f"building {RELEASE} in {venv}", flush=True)
+        subprocess.run([sys.executable, "-m", "venv", "--clear", venv], check=True)
+        subprocess.run([python, "-I", "-m", "pip", "install", "--quiet", source], check=True)
+    complete.touch()
+    return python
+
+
+def package_path(python: str) -> str:
+    """The package directory that a node imports under this interpreter."""
+    code = f"print(__import__({everwrite.__name__!r}).__path__[0])"
+    return subprocess.check_output([python, "-P", "-c", code], env=environment(), text=True).strip()
+
+
+def request(client: Client, node: Node, *commands: tuple[Any, ...]) -> list[Any]:
+    """The replies to a pipeline. Raises NotApplied if it was not sent, and Unknown after a transient failure."""
+    replies = client.call(node, *commands)
+    for reply in replies:
+        if isinstance(reply, redis.BusyLoadingError) or str(reply).startswith(TRANSIENT_ERRORS):
+            raise Unknown(str(reply))
+        assert not isinstance(reply, Exception), f"{node.name}: {commands}: {reply}"
+    return replies
+
+
+class SessionLoad:
+    """One client session that writes at one node and reads the write at another, in any region."""
+
+    def __init__(self, nodes: list[Node], seed: int) -> None:
+        self.acknowledged: list[bytes] = []
+        self.indeterminate = 0
+        self.verified: list[tuple[Node, Node]] = []  # writer and reader of each write that was read back
+        self.stopping = threading.Event()
+        self._nodes = nodes
+        self._rng = random.Random(seed)
+        self._token = b""
+
+    def run(self) -> None:
+        """Write and read until `stopping` is set."""
+        with closing(Client()) as client:
+            while not self.stopping.is_set():
+                try:
+                    self._step(client, *self._rng.sample(self._nodes, 2))
+                except (NotApplied, Unknown):
+                    self.stopping.wait(BACKOFF_SECONDS)
+
+    def _step(self, client: Client, writer: Node, reader: Node) -> None:
+        key = b"upgrade:%d" % (len(self.acknowledged) + self.indeterminate)
+        try:
+            self._call(client, writer, ("SET", key, key), ("SADD", "upgrade:set", key), ("INCR", "upgrade:count"))
+        except Unknown:
+            self.indeterminate += 1
+            raise
+        self.acknowledged.append(key)
+        replies = self._call(client, reader, ("GET", key), ("SISMEMBER", "upgrade:set", key), ("GET", "upgrade:count"))
+        assert replies[:2] == [key, 1], f"{reader.name} misses {key!r}, written at {writer.name}: {replies}"
+        self._check_counter(reader.name, replies[2])
+        self.verified.append((writer, reader))
+
+    def _call(self, client: Client, node: Node, *commands: tuple[Any, ...]) -> list[Any]:
+        _, *replies, self._token = request(client, node, ("EW.TOKEN", self._token), *commands, ("EW.TOKEN",))
+        return replies
+
+    def _check_counter(self, name: str, value: bytes) -> None:
+        least, most = len(self.acknowledged), len(self.acknowledged) + self.indeterminate
+        assert least <= int(value) <= most, f"{name}: the counter is {value!r}, expected {least} to {most}"
+
+    def check_store(self, name: str, db: everwrite.Database) -> None:
+        """Check that a store holds every acknowledged write, and no increment twice."""
+        members = set(db.set(b"upgrade:set"))
+        lost = [key for key in self.acknowledged if db.get(key) != key or key not in members]
+        assert not lost, f"{name} lost {len(lost)} acknowledged writes: {lost[:10]}"
+        self._check_counter(name, db[b"upgrade:count"])
+
+
+def check_replication(nodes: list[Node], stage: str) -> None:
+    """Check that a write at each node reaches every replica without a quorum read or a session token."""
+    keys = [f"marker:{stage}:{node.name}".encode() for node in nodes]
+    with closing(Client()) as client:
+
+        def answers(node: Node, command: tuple[Any, ...], expected: Any) -> bool:
+            try:
+                return request(client, node, ("EW.CONSISTENCY", "ONE"), command)[1] == expected
+            except (NotApplied, Unknown):
+                return False
+
+        steps = [(node, ("SET", key, key), b"OK") for node, key in zip(nodes, keys, strict=True)]
+        steps += [(node, ("MGET", *keys), keys) for node in nodes]
+        for node, command, expected in steps:
+            what = f"{node.name} answers {command} with {expected}"
+            eventually(partial(answers, node, command, expected), seconds=TIMEOUT_SECONDS, what=what)
+
+
+def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionLoad, writes: int) -> None:
+    """Replace the nodes one at a time while both workloads run."""
+    nodes = home.nodes + away.nodes
+    with ThreadPoolExecutor(1) as pool, ExitStack() as cleanup:
+        cleanup.callback(session.stopping.set)
+        running = pool.submit(session.run)
+        load.start()
+        cleanup.callback(load.stop)
+
+        def check_stage(stage: str) -> None:
+            home.wait_whole()
+            away.wait_whole()
+            check_replication(nodes, stage)
+            start = len(session.verified)
+
+            def all_pairs_verified() -> bool:
+                if running.done():
+                    running.result()
+                pairs = session.verified[start:]
+                return len(pairs) >= writes and set(pairs) == set(permutations(nodes, 2))
+
+            eventually(all_pairs_verified, seconds=TIMEOUT_SECONDS + writes)
+            print(f"{stage}: {len(session.acknowledged)} session writes acknowledged", flush=True)
+
+        check_stage("release")
+        # One region after the other, so that at one stage every cross-region link joins different versions.
+        for node in nodes:
+            assert node.background.stop(signal.SIGTERM) == 0, node.background.output()
+            node.python = sys.executable
+            node.start()
+            check_stage(f"upgraded {node.name}")
+    running.result()
+
+
+def run(folder: Path, release_python: str, writes: int, seed: int) -> None:
+    """Run the upgrade in `folder`. Raises AssertionError if a guarantee is violated."""
+    home = Region(folder, 3, name="home")
+    away = Region(folder, 1, name="away", beside=[home])
+    nodes = home.nodes + away.nodes
+    load, session = Load(home, 2, seed), SessionLoad(nodes, seed)
+    with ExitStack() as cleanup:
+        for node in nodes:
+            cleanup.callback(node.end)
+            node.python = release_python
+            node.launch()
+        for node in nodes:
+            node.wait_ready()
+        upgrade_under_load(home, away, load, session, writes)
+        check_end(home, load)
+        problems = load.errors + violations(load.history)
+        assert not problems, "\n".join(problems[:20])
+        check_replication(nodes, "end")
+        eventually(lambda: home.quiet() and away.quiet(), seconds=TIMEOUT_SECONDS, what="replication lag is zero")
+        stores = home.stop() | away.stop()
+    contents = {}
+    for name, path in stores.items():
+        with everwrite.open(path) as db:
+            report = db.verify()
+            assert report.ok, f"{name}: {report}"
+            session.check_store(name, db)
+            contents[name] = {key: SHOW[kind](db, key) for key, kind in db._keys(b"")}
+    first = contents[nodes[0].name]
+    for name, values in contents.items():
+        different = [key for key in first | values if first.get(key) != values.get(key)]
+        assert not different, f"{name} diverges from {nodes[0].name}: {different[:10]}"
+    print(f"ok: {len(nodes)} nodes converged on {len(first)} keys; no acknowledged write was lost")
+
+
+def main() -> None:
+    """Run the upgrade; keep the logs and data directories if it fails."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--release-python", type=Path, help="an interpreter with the release installed; default: build")
+    parser.add_argument("--writes", type=int, default=100, help="minimum number of session writes per stage")
+    parser.add_argument("--seed", type=int, default=0, help="seed of the workloads")
+    arguments = parser.parse_args()
+    # Resolving symbolic links would leave the virtual environment.
+    python = str((arguments.release_python or build_release()).absolute())
+    old, new = package_path(python), package_path(sys.executable)
+    if old == new and python != sys.executable:
+        sys.exit(f"both interpreters import {new}: check PYTHONPATH")
+    folder = Path(tempfile.mkdtemp(prefix="everwrite-upgrade-"))
+    print(f"upgrading from {old} to {new}; logs and data, kept on failure: {folder}", flush=True)
+    run(folder, python, arguments.writes, arguments.seed)
+    shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()
