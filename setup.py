@@ -17,7 +17,7 @@ from setuptools.command.build_ext import build_ext
 
 ROOT = Path(__file__).resolve().parent
 LINKS = Path("build") / "links"
-SOURCES = {"engine": "everwrite", "server": "everwrite/server", "server/pyclient": "everwrite/client"}
+ROOTS = {"everwrite": "engine", "everwrite.server": "server", "everwrite.client": "server/pyclient"}
 CHECKED = bool(os.environ.get("EVERWRITE_CHECKED"))
 DIRECTIVES = {
     "language_level": 3,
@@ -40,15 +40,34 @@ def translators() -> int:
     return cores() if multiprocessing.get_start_method() == "fork" else 0
 
 
+def packages() -> dict[str, Path]:
+    """The source directory of every package, by import name."""
+    # A nested root comes later and takes its directories over.
+    names = {
+        marker.parent: ".".join([package, *marker.parent.relative_to(ROOT / folder).parts])
+        for package, folder in ROOTS.items()
+        for marker in sorted((ROOT / folder).rglob("__init__.py"))
+    }
+    return {name: folder for folder, name in names.items()}
+
+
+def remove_stale_modules() -> None:
+    """Delete in-place extension modules whose source is gone: they would stay importable."""
+    for folder in packages().values():
+        for built in folder.glob("*.so"):
+            if not built.with_name(built.name.partition(".")[0] + ".pyx").exists():
+                built.unlink()
+
+
 def link_tree() -> None:
     """Show every file of the packages under its import name, and no file that is gone."""
-    for folder, package in SOURCES.items():
-        target = ROOT / LINKS / package
+    for link in list((ROOT / LINKS).rglob("*")):
+        if link.is_symlink() and not link.exists():
+            link.unlink()
+    for package, folder in packages().items():
+        target = ROOT / LINKS / package.replace(".", "/")
         target.mkdir(parents=True, exist_ok=True)
-        for link in target.iterdir():
-            if link.is_symlink() and not link.exists():
-                link.unlink()
-        for source in (ROOT / folder).iterdir():
+        for source in folder.iterdir():
             link = target / source.name
             # Generated C files are left out: Cython writes its own beside the links.
             if source.is_file() and source.suffix != ".c" and not link.is_symlink():
@@ -61,13 +80,13 @@ def extensions() -> list[Extension]:
     link_args = os.environ.get("EVERWRITE_LDFLAGS", "").split()
     return [
         Extension(
-            f"{package.replace('/', '.')}.{source.stem}",
-            [str(LINKS / package / source.name)],
+            f"{package}.{source.stem}",
+            [str(LINKS / package.replace(".", "/") / source.name)],
             extra_compile_args=compile_args,
             extra_link_args=link_args,
         )
-        for folder, package in SOURCES.items()
-        for source in sorted((ROOT / folder).glob("*.pyx"))
+        for package, folder in packages().items()
+        for source in sorted(folder.glob("*.pyx"))
     ]
 
 
@@ -85,8 +104,11 @@ class BuildAndLink(build_ext):
 
 
 os.chdir(ROOT)
+remove_stale_modules()
 link_tree()
 setup(
+    packages=list(packages()),
+    package_dir=ROOTS,
     cmdclass={"build_ext": BuildAndLink},
     ext_modules=cythonize(
         extensions(),

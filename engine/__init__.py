@@ -6,9 +6,14 @@ exchanging bytes (`Database.changes`, `Database.apply`). `Client` and `AsyncClie
 
 from typing import TYPE_CHECKING, Any
 
-from everwrite.backup import BackupInfo, restore
-from everwrite.database import Counter, Database, MapView, SetView
-from everwrite.database import open_database as open
+from everwrite import _moved
+from everwrite.api.database import Counter, Database, MapView, SetView
+from everwrite.api.database import open_database as open
+from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
+from everwrite.api.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
+from everwrite.api.snapshot import Snapshot
+from everwrite.crdt.stability import Stability
+from everwrite.crdt.version_vector import VersionVector
 from everwrite.errors import (
     AuthenticationError,
     BackupError,
@@ -43,12 +48,8 @@ from everwrite.errors import (
     WriteTimeout,
     WrongTypeError,
 )
-from everwrite.ordered_views import BoundedCounter, SequenceView, SortedSet
-from everwrite.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
-from everwrite.report import Damage, Report
-from everwrite.snapshot import Snapshot
-from everwrite.stability import Stability
-from everwrite.version_vector import VersionVector
+from everwrite.integrity.backup import BackupInfo, restore
+from everwrite.integrity.report import Damage, Report
 
 if TYPE_CHECKING:
     from everwrite.client import AsyncClient, Client
@@ -113,6 +114,8 @@ __all__ = [
     "sync",
 ]
 
+_moved.install()
+
 
 def __getattr__(name: str) -> Any:
     # Reconciliation needs numpy, which takes longer to import than everything else here.
@@ -125,4 +128,4 @@ def __getattr__(name: str) -> Any:
         from everwrite import client
 
         return getattr(client, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _moved.submodule(__name__, name)

@@ -26,14 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from everwrite import exchange
-from everwrite.batch import STATES, decode_batch, encode_batch
-from everwrite.clock import compare, covers, merge
-from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
-from everwrite.leaf_scan import ITEM, finished, scan_portions, sum_portions
-from everwrite.partitions import PartitionSet
-from everwrite.parts import as_body, split_state
-from everwrite.reconcile_messages import (
+from everwrite.api.reconcile_messages import (
     Ask,
     Digests,
     Message,
@@ -45,10 +38,17 @@ from everwrite.reconcile_messages import (
     decode_message,
     encode_message,
 )
-from everwrite.store import Store
+from everwrite.crdt.batch import STATES, decode_batch, encode_batch
+from everwrite.crdt.clock import compare, covers, merge
+from everwrite.crdt.partitions import PartitionSet
+from everwrite.crdt.parts import as_body, split_state
+from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
+from everwrite.replica import exchange
+from everwrite.replica.leaf_scan import ITEM, finished, scan_portions, sum_portions
+from everwrite.replica.store import Store
 
 if TYPE_CHECKING:
-    from everwrite.database import Database
+    from everwrite.api.database import Database
 
 __all__ = ["Initiator", "Reconciled", "Responder", "sync"]
 

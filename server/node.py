@@ -23,61 +23,60 @@ import trio
 
 import everwrite
 from everwrite.errors import EverwriteError, ReadOnlyError, StorageError
-from everwrite.server import certs
-from everwrite.server.addresses import split_address
-from everwrite.server.agent_check import AgentCheck
-from everwrite.server.alerts import Alerts
-from everwrite.server.arrivals import Arrivals
-from everwrite.server.comparisons import called
-from everwrite.server.config import NodeConfig
-from everwrite.server.consistency import Level
-from everwrite.server.control import Control
-from everwrite.server.convergence import Convergence
-from everwrite.server.coordination import Coordination
-from everwrite.server.dns_node import NodeNames
-from everwrite.server.drains import Drains
-from everwrite.server.evidence import LocalEvidence
-from everwrite.server.failing import Failing
-from everwrite.server.frontend import Frontend
-from everwrite.server.frontend_loop import close_frontend, serve_frontend
-from everwrite.server.global_quorum import GlobalQuorum
-from everwrite.server.health_agent import HealthAgent
-from everwrite.server.homes import Homes
-from everwrite.server.http_adapter import HttpServer
-from everwrite.server.http_app import make_app
-from everwrite.server.http_limits import Limits
-from everwrite.server.http_relay import HttpRelay
-from everwrite.server.http_shedding import admitted, never_refused, quick_refusal, shedding_low
-from everwrite.server.journal import Journal
-from everwrite.server.keyed_calls import ask_for_key
-from everwrite.server.node_choice import NodeChoice
-from everwrite.server.own_log import check_folder
-from everwrite.server.peer import PeerAddress
-from everwrite.server.places import own_listeners
-from everwrite.server.policies import Policies, Policy
-from everwrite.server.ports import close_all, listen, trio_listeners
-from everwrite.server.region_calls import Reach
-from everwrite.server.region_paths import Topology
-from everwrite.server.remote import Remote
-from everwrite.server.repair_pace import RepairPace
-from everwrite.server.replication import Replicator
-from everwrite.server.reports import origin_names
-from everwrite.server.request_kinds import CONFIG, HEALTH, HOLD, POSITIONS, PROVE, REGION
-from everwrite.server.resolvers import Resolvers
-from everwrite.server.rights import Rights
-from everwrite.server.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
-from everwrite.server.ring_keeper import RingKeeper
-from everwrite.server.ring_setup import ring_setup
-from everwrite.server.rotation import Rotation
-from everwrite.server.scatter import Scatter
-from everwrite.server.serial import Serial
-from everwrite.server.session import Identity
-from everwrite.server.sessions import Sessions
-from everwrite.server.settings import ReplicationSettings
-from everwrite.server.token_keys import SessionTokens
-from everwrite.server.transport import Transport
-from everwrite.server.version import software_version
-from everwrite.server.watermarks import Watermarks
+from everwrite.server.admin.control import Control
+from everwrite.server.admin.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
+from everwrite.server.admin.ring_keeper import RingKeeper
+from everwrite.server.conf import certs
+from everwrite.server.conf.cert_rotation import Rotation
+from everwrite.server.conf.config import NodeConfig
+from everwrite.server.conf.policies import Policies, Policy
+from everwrite.server.conf.token_keys import SessionTokens
+from everwrite.server.failover.agent_check import AgentCheck
+from everwrite.server.failover.alert_delivery import Alerts
+from everwrite.server.failover.drains import Drains
+from everwrite.server.failover.endpoints import own_listeners
+from everwrite.server.failover.health_agent import HealthAgent
+from everwrite.server.failover.health_signals import LocalEvidence
+from everwrite.server.failover.manual_failover import Failing
+from everwrite.server.peers.peer import PeerAddress, called
+from everwrite.server.peers.protocol import Identity
+from everwrite.server.peers.reports import origin_names
+from everwrite.server.peers.request_kinds import CONFIG, HEALTH, HOLD, POSITIONS, PROVE, REGION
+from everwrite.server.peers.ring_setup import ring_setup
+from everwrite.server.peers.rollback_guard import check_folder
+from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.placement.region_paths import Topology
+from everwrite.server.quorum.coordinator import Coordination
+from everwrite.server.quorum.global_quorum import GlobalQuorum
+from everwrite.server.quorum.keyed_calls import ask_for_key
+from everwrite.server.quorum.node_choice import NodeChoice
+from everwrite.server.quorum.region_calls import Reach
+from everwrite.server.quorum.remote import Remote
+from everwrite.server.quorum.serial import Serial
+from everwrite.server.reactor.frontend import Frontend
+from everwrite.server.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.replicator.repair_pace import RepairPace
+from everwrite.server.replicator.replication import Replicator
+from everwrite.server.replicator.transport import Transport
+from everwrite.server.services.arrivals import Arrivals
+from everwrite.server.services.causal_sessions import Sessions
+from everwrite.server.services.convergence import Convergence
+from everwrite.server.services.homes import Homes
+from everwrite.server.services.journal import Journal
+from everwrite.server.services.resolvers import Resolvers
+from everwrite.server.services.rights import Rights
+from everwrite.server.services.scatter import Scatter
+from everwrite.server.services.watermarks import Watermarks
+from everwrite.server.traffic.node_nameserver import NodeNames
+from everwrite.server.util.addresses import split_address
+from everwrite.server.util.consistency import Level
+from everwrite.server.util.ports import close_all, listen, trio_listeners
+from everwrite.server.util.version import software_version
+from everwrite.server.web.adapter import HttpServer
+from everwrite.server.web.app import make_app
+from everwrite.server.web.limits import Limits
+from everwrite.server.web.relay import HttpRelay
+from everwrite.server.web.shedding import admitted, never_refused, quick_refusal, shedding_low
 
 __all__ = ["Node", "run_node"]
 

@@ -12,8 +12,8 @@ import hypothesis
 import psutil
 import pytest
 
-from everwrite.database import Database
-from tests.stores import open_store
+from everwrite.api.database import Database
+from tests.support.stores import open_store
 
 PR_SET_CHILD_SUBREAPER = 36
 LEFT_BEHIND = pytest.StashKey[list[str]]()

@@ -1,9 +1,9 @@
 """Run tests on extensions built with address and undefined-behaviour sanitizers: `python -m tests.sanitize`.
 
 Builds in a copy of the repository under `build/sanitized`, with bounds checks, and runs the tests given as arguments
-of pytest (`python -m tests.sanitize tests/test_lsm.py -m ""`); by default all tests of the engine. The exit status is
-pytest's, or 1 when there was undefined behaviour, each place of which is named at the end; what the address
-sanitizer finds ends the run with its report.
+of pytest (`python -m tests.sanitize tests/engine/storage/test_lsm.py -m ""`); by default all tests of the engine. The
+exit status is pytest's, or 1 when there was undefined behaviour, each place of which is named at the end; what the
+address sanitizer finds ends the run with its report.
 """
 
 from __future__ import annotations

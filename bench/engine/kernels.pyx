@@ -4,11 +4,11 @@
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from everwrite.clock cimport Vector, vector_compare, vector_free, vector_init, vector_load, vector_merge
-from everwrite.coding cimport slice_of
-from everwrite.digest cimport digest_key, head_item, leaf_replace, leaves_bytes, leaves_new
-from everwrite.join cimport join_head
-from everwrite.state cimport Head, Row, Sum, head_free, head_init, head_row
+from everwrite.crdt.clock cimport Vector, vector_compare, vector_free, vector_init, vector_load, vector_merge
+from everwrite.crdt.digest cimport digest_key, head_item, leaf_replace, leaves_bytes, leaves_new
+from everwrite.crdt.join cimport join_head
+from everwrite.crdt.state cimport Head, Row, Sum, head_free, head_init, head_row
+from everwrite.util.coding cimport slice_of
 
 
 cdef class Vectors:

@@ -38,10 +38,9 @@ def kernels(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 def build_kernels(folder: Path) -> Any:
-    import everwrite
 
     source = Path(__file__).with_name("kernels.pyx")
-    root = Path(everwrite.__file__).parent.parent
+    root = Path(__file__).resolve().parents[2] / "build" / "links"
     target = folder / f"kernels{sysconfig.get_config_var('EXT_SUFFIX')}"
     c_file = folder / "kernels.c"
     subprocess.run([sys.executable, "-m", "cython", "-3", "-I", str(root), "-o", str(c_file), str(source)], check=True)

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from bench.engine.sizes import KEYS, VALUE
-from everwrite.files import PosixFiles
-from everwrite.lsm import Lsm
+from everwrite.fs.files import PosixFiles
+from everwrite.storage.lsm import Lsm
 
 
 def names(kind: bytes) -> Iterator[bytes]:

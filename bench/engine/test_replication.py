@@ -14,7 +14,7 @@ import pytest
 
 import everwrite
 from bench.engine.sizes import VALUE
-from everwrite import clock
+from everwrite.crdt import clock
 
 CHANGES = 10_000
 OpenStore = Callable[..., everwrite.Database]

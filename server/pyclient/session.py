@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from everwrite.tokens import fewest_tokens
+from everwrite.crdt.tokens import fewest_tokens
 
 __all__ = ["SessionState"]
 

@@ -22,11 +22,11 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from everwrite.server import certs
-from everwrite.server.lab_plan import REGIONS as ALL_REGIONS
-from everwrite.server.node_config import NodeConfig
-from everwrite.server.token_keys import read_token_keys
-from everwrite.tokens import encode_token
+from everwrite.crdt.tokens import encode_token
+from everwrite.server.conf import certs
+from everwrite.server.conf.node_config import NodeConfig
+from everwrite.server.conf.token_keys import read_token_keys
+from everwrite.server.labs.plan import REGIONS as ALL_REGIONS
 from tests.cluster.links import Links
 from tests.support import eventually
 

@@ -1,7 +1,7 @@
 """SERIAL over real links, with nodes killed, stopped and cut off: `python -m tests.cluster.serial_soak --seconds 60`.
 
-What every client was answered is judged by the checker of `tests/serial_history.py`: there has to be an order of all
-commands about a key, one that real time allows, that explains each answer.
+What every client was answered is judged by the checker of `tests/reference/serial_history.py`: there has to be an order
+of all commands about a key, one that real time allows, that explains each answer.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from pathlib import Path
 import psutil
 
 from tests.cluster.processes import REGIONS, Lab, running_lab
-from tests.serial_history import Call, explained
-from tests.serial_world import value_of
-from tests.serving import Peer
+from tests.reference.serial_history import Call, explained
+from tests.simulation.serial_world import value_of
 from tests.support import eventually
+from tests.support.serving import Peer
 
 __all__ = ["History", "disturb", "load"]
 

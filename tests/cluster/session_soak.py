@@ -17,10 +17,10 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from everwrite.server.remote import request_of
+from everwrite.server.quorum.remote import request_of
 from tests.cluster.processes import REGIONS, Lab, running_lab
-from tests.serving import Peer
 from tests.support import eventually
+from tests.support.serving import Peer
 
 __all__ = ["Outcome", "hop"]
 

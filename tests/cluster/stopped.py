@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import everwrite
-from everwrite.digest import partition_of
-from everwrite.server.ring import PARTITIONS, Ring, RingNode, initial_ring
-from everwrite.server.ring_file import RingFile, decode_rings
+from everwrite.crdt.digest import partition_of
+from everwrite.server.placement.file import RingFile, decode_rings
+from everwrite.server.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
 from tests.simulation.engine_store import EngineStore
 
 __all__ = ["check_stopped"]

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import trio
 
-from everwrite.server.etcd_client import EtcdClient
-from everwrite.server.etcd_view import View
-from everwrite.server.node_config import Etcd as Settings
+from everwrite.server.admin.etcd_client import EtcdClient
+from everwrite.server.admin.etcd_view import View
+from everwrite.server.conf.node_config import Etcd as Settings
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get
 from tests.cluster.test_configuration import post_to

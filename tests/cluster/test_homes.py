@@ -13,8 +13,8 @@ import pytest
 import redis
 
 import everwrite
+from everwrite.crdt.tokens import encode_token
 from everwrite.errors import Outcome
-from everwrite.tokens import encode_token
 from tests.cluster.processes import HOST, Region, http_get
 from tests.cluster.processes import everwrite as everwrite_command
 from tests.cluster.quorum_load import Client

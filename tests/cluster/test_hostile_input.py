@@ -17,7 +17,7 @@ import psutil
 import pytest
 import trustme
 
-from everwrite.server.certs import client_context, init_authority, make_node, node_certs
+from everwrite.server.conf.certs import client_context, init_authority, make_node, node_certs
 from tests.cluster.processes import HOST, Node, everwrite, free_base, http_get, running_node
 
 TIMEOUT_SECONDS = 30.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from everwrite.server import certs
+from everwrite.server.conf import certs
 from tests.cluster.processes import HOST, Node
 from tests.support import eventually
 

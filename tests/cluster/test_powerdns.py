@@ -12,8 +12,8 @@ from pathlib import Path
 from dnslib import EDNS0, RCODE, DNSRecord, EDNSOption
 
 from tests.cluster.processes import HOST, Background, lacks, program
+from tests.server.dns.test_geography import PLACES, subnet_of, write
 from tests.support import eventually, free_port
-from tests.test_dns_places import PLACES, subnet_of, write
 
 ZONE = "db.shop.example"
 PACKAGES = "pdns-server, pdns-backend-remote"

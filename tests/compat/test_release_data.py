@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite.tokens import decode_token
+from everwrite.crdt.tokens import decode_token
 from tests.golden.make import FOLDER, NOW_MS, show
 from tests.golden.make_release import REPLICAS, TOKEN_KEY, golden_region, read_keys, ring_summary
 

@@ -12,8 +12,8 @@ from random import Random
 from typing import NoReturn
 
 import everwrite
-from everwrite.files import PosixFiles
-from everwrite.watched_files import WatchedFiles
+from everwrite.fs.files import PosixFiles
+from everwrite.fs.watched_files import WatchedFiles
 from tests.crash.plan import Plan
 from tests.reference.dictionary import Source, apply
 

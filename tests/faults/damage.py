@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 from random import Random
 
 import everwrite
-from everwrite.memory_files import MemoryFiles
+from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.script import FOLDER, START_MS, shown_by
 from tests.reference.dictionary import Operation, State, apply, apply_to
 

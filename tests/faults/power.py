@@ -9,8 +9,8 @@ from random import Random
 from typing import Any
 
 import everwrite
-from everwrite.memory_files import MemoryFiles
-from everwrite.watched_files import WatchedFiles
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.watched_files import WatchedFiles
 from tests.faults.script import FOLDER, Backup, Run, fault_arguments, make_options, make_steps, shown_by
 from tests.reference.dictionary import Operation, State, apply, apply_to, kind_of
 

@@ -9,8 +9,8 @@ from random import Random
 from typing import Any, Literal
 
 import everwrite
-from everwrite.files import Files
-from everwrite.memory_files import MemoryFiles
+from everwrite.fs.files import Files
+from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.dictionary import Operation, Source, State, apply, apply_to, keys_of, outcomes, read
 
 FOLDER = "/data"

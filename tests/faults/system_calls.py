@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import everwrite
-from everwrite.faulty_files import FaultyFiles
+from everwrite.fs.faulty_files import FaultyFiles
 from tests.faults.matrix import Broken, FaultyRun, clear, make_fault_steps
 from tests.faults.script import FOLDER, Run, Step, fault_arguments, make_options, shown_by
 from tests.reference.dictionary import State

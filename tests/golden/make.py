@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import everwrite
-from everwrite.kinds import KIND_NAMES
+from everwrite.crdt.kinds import KIND_NAMES
 
 VERSION = 1
 FOLDER = Path(__file__).resolve().parent

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 import everwrite
-from everwrite import access
+from everwrite.bindings import access
 from tests.reference.sketch import estimate, groups_of, union
 
 # What a key shows: a string or counter, a set, a map, or of the other kinds their name and what they show: of a

@@ -9,8 +9,8 @@ from random import Random
 from typing import Any
 from zlib import crc32
 
-from everwrite.batch import CLAIM, decode_batch
-from everwrite.clock import merge
+from everwrite.crdt.batch import CLAIM, decode_batch
+from everwrite.crdt.clock import merge
 from tests.reference.history import History, Pulled
 from tests.reference.oracle import Effect, plan, plan_reap, view
 from tests.reference.state_format import read_full_state

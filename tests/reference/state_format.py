@@ -88,7 +88,7 @@ def read_head(data: bytes) -> tuple[KeyState, dict[Kind, int]]:
             counts[kind] = cursor.varint()
             if newest != NEVER:
                 state.newest[kind] = newest
-        cursor.take(16)  # the sum over the elements: derived, see tests/test_digest.py
+        cursor.take(16)  # the sum over the elements: derived, see tests/engine/crdt/test_digest.py
     if flags & HAS_ROWS:
         read_rows(cursor, state.counter, state.context)
     elif flags & HAS_REGISTER:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from everwrite.digest import rebuild
+from everwrite.replica.digest_rebuild import rebuild
 from tests.simulation.engine_store import EngineStore
 
 

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, Literal, Protocol
 
 import everwrite
-from everwrite.memory_files import MemoryFiles
+from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model_store import ModelStore
 from tests.simulation.engine_store import EngineStore
 

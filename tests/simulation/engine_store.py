@@ -7,12 +7,12 @@ from functools import lru_cache
 from operator import attrgetter, methodcaller
 from typing import Any, Literal
 
-from everwrite import access, ordered_access, register_access
-from everwrite.batch import decode_batch
-from everwrite.clock import merge
-from everwrite.database import Database
+from everwrite.api.database import Database
+from everwrite.bindings import access, ordered_access, register_access
+from everwrite.crdt.batch import decode_batch
+from everwrite.crdt.clock import merge
+from everwrite.crdt.kinds import KIND_NUMBERS
 from everwrite.errors import InsufficientRightsError, NotAnIntegerError, OverflowError, WrongTypeError
-from everwrite.kinds import KIND_NUMBERS
 from everwrite.reconcile import Initiator, Responder
 from tests.reference.model import KeyState
 from tests.reference.model_store import USER

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from mypy_extensions import mypyc_attr
 
 from everwrite.errors import StorageError
-from everwrite.server.effects import (
+from everwrite.server.peers.effects import (
     Answered,
     Close,
     Dial,
@@ -29,12 +29,12 @@ from everwrite.server.effects import (
     SendFrame,
     SetTimer,
 )
-from everwrite.server.membership import RingSetup
-from everwrite.server.peer import PeerAddress
-from everwrite.server.region_paths import MESH
-from everwrite.server.replication import Replicator
-from everwrite.server.session import Identity
-from everwrite.server.settings import ReplicationSettings
+from everwrite.server.peers.membership import RingSetup
+from everwrite.server.peers.peer import PeerAddress
+from everwrite.server.peers.protocol import Identity
+from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.placement.region_paths import MESH
+from everwrite.server.replicator.replication import Replicator
 from tests.reference.history import History, Pulled
 from tests.reference.model_store import LOGICAL_BITS
 from tests.reference.replica import Replica

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from everwrite.server.region_paths import Topology
+from everwrite.server.placement.region_paths import Topology
 from tests.simulation.node import Node
 from tests.simulation.scenario import Plan, Scenario, make_plan
 

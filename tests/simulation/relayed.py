@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from everwrite.clock import merge
+from everwrite.crdt.clock import merge
 from everwrite.errors import StorageError
-from everwrite.server.membership import RingSetup
-from everwrite.server.messages import Route
-from everwrite.server.region_paths import MESH, Topology
-from everwrite.server.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.peers.membership import RingSetup
+from everwrite.server.peers.messages import Route
+from everwrite.server.placement.region_paths import MESH, Topology
+from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from tests.reference.replica import Observer
 from tests.reference.vocabulary import Request, Verb
-from tests.replication_support import RingMemory
 from tests.simulation.node import Node
 from tests.simulation.scenario import HEAVY_BYTES, HEAVY_KEY
 from tests.simulation.sharded import BITS, KEYS, SHARD_SETTINGS, ShardNode, ShardScenario
+from tests.support.replication import RingMemory
 
 if TYPE_CHECKING:
     from tests.simulation.disks import Disk

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from everwrite.clock import merge
-from everwrite.digest import partition_of
+from everwrite.crdt.clock import merge
+from everwrite.crdt.digest import partition_of
 from everwrite.errors import StorageError
-from everwrite.server.effects import (
+from everwrite.server.peers.effects import (
     Answered,
     Effect,
     ForwardAnswered,
@@ -22,19 +22,19 @@ from everwrite.server.effects import (
     RegionChanged,
     RingChanged,
 )
-from everwrite.server.membership import RingSetup
-from everwrite.server.ring import PARTITIONS_MIN, Phase, Ring, RingNode, initial_ring, quorum_of
-from everwrite.server.ring_plan import Change
-from everwrite.server.settings import ReplicationSettings
+from everwrite.server.peers.membership import RingSetup
+from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.placement.plan import Change
+from everwrite.server.placement.ring import PARTITIONS_MIN, Phase, Ring, RingNode, initial_ring, quorum_of
 from tests.reference.oracle import Effect as Seen
 from tests.reference.oracle import view
 from tests.reference.replica import Observer
 from tests.reference.vocabulary import Dot, Request, Verb
-from tests.replication_support import RingMemory
 from tests.simulation.clerk import Clerk, Operation
 from tests.simulation.node import PORT, Node
 from tests.simulation.quorum import REGION, REGION_SETTINGS, RegionScenario
 from tests.simulation.scenario import FAULTS, HEAVY_BYTES, HEAVY_KEY, Plan
+from tests.support.replication import RingMemory
 
 if TYPE_CHECKING:
     from tests.simulation.disks import Disk

@@ -1,0 +1,1 @@
+"""The embedded API: `Database`, its typed views and snapshots."""

@@ -1,0 +1,20 @@
+from typing import NamedTuple
+
+from everwrite.replica.store import Store
+
+RULE_NAMES: dict[int, str]
+
+class Discarded(NamedTuple):
+    key: bytes
+    rule: str
+    kind: str
+    at_ms: int
+    winner: tuple[int, int]
+    loser: tuple[int, int]
+    value: bytes | None
+    loser_value: bytes | None
+    content: tuple[tuple[bytes, bytes], ...] | None = None
+
+def keep_notes(store: Store, wanted: bool = True) -> None: ...
+def notes_bytes(store: Store) -> int: ...
+def take_notes(store: Store) -> tuple[list[Discarded], int]: ...

@@ -1,0 +1,87 @@
+"""What joins of a store have discarded, for a journal: the notes of conflicts.pyx as Python has them."""
+
+from typing import NamedTuple
+
+from everwrite.crdt.state cimport KIND_STRING
+from everwrite.keys.conflicts cimport RULE_EXPIRY, RULE_LWW, RULE_TYPE
+from everwrite.replica.store cimport Store
+from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
+
+from everwrite.bindings.contents import decoded_content
+from everwrite.crdt.kinds import KIND_NAMES
+
+RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry"}
+
+
+class Discarded(NamedTuple):
+    """What a join has discarded of a key, or hidden.
+
+    `rule`: "lww", "type" or "expiry"; `kind`: of what lost; `winner` and `loser`: origin and timestamp of the writes,
+    with the `value` and the `loser_value` that they wrote: None if they deleted it, or wrote another kind than strings.
+    `at_ms`: when this store joined them, in Unix time. `content`: what the key held of another kind than strings, for
+    `Database.reinstate`; None for a string, and for more than 1 MiB.
+    """
+
+    key: bytes
+    rule: str
+    kind: str
+    at_ms: int
+    winner: tuple[int, int]
+    loser: tuple[int, int]
+    value: bytes | None
+    loser_value: bytes | None
+    content: tuple[tuple[bytes, bytes], ...] | None = None
+
+
+def keep_notes(Store store not None, bint wanted=True):
+    """From now on note what joins discard, or don't."""
+    with nogil:
+        store.lock()
+    store.notes.wanted = wanted
+    store.unlock()
+
+
+def notes_bytes(Store store not None):
+    """How much `take_notes` would take now, in bytes."""
+    return store.notes.taken.size
+
+
+def take_notes(Store store not None):
+    """What joins have discarded since this was called last (a list of `Discarded`), and how much was only counted."""
+    cdef bytes data
+    cdef unsigned long long left_out
+    with nogil:
+        store.lock()
+    try:
+        data = store.notes.taken.data[: store.notes.taken.size] if store.notes.taken.size else b""
+        store.notes.taken.size = 0
+        left_out, store.notes.left_out = store.notes.left_out, 0
+    finally:
+        store.unlock()
+    return _decoded(data), left_out
+
+
+cdef list _decoded(bytes data):
+    cdef Reader r = reader_of(slice_of(<const unsigned char*>data, len(data)))
+    cdef Slice text
+    found = []
+    while reader_left(&r):
+        text = get_slice(&r)
+        key = text.data[: text.size]
+        rule, kind, at_ms = get_u8(&r), get_u8(&r), get_u64(&r)
+        winner = get_u64(&r), get_u64(&r)
+        loser = get_u64(&r), get_u64(&r)
+        deleted = get_u8(&r)
+        values = []
+        for _ in range(2):
+            text = get_slice(&r)
+            values.append(text.data[: text.size] if text.size else b"")
+        found.append(
+            Discarded(
+                key, RULE_NAMES[rule], KIND_NAMES[kind], at_ms, winner, loser,
+                None if deleted & 1 else values[0],
+                None if deleted & 2 or kind != KIND_STRING else values[1],
+                None if deleted & 4 or kind == KIND_STRING else decoded_content(kind, values[1]),
+            )
+        )
+    return found

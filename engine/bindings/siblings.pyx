@@ -1,0 +1,110 @@
+"""Registers of buckets that keep siblings: values that were written concurrently, of which none is lost.
+
+What is written replaces what its writer has seen, by a version vector: what the key's state included when it was read.
+So a client that writes again and again leaves one value, however late it is, and nothing that it hasn't seen goes
+(Preguica et al., *Dotted version vectors*, 2012: a vector and the write's own dot tell both apart).
+"""
+
+from typing import NamedTuple
+
+from everwrite.crdt.buckets cimport Buckets
+from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
+from everwrite.crdt.state cimport row_live
+from everwrite.keys.datatypes cimport POLICY_CUSTOM, POLICY_LWW, POLICY_SIBLINGS, SetFlag
+from everwrite.replica.store cimport Store
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice
+from everwrite.util.status cimport Status
+
+from everwrite.errors import Behind, ConfigError
+
+POLICIES = {"lww": POLICY_LWW, "siblings": POLICY_SIBLINGS, "custom": POLICY_CUSTOM}
+
+
+class Sibling(NamedTuple):
+    """One of the values of a key: who wrote it (an origin), and when (a timestamp)."""
+
+    value: bytes
+    origin: int
+    timestamp: int
+
+
+class Siblings(NamedTuple):
+    """The values that are left of a key, oldest first, and the context (timestamp by origin) for a write that has seen
+    them."""
+
+    values: tuple[Sibling, ...]
+    context: dict[int, int]
+
+
+def set_policies(Store store not None, policies):
+    """What becomes of registers written concurrently: "lww", "siblings" or "custom", by prefix.
+
+    See `Database.set_policies`. Raises ConfigError for any other.
+    """
+    for prefix, policy in policies.items():
+        if policy not in POLICIES:
+            raise ConfigError(f"bucket {prefix!r}: its policy {policy!r} must be one of {', '.join(POLICIES)}")
+    buckets = Buckets({prefix: POLICIES[policy] for prefix, policy in policies.items()})
+    with nogil:
+        store.lock()
+    store.policies = buckets
+    store.has_policies = True
+    store.unlock()
+
+
+def siblings(Store store not None, bytes key not None):
+    """The values of a key; see `Database.siblings`."""
+    cdef Slice name = bytes_slice(key)
+    cdef size_t i
+    cdef int count
+    with nogil:
+        store.lock()
+        count = store.op_siblings(name)
+    try:
+        found = [] if count <= 0 else [
+            Sibling(
+                store.element.dots[i].value.data[: store.element.dots[i].value.size],
+                store.element.dots[i].dot.origin, store.element.dots[i].dot.timestamp,
+            )
+            for i in range(store.element.size)
+        ]
+        # Of these writes alone, not of all that the state includes: so another store that has them takes the context.
+        context = {}
+        for each in found:
+            context[each.origin] = max(each.timestamp, context.get(each.origin, 0))
+        for i in range(store.head.size if found else 0):
+            if row_live(&store.head.rows[i]):
+                origin = store.head.rows[i].origin
+                context[origin] = max(store.head.rows[i].counter, context.get(origin, 0))
+        if found and store.head.has_register and not store.head.tombstone:
+            context[store.head.dot.origin] = max(store.head.dot.timestamp, context.get(store.head.dot.origin, 0))
+    finally:
+        store.unlock()
+    store._check(count)
+    return Siblings(tuple(found), context)
+
+
+def resolve(Store store not None, bytes key not None, bytes value not None, context):
+    """Replace what a context has seen; see `Database.resolve`."""
+    cdef Slice name = bytes_slice(key)
+    cdef Slice text = bytes_slice(value)
+    cdef Slice old
+    cdef bint found
+    cdef Vector seen
+    cdef int status
+    vector_init(&seen)
+    try:
+        vector_load(&seen, context)
+        with nogil:
+            store.lock()
+            status = store.op_sibling_write(name, text, SetFlag.SET_KEEPTTL, 0, &seen, &old, &found)
+            store.unlock()
+    finally:
+        vector_free(&seen)
+    if status == Status.ERR_GUARD:
+        raise Behind(
+            "this store lacks some of what the context names; nothing was changed: exchange changes first, or ask the "
+            "store that gave the context"
+        )
+    store._checked_commit(status)

@@ -1,0 +1,1 @@
+"""Clocks, CRDT states and their join, and the encodings of changes, digests and tokens."""

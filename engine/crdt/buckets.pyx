@@ -1,0 +1,65 @@
+"""The table of buckets; buckets.pxd says what it is for.
+
+Lookup: of all prefixes that aren't above the key in byte order the greatest is taken. Every prefix between the key's
+longest one and the key begins with that, so following parents from there finds it: O(log n) comparisons and as many
+more as prefixes are nested.
+"""
+
+cimport cython
+from libc.string cimport memcmp
+
+from cpython.bytearray cimport PyByteArray_AS_STRING
+from cpython.bytes cimport PyBytes_AS_STRING
+
+from everwrite.util.coding cimport Slice, slice_of
+
+
+cdef inline bint _begins_with(Slice key, Slice prefix) noexcept nogil:
+    return key.size >= prefix.size and memcmp(key.data, prefix.data, prefix.size) == 0
+
+
+cdef inline bint _is_above(Slice prefix, Slice key) noexcept nogil:
+    cdef size_t common = prefix.size if prefix.size < key.size else key.size
+    cdef int order = memcmp(prefix.data, key.data, common)
+    return order > 0 or (order == 0 and prefix.size > key.size)
+
+
+@cython.final
+cdef class Buckets:
+    """`levels`: the level of the keys that begin with each prefix; with an empty one, of all others."""
+
+    def __cinit__(self, levels):
+        cdef Bucket* bucket
+        cdef size_t at = 0
+        cdef int number, parent
+        ordered = sorted(levels.items())
+        self.text = b"".join(prefix for prefix, _ in ordered)
+        self.memory = bytearray(len(ordered) * sizeof(Bucket))
+        self.buckets = <const Bucket*>PyByteArray_AS_STRING(self.memory)
+        self.count = len(ordered)
+        for number, (prefix, level) in enumerate(ordered):
+            bucket = <Bucket*>PyByteArray_AS_STRING(self.memory) + number
+            bucket.prefix = slice_of(<const unsigned char*>PyBytes_AS_STRING(self.text) + at, len(prefix))
+            bucket.level = int(level)
+            at += len(prefix)
+            parent = number - 1
+            while parent >= 0 and not _begins_with(bucket.prefix, self.buckets[parent].prefix):
+                parent = self.buckets[parent].parent
+            bucket.parent = parent
+
+    def level_of(self, bytes key not None):
+        """The level of a key's bucket, 0 when it is in none."""
+        return self.level(slice_of(<const unsigned char*>PyBytes_AS_STRING(key), len(key)))
+
+    cdef int level(self, Slice key) noexcept nogil:
+        cdef int low = 0, high = self.count, middle
+        while low < high:
+            middle = (low + high) // 2
+            if _is_above(self.buckets[middle].prefix, key):
+                high = middle
+            else:
+                low = middle + 1
+        low -= 1
+        while low >= 0 and not _begins_with(key, self.buckets[low].prefix):
+            low = self.buckets[low].parent
+        return self.buckets[low].level if low >= 0 else 0

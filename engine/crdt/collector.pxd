@@ -1,0 +1,35 @@
+"""The compaction filter that drops causally stable metadata."""
+
+from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.partitions cimport LeafSet
+from everwrite.crdt.state cimport Element, Head, Row
+from everwrite.storage.block_cache cimport BlockCache
+from everwrite.storage.compaction cimport CompactionFilter
+from everwrite.storage.merge_iterator cimport Merge
+from everwrite.util.coding cimport Buffer, Slice
+
+
+cdef class Collector(CompactionFilter):
+    cdef Vector horizon
+    cdef Vector holders                 # store id -> its newest origin that is known to hold the horizon
+    cdef LeafSet spared
+    # Whether the horizon covers all that had led to the oldest table when that was written; set before the merge.
+    cdef bint oldest_settled
+    cdef Vector unsettled               # what this merge met of contexts beyond the horizon
+    cdef Head head
+    cdef Element element
+    cdef Buffer prefix
+    cdef Buffer settled_key             # entry key of the head that `settled` tells of
+    cdef bint settled
+
+    cdef int looks(self, const Merge* m, BlockCache cache) noexcept nogil
+    cdef bint _is_spared(self, Slice key) noexcept nogil
+    cdef bint _is_settled(self) noexcept nogil
+    cdef size_t _drop_totals(self, Row* rows, size_t size) noexcept nogil
+    cdef int _note_unsettled(self) noexcept nogil
+    cdef int _look_at_head(self, Slice key, BlockCache cache) noexcept nogil
+    cdef int _drop_kinds(self, Slice key, BlockCache cache) noexcept nogil
+    cdef bint _drop_rows(self) noexcept nogil
+    cdef int _has_elements(self, Slice key, int kind, BlockCache cache) noexcept nogil
+    cdef int _look_at_element(self, const Merge* m, BlockCache cache) noexcept nogil
+    cdef int _find_settled(self, Slice key, BlockCache cache) noexcept nogil

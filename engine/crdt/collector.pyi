@@ -1,0 +1,10 @@
+from collections.abc import Mapping
+from typing import Self
+
+from typing_extensions import disjoint_base
+
+from everwrite.storage.compaction import CompactionFilter
+
+@disjoint_base
+class Collector(CompactionFilter):
+    def __new__(cls, horizon: Mapping[int, int], holders: Mapping[int, int], spared: bytes) -> Self: ...

@@ -1,0 +1,282 @@
+"""Garbage collection of causally stable CRDT metadata during compaction."""
+
+from libc.string cimport memcmp
+
+from everwrite.crdt.clock cimport vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise
+from everwrite.crdt.digest cimport leaf_of_slice
+from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
+from everwrite.crdt.state cimport (
+    KINDS_WITH_ROWS,
+    SPACE_ELEMENT,
+    SPACE_USER,
+    Row,
+    element_decode,
+    element_encode,
+    element_free,
+    element_init,
+    element_key,
+    entry_key,
+    head_deadline,
+    head_decode,
+    head_encode,
+    head_free,
+    head_init,
+    row_live,
+)
+from everwrite.storage.block_cache cimport BlockCache
+from everwrite.storage.compaction cimport Collected, CompactionFilter
+from everwrite.storage.merge_iterator cimport (
+    Merge, merge_is_oldest, merge_key, merge_next, merge_removed, merge_seek, merge_value,
+)
+from everwrite.util.coding cimport (
+    Slice, buffer_free, buffer_init, buffer_slice, load_u32_big, put_bytes, slice_equal, slice_of,
+)
+from everwrite.util.status cimport Status
+
+
+cdef enum:
+    INCARNATION_BITS = 16        # of an origin
+
+
+cdef class Collector(CompactionFilter):
+    """What a merge of all tables leaves out, because it lies behind the horizon.
+
+    Of any head the rows that tell no more than a context goes when the horizon covers it. A key is *settled* when the
+    horizon covers all rows of its head: all that has led to its state is with every member. Of a settled key go
+    the tombstone, a deadline that isn't in effect, kinds without elements, and the totals that resets have made
+    nothing of, with their floors; what nothing is left of goes whole. Totals and floors go only of origins in
+    `holders`: whoever may not have seen the reset goes on from his total.
+
+    Totals of elements go, too, when their entry has come from the oldest table as it is, and the horizon covers all
+    that had led to that one: a key that is written all the time may never be settled.
+
+    Nothing goes from the leaves in `spared`, a bitmap that may be empty.
+
+    `elements` is a second merge of the same tables, to look elsewhere in them.
+    """
+
+    def __cinit__(self, horizon, holders, bytes spared):
+        vector_init(&self.horizon)
+        vector_init(&self.holders)
+        vector_init(&self.unsettled)
+        buffer_init(&self.prefix)
+        buffer_init(&self.settled_key)
+        head_init(&self.head)
+        element_init(&self.element)
+        vector_load(&self.horizon, horizon)
+        vector_load(&self.holders, holders)
+        leaf_set_load(&self.spared, spared)
+
+    def __dealloc__(self):
+        vector_free(&self.horizon)
+        vector_free(&self.holders)
+        vector_free(&self.unsettled)
+        leaf_set_free(&self.spared)
+        buffer_free(&self.prefix)
+        buffer_free(&self.settled_key)
+        head_free(&self.head)
+        element_free(&self.element)
+
+    def resume(self, summary):
+        """Say which contexts beyond the horizon the merge met that wrote the oldest table."""
+        self.oldest_settled = all(vector_covers(&self.horizon, origin, stamp) for origin, stamp in summary.items())
+
+    def summary(self):
+        """Which contexts beyond the horizon this merge has met: a dict of origin to timestamp."""
+        return vector_dict(&self.unsettled)
+
+    cdef int looks(self, const Merge* m, BlockCache cache) noexcept nogil:
+        """What becomes of the entry that the merge stands on: a `Collected`, or a negative error."""
+        cdef Slice key = merge_key(m)
+        if key.data[0] == SPACE_USER and head_decode(&self.head, merge_value(m)) == Status.OK:
+            if self._note_unsettled() < 0:
+                return Status.ERR_MEMORY
+            key = slice_of(key.data + 1, key.size - 1)
+            return Collected.KEPT if self._is_spared(key) else self._look_at_head(key, cache)
+        if key.data[0] == SPACE_ELEMENT:
+            return self._look_at_element(m, cache)
+        return Collected.KEPT
+
+    # ---- what lies behind the horizon ----
+
+    cdef int _note_unsettled(self) noexcept nogil:
+        cdef const Row* row
+        cdef size_t i
+        for i in range(self.head.size):
+            row = &self.head.rows[i]
+            if not vector_covers(&self.horizon, row.origin, row.context) and (
+                vector_raise(&self.unsettled, row.origin, row.context) != 0
+            ):
+                return Status.ERR_MEMORY
+        return Status.OK
+
+    cdef bint _is_settled(self) noexcept nogil:
+        cdef size_t i
+        for i in range(self.head.size):
+            if not vector_covers(&self.horizon, self.head.rows[i].origin, self.head.rows[i].context):
+                return False
+        return True
+
+    cdef size_t _drop_totals(self, Row* rows, size_t size) noexcept nogil:
+        """Make nothing of the rows of a settled key whose totals no longer count: how many it were."""
+        cdef size_t dropped = 0
+        cdef size_t i
+        for i in range(size):
+            if (rows[i].counter or rows[i].floor) and not row_live(&rows[i]) and vector_covers(
+                &self.holders, rows[i].origin >> INCARNATION_BITS, rows[i].origin
+            ):
+                rows[i].counter = rows[i].floor = 0
+                rows[i].total = rows[i].floor_total = 0
+                dropped += 1
+        return dropped
+
+    cdef bint _is_spared(self, Slice key) noexcept nogil:
+        """Whether the horizon doesn't speak for what is gone of this key."""
+        return self.spared.words != NULL and leaf_set_has(&self.spared, leaf_of_slice(key))
+
+    # ---- heads ----
+
+    cdef int _look_at_head(self, Slice key, BlockCache cache) noexcept nogil:
+        cdef bint changed = False
+        cdef int status = Status.OK
+        if self._is_settled():
+            changed = self._drop_totals(self.head.rows, self.head.size) != 0
+            if self.head.has_expiry and head_deadline(&self.head) == 0:
+                self.head.has_expiry = False
+                changed = True
+            if self.head.has_register and self.head.tombstone:
+                self.head.has_register = self.head.tombstone = False
+                self.head.has_lost = False
+                changed = True
+            status = self._drop_kinds(key, cache)
+        if status < 0:
+            return status
+        changed |= status | self._drop_rows()
+        if not (
+            self.head.has_register or self.head.has_expiry or self.head.size or self.head.collection_count
+        ):
+            return Collected.DROPPED
+        if not changed:
+            return Collected.KEPT
+        self.slimmed.size = 0
+        if head_encode(&self.head, &self.slimmed) < 0:
+            return Status.ERR_MEMORY
+        return Collected.SLIMMED
+
+    cdef int _drop_kinds(self, Slice key, BlockCache cache) noexcept nogil:
+        """Let go of the kinds that no element is left of: whether there was one, or an error."""
+        cdef int kept = 0
+        cdef int i
+        cdef int status
+        for i in range(self.head.collection_count):
+            # An index of ranks has entries, too.
+            status = self.head.collections[i].count != 0 or self.head.collections[i].levels != 0
+            if not status:
+                status = self._has_elements(key, self.head.collections[i].kind, cache)
+            if status < 0:
+                return status
+            if status:
+                self.head.collections[kept] = self.head.collections[i]
+                kept += 1
+        status = kept != self.head.collection_count
+        self.head.collection_count = kept
+        return status
+
+    cdef bint _drop_rows(self) noexcept nogil:
+        """Let go of the rows that the horizon speaks for; the dots in the head lie inside its own context."""
+        cdef Row* row
+        cdef bint changed = False
+        cdef size_t size = self.head.size
+        cdef size_t kept = 0
+        cdef size_t i
+        for i in range(size):
+            row = &self.head.rows[i]
+            if row.seen and vector_covers(&self.horizon, row.origin, row.seen):
+                row.seen = 0
+                changed = True
+            if (
+                row.counter
+                or row.floor
+                or row.seen
+                or not vector_covers(&self.horizon, row.origin, row.context)
+                or (self.head.has_register and row.origin == self.head.dot.origin)
+                or (self.head.has_expiry and row.origin == self.head.expiry_dot.origin)
+            ):
+                self.head.rows[kept] = row[0]
+                kept += 1
+        self.head.size = kept
+        return changed or kept != size
+
+    cdef int _has_elements(self, Slice key, int kind, BlockCache cache) noexcept nogil:
+        """Whether anything stays of the elements that a settled key has of a kind, or an error."""
+        cdef Slice found
+        cdef int status
+        if element_key(&self.prefix, key, kind, slice_of(NULL, 0)) != 0:
+            return Status.ERR_MEMORY
+        status = merge_seek(&self.elements, cache, buffer_slice(&self.prefix))
+        while status == 1:
+            found = merge_key(&self.elements)
+            if found.size < self.prefix.size or memcmp(found.data, self.prefix.data, self.prefix.size) != 0:
+                return 0
+            if not merge_removed(&self.elements):
+                if element_decode(&self.element, merge_value(&self.elements)) < 0:
+                    return 1
+                if self.element.size or (
+                    self._drop_totals(self.element.rows, self.element.row_count) < self.element.row_count
+                ):
+                    return 1
+            status = merge_next(&self.elements, cache)
+        return status
+
+    # ---- elements ----
+
+    cdef int _look_at_element(self, const Merge* m, BlockCache cache) noexcept nogil:
+        cdef Slice key = merge_key(m)
+        cdef size_t size
+        cdef size_t kept = 0
+        cdef size_t i
+        cdef int status
+        if key.size < 6:
+            return Collected.KEPT
+        size = load_u32_big(key.data + 1)
+        if size + 6 > key.size or not KINDS_WITH_ROWS >> key.data[size + 5] & 1:
+            return Collected.KEPT
+        if self._is_spared(slice_of(key.data + 5, size)):
+            return Collected.KEPT
+        if element_decode(&self.element, merge_value(m)) < 0:
+            return Collected.KEPT
+        if self._drop_totals(self.element.rows, self.element.row_count) == 0:
+            return Collected.KEPT
+        status = 1
+        if not (self.oldest_settled and merge_is_oldest(m)):
+            status = self._find_settled(slice_of(key.data + 5, size), cache)
+        if status <= 0:
+            return status
+        for i in range(self.element.row_count):
+            if self.element.rows[i].counter or self.element.rows[i].floor:
+                self.element.rows[kept] = self.element.rows[i]
+                kept += 1
+        self.element.row_count = kept
+        if kept == 0 and self.element.size == 0:
+            return Collected.DROPPED
+        self.slimmed.size = 0
+        if element_encode(&self.element, &self.slimmed) < 0:
+            return Status.ERR_MEMORY
+        return Collected.SLIMMED
+
+    cdef int _find_settled(self, Slice key, BlockCache cache) noexcept nogil:
+        """Whether the key is settled: 1, 0, or an error. The elements of a key stand side by side."""
+        cdef int status
+        if entry_key(&self.prefix, SPACE_USER, key) != 0:
+            return Status.ERR_MEMORY
+        if slice_equal(buffer_slice(&self.prefix), buffer_slice(&self.settled_key)):
+            return self.settled
+        self.settled_key.size = 0
+        if put_bytes(&self.settled_key, self.prefix.data, self.prefix.size) != 0:
+            return Status.ERR_MEMORY
+        self.settled = False
+        status = merge_seek(&self.elements, cache, buffer_slice(&self.prefix))
+        if status == 1 and slice_equal(merge_key(&self.elements), buffer_slice(&self.prefix)):
+            if not merge_removed(&self.elements) and head_decode(&self.head, merge_value(&self.elements)) == Status.OK:
+                self.settled = self._is_settled()
+        return status if status < 0 else self.settled

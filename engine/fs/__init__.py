@@ -1,0 +1,1 @@
+"""The file system interface, and its in-memory and fault-injecting implementations."""

@@ -1,0 +1,1 @@
+"""Verification, salvage and backup."""

@@ -1,0 +1,1 @@
+"""The keyspace and the operations of each data type."""

@@ -1,0 +1,242 @@
+"""Notes of conflicts: made by joins, without the GIL, and read by discarded.pyx.
+
+A note: the key (varint length, bytes), the rule and the kind that lost (1 byte each), Unix ms (8 bytes), the dots of
+the winner and of the loser (16 each), which of them deleted the key (1 byte: 1 the winner, 2 the loser; 4: the loser's
+value was too large), and their values (varint length and bytes each), the winner's first. The value of another kind
+than a string is its content: see `ElementStore.content`.
+"""
+
+from libc.stdint cimport int64_t
+from libc.string cimport memcpy
+
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part, part_next
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.join cimport Seen
+from everwrite.crdt.state cimport (
+    KIND_BOUNDED, KIND_MULTI, KIND_SEQUENCE, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count, head_deadline,
+    head_find, head_kind, head_string_live, rows_sum, show, wide_t,
+)
+from everwrite.keys.elements cimport ElementStore, put_written
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
+    slice_equal, slice_of,
+)
+from everwrite.util.status cimport Status
+
+
+cdef void notes_init(Notes* notes) noexcept nogil:
+    notes.moved = False
+    buffer_init(&notes.taken)
+    buffer_init(&notes.standing)
+
+
+cdef void notes_free(Notes* notes) noexcept nogil:
+    buffer_free(&notes.taken)
+    buffer_free(&notes.standing)
+
+
+cdef int _note(
+    Notes* notes, Slice entry, int rule, int kind, int64_t now_ms, const Written* winner, const Written* loser,
+    bint cut=False,
+) noexcept nogil:
+    cdef int failed
+    if not notes.wanted or entry.data[0] != SPACE_USER:
+        return Status.OK
+    if notes.taken.size > NOTES_BYTES_MAX:
+        notes.left_out += 1
+        return Status.OK
+    failed = put_slice(&notes.taken, slice_of(entry.data + 1, entry.size - 1))
+    failed |= put_u8(&notes.taken, <unsigned char>rule)
+    failed |= put_u8(&notes.taken, <unsigned char>kind) | put_u64(&notes.taken, <unsigned long long>now_ms)
+    failed |= put_u64(&notes.taken, winner.dot.origin) | put_u64(&notes.taken, winner.dot.timestamp)
+    failed |= put_u64(&notes.taken, loser.dot.origin) | put_u64(&notes.taken, loser.dot.timestamp)
+    failed |= put_u8(&notes.taken, <unsigned char>((winner.deleted != 0) + 2 * (loser.deleted != 0) + 4 * cut))
+    failed |= put_slice(&notes.taken, winner.value) | put_slice(&notes.taken, loser.value)
+    return Status.ERR_MEMORY if failed else Status.OK
+
+
+cdef int note_register(
+    Notes* notes, Slice entry, int64_t now_ms, const Head* head, const Written* one, const Written* other
+) noexcept nogil:
+    cdef bint first = dot_compare(head.dot, one.dot) == 0
+    if one.deleted and other.deleted:
+        return Status.OK
+    return _note(notes, entry, RULE_LWW, KIND_STRING, now_ms, one if first else other, other if first else one)
+
+
+cdef int note_kinds(
+    Notes* notes, ElementStore keys, int64_t now_ms, const Change* change, bint known
+) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef Slice entry = buffer_slice(&keys.key)
+    cdef Buffer content
+    cdef int shown = head_kind(head)
+    cdef int status = Status.OK
+    cdef int kind
+    cdef int i
+    cdef char text[24]
+    cdef wide_t total
+    cdef Written winner
+    cdef Written loser
+    cdef Written string = written_in(head)
+    if not notes.wanted:
+        return Status.OK
+    if head_string_live(head):
+        # Also of a counter, which has no register.
+        if rows_sum(head.rows, head.size, &total, &loser.dot) and dot_compare(loser.dot, string.dot) > 0:
+            string.dot = loser.dot
+        status = show(not string.deleted, head.dot, head.value, head.rows, head.size, text, &string.value)
+        string.deleted = False
+        if status < 0:
+            return status
+    winner = string
+    loser.deleted = False
+    loser.value = slice_of(NULL, 0)
+    for i in range(head.collection_count):
+        if head.collections[i].kind == shown:
+            winner.dot, winner.deleted, winner.value = head.collections[i].newest, False, loser.value
+    known = known and not change.flags & CHANGE_FULL_STATE
+    status = Status.OK
+    # A register written with siblings and one without are read as one.
+    if not known and shown != KIND_STRING and shown != KIND_MULTI and head_string_live(head):
+        status = _note(notes, entry, RULE_TYPE, KIND_STRING, now_ms, &winner, &string)
+    buffer_init(&content)
+    for i in range(head.collection_count):
+        kind = head.collections[i].kind
+        if status < 0:
+            break
+        if not head.collections[i].count or kind == shown or (shown == KIND_STRING and kind == KIND_MULTI):
+            continue
+        loser.dot = head.collections[i].newest
+        if known:
+            loser.dot = change.dot
+            status = _added(keys, change, kind, &content)
+        else:
+            status = keys.content(kind, CONTENT_BYTES_MAX, &content)
+        if status >= 0 and not (known and content.size == 0):
+            loser.value = buffer_slice(&content)
+            status = _note(notes, entry, RULE_TYPE, kind, now_ms, &winner, &loser, status == 0)
+    buffer_free(&content)
+    return min(status, 0)
+
+
+cdef int _added(ElementStore keys, const Change* change, int kind, Buffer* into) noexcept nogil:
+    """What a change that was joined has written of a kind, as the elements are now: 1, 0 for too much, or an error."""
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef int status = 1
+    into.size = 0
+    while status >= 0 and part_next(&r, &part) == 1:
+        if part.tag == PART_ELEMENT and part.kind == kind and part.flags and kind != KIND_BOUNDED:
+            status = keys.load_element(kind, part.name)
+            if status > 0:
+                status = put_written(kind, part.name, &keys.element, into)
+    if status >= 0 and into.size > CONTENT_BYTES_MAX:
+        into.size = 0
+        return 0
+    return min(status, 0) or 1
+
+
+cdef int note_standing(Notes* notes, ElementStore keys, Dot over, int64_t now_ms) noexcept nogil:
+    cdef const Head* head = &keys.head
+    cdef int64_t deadline = head_deadline(head)
+    cdef Buffer content
+    cdef int status = Status.OK
+    cdef int kind
+    notes.moved = (
+        notes.wanted and head.has_expiry and dot_compare(head.expiry_dot, over) > 0
+        and (deadline == 0 or deadline > now_ms)
+    )
+    if not notes.moved:
+        return Status.OK
+    notes.standing.size = 0
+    notes.counts[<int>KIND_STRING] = head_string_live(head)
+    if notes.counts[<int>KIND_STRING]:
+        status = _put_string(head, &notes.standing)
+        if status < 0:
+            return status
+    notes.ends[<int>KIND_STRING] = notes.standing.size
+    buffer_init(&content)
+    for kind in range(KIND_SET, KIND_SEQUENCE + 1):
+        notes.counts[kind] = head_count(head, kind)
+        if notes.counts[kind]:
+            status = keys.content(kind, CONTENT_BYTES_MAX, &content)
+            if status >= 0:
+                status = put_bytes(&notes.standing, content.data, content.size)
+            if status < 0:
+                break
+        notes.ends[kind] = notes.standing.size
+    buffer_free(&content)
+    return min(status, 0)
+
+
+cdef int _put_string(const Head* head, Buffer* into) noexcept nogil:
+    """The dot of the newest write of a string, a counter's included, and what it shows."""
+    cdef Written string = written_in(head)
+    cdef char text[24]
+    cdef wide_t total
+    cdef Dot dot
+    cdef int status
+    if rows_sum(head.rows, head.size, &total, &dot) and (string.deleted or dot_compare(dot, string.dot) > 0):
+        string.dot = dot
+    status = show(not string.deleted, head.dot, head.value, head.rows, head.size, text, &string.value)
+    if status >= 0:
+        status = put_bytes(into, &string.dot, sizeof(Dot)) | put_bytes(into, string.value.data, string.value.size)
+    return min(status, 0)
+
+
+cdef int note_expired(Notes* notes, Slice entry, int64_t now_ms, const Head* head, Dot by) noexcept nogil:
+    cdef Written winner
+    cdef Written loser
+    if not notes.counts[<int>KIND_STRING] or head_string_live(head):
+        return Status.OK
+    memcpy(&loser.dot, notes.standing.data, sizeof(Dot))
+    loser.deleted = False
+    loser.value = slice_of(notes.standing.data + sizeof(Dot), notes.ends[<int>KIND_STRING] - sizeof(Dot))
+    winner.dot, winner.deleted, winner.value = by, True, slice_of(NULL, 0)
+    return _note(notes, entry, RULE_EXPIRY, KIND_STRING, now_ms, &winner, &loser)
+
+
+cdef int clear_kinds(
+    Notes* notes, ElementStore keys, int mask, const Seen* seen, int64_t now_ms, Dot by
+) noexcept nogil:
+    cdef Buffer left
+    cdef Written winner
+    cdef Written loser
+    cdef size_t begin
+    cdef int status = Status.OK
+    cdef int kind
+    if not notes.moved:
+        return keys.sweep_kinds(mask, seen, NULL)
+    winner.dot, winner.deleted, winner.value = by, True, slice_of(NULL, 0)
+    loser.deleted = False
+    buffer_init(&left)
+    for kind in range(KIND_SET, KIND_SEQUENCE + 1):
+        if not mask >> kind & 1:
+            continue
+        begin = notes.ends[kind - 1]
+        loser.value = slice_of(notes.standing.data + begin, notes.ends[kind] - begin)
+        status = keys.sweep_kinds(1 << kind, seen, NULL)
+        if status >= 0:
+            status = keys.content(kind, CONTENT_BYTES_MAX, &left)
+        # What was written since the deadline was moved stays, and may be all that there was.
+        if status >= 0 and notes.counts[kind] and (
+            head_count(&keys.head, kind) < notes.counts[kind] or not slice_equal(loser.value, buffer_slice(&left))
+        ):
+            loser.dot = head_find(&keys.head, kind).newest
+            status = _note(
+                notes, buffer_slice(&keys.key), RULE_EXPIRY, kind, now_ms, &winner, &loser,
+                loser.value.size == 0 and kind != KIND_BOUNDED,
+            )
+        if status < 0:
+            break
+    buffer_free(&left)
+    return min(status, 0)
+
+
+cdef int kinds_alive(const Head* head) noexcept nogil:
+    cdef int alive = head_string_live(head)
+    cdef int i
+    for i in range(head.collection_count):
+        alive += head.collections[i].count != 0
+    return alive

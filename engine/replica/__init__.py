@@ -1,0 +1,1 @@
+"""The durable store: recovery, maintenance, and changes to and from other replicas."""

@@ -1,0 +1,3 @@
+from everwrite.replica.store import Store
+
+def rebuild(store: Store) -> bytes: ...

@@ -1,0 +1,273 @@
+"""Collection by causal stability: what every member holds for good is part of every key's context.
+
+A tombstone keeps an older, concurrent write from showing. Once every member has said, in its own log stream, that
+it holds the delete, no such write can come from a member any more: all that is still on its way was written by somebody
+who had seen it (Bieniusa et al., *An optimized conflict-free replicated set*, 2012; Baquero et al., *Making
+operation-based CRDTs operation-based*, 2014). From then on the horizon speaks for what was dropped: an update
+that it covers, and that isn't there, is over.
+"""
+
+from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_HEAD, put_change
+from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_get, vector_raise
+from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.crdt.state cimport (
+    SPACE_SYSTEM, SPACE_USER, Head, Row, head_context, head_deadline, head_decode, head_encode, head_free, head_init,
+    head_kind, head_row,
+)
+from everwrite.keys.keyspace cimport FRAME_HORIZON, FRAME_STATE
+from everwrite.storage.lsm cimport LsmIterator
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, put_u8, put_u64,
+    put_varint, reader_left, reader_of, slice_equal, slice_of,
+)
+from everwrite.util.status cimport Status, fault_corrupt
+
+
+cdef enum Tuning:
+    SETTLED_AT_ONCE = 2048       # keys, before others get the lock
+    NOTED_BYTES = 1 << 20        # of keys, between two portions
+
+
+cdef class Settling:
+    def __cinit__(self, dict horizon, PartitionSet scope):
+        cdef Row* row
+        head_init(&self.horizon)
+        buffer_init(&self.empty)
+        buffer_init(&self.start)
+        self.scope = scope
+        for origin, timestamp in horizon.items():
+            row = head_row(&self.horizon, origin)
+            if row == NULL:
+                raise MemoryError("out of memory for a horizon")
+            row.context = timestamp
+        if head_encode(&self.horizon, &self.empty) < 0 or put_u8(&self.start, SPACE_USER) != 0:
+            raise MemoryError("out of memory for a horizon")
+
+    def __dealloc__(self):
+        head_free(&self.horizon)
+        buffer_free(&self.empty)
+        buffer_free(&self.start)
+
+
+cdef class HorizonKeyspace(AsideKeyspace):
+    """A store that has a horizon."""
+
+    def __cinit__(self, *args, **kwargs):
+        self.settlings = {}
+        buffer_init(&self.noted)
+
+    def __dealloc__(self):
+        buffer_free(&self.noted)
+
+    def horizon_dict(self):
+        """The horizon as a new dict of origin to timestamp."""
+        with nogil:
+            self.lock()
+        try:
+            return vector_dict(&self.horizon)
+        finally:
+            self.unlock()
+
+    def raise_horizon(self, horizon, holders=None, *, bint wait=True):
+        """Raise the horizon, durably on return if `wait`; whoever calls it answers for `stability.stable_horizon`.
+
+        `holders`: `stability.holders` of what the horizon is then.
+        """
+        with nogil:
+            self.lock()
+        try:
+            self._check(Status.ERR_FAILED if self.failed else Status.OK)
+            held = vector_dict(&self.horizon)
+            raised = {origin: stamp for origin, stamp in horizon.items() if stamp > held.get(origin, 0)}
+            if raised:
+                self._log_vector(FRAME_HORIZON, &self.horizon, raised)
+            if holders is not None:
+                self.held_by = vector_dict(&self.horizon), holders(vector_dict(&self.horizon))
+        finally:
+            self.unlock()
+        if wait:
+            self._settle(0, self._write_durably())
+
+    cdef int _write_durably(self) except? -1:
+        cdef int status
+        with nogil:
+            status = self._write_log(True)
+        return status
+
+    def durable_vector_now(self):
+        """The applied vector as it is now, made durable."""
+        held = self.applied_dict()
+        self._settle(0, self._write_durably())
+        return held
+
+    def system_write(self, bytes name not None):
+        """The newest write of a system register: (origin, timestamp, value), or None."""
+        cdef Slice key = slice_of(<const unsigned char*>name, len(name))
+        cdef int status
+        with nogil:
+            self.lock()
+            status = Status.ERR_FAILED if self.failed else self.load(SPACE_SYSTEM, key)
+        try:
+            self._check(status)
+            if status == 1 and self.head.has_register and not self.head.tombstone:
+                return self.head.dot.origin, self.head.dot.timestamp, self.head.value.data[: self.head.value.size]
+            return None
+        finally:
+            self.unlock()
+
+    cdef int _log_vector(self, int kind, Vector* held, dict dots) except -1:
+        cdef Buffer frame
+        cdef int failed
+        self._check(self.reserve(32 + 16 * len(dots)))
+        buffer_init(&frame)
+        failed = put_u8(&frame, <unsigned char>kind) | put_varint(&frame, len(dots))
+        for origin, timestamp in dots.items():
+            failed |= put_u64(&frame, origin) | put_u64(&frame, timestamp)
+            if held != NULL:
+                failed |= vector_raise(held, origin, timestamp)
+        if not failed:
+            failed = self.wal.append(buffer_slice(&frame))
+        buffer_free(&frame)
+        if failed:
+            self.failed = Status.ERR_MEMORY
+            self._check(Status.ERR_MEMORY)
+        return 0
+
+    # ---- keys that a sender has nothing of ----
+
+    cdef int apply_change(self, Slice body) noexcept nogil:
+        cdef int status = AsideKeyspace.apply_change(self, body)
+        if self.noting and status >= 0 and self.key.data[0] == SPACE_USER:
+            if self.noted.size >= Tuning.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.key)) != 0:
+                # Nobody goes on with what was being settled, or there is no memory: it would have to begin anew.
+                self.noting = False
+                buffer_free(&self.noted)
+        return status
+
+    cdef bint _settle_portion(self, object resync, dict horizon, PartitionSet scope) except -1:
+        """At the end of a resync: join keys that it brought no state of with what the sender has of them.
+
+        That is nothing, under the sender's horizon. A state that came spelled the horizon out in the key's rows: keys
+        whose rows reach it are settled, whatever else has happened to them. `scope`: only of these partitions. Needs
+        the lock. True: there is more to do, which may be done any time before the claim is logged, or never: each of
+        these joins is right by itself. What others change meanwhile is settled again, since after the claim nobody
+        would tell this store any more that the sender has seen it removed.
+        """
+        cdef LsmIterator* it
+        cdef Buffer state
+        cdef Buffer keys
+        cdef Settling settling
+        cdef Settling other
+        cdef int status = Status.OK
+        if not horizon:
+            return False
+        if not self.noting:
+            self.settlings.clear()
+        settling = self.settlings.get(resync)
+        if settling is None:
+            settling = self.settlings[resync] = Settling(horizon, scope)
+        keys = self.noted
+        buffer_init(&self.noted)
+        buffer_init(&state)
+        # Not what is joined here.
+        self.noting = False
+        it = self.lsm.iterator()
+        try:
+            if it == NULL:
+                raise MemoryError("out of memory for a horizon")
+            for other in self.settlings.values():
+                with nogil:
+                    status = self._settle_noted(it, other, buffer_slice(&keys), &state)
+                self._check(status)
+            with nogil:
+                status = self._settle_next(it, settling, &state)
+            self._check(status)
+            self.noting = True
+        finally:
+            if it != NULL:
+                self.lsm.iterator_free(it)
+            buffer_free(&keys)
+            buffer_free(&state)
+        return settling.start.size != 0
+
+    cdef int _end_settling(self, object resync) except -1:
+        self.settlings.pop(resync, None)
+        if not self.settlings:
+            self.noting = False
+            buffer_free(&self.noted)
+        return 0
+
+    cdef int _settle_noted(self, LsmIterator* it, Settling settling, Slice keys, Buffer* state) noexcept nogil:
+        cdef Reader r = reader_of(keys)
+        cdef Slice key
+        cdef int status = Status.OK
+        while reader_left(&r) and status >= 0:
+            key = get_slice(&r)
+            status = self.lsm.seek(it, key)
+            if status == 1 and slice_equal(self.lsm.key(it), key):
+                status = self._settle_one(it, settling, state)
+        return min(status, Status.OK)
+
+    cdef int _settle_next(self, LsmIterator* it, Settling settling, Buffer* state) noexcept nogil:
+        cdef size_t left = Tuning.SETTLED_AT_ONCE
+        cdef int status
+        if settling.start.size == 0:
+            return Status.OK
+        status = self.lsm.seek(it, buffer_slice(&settling.start))
+        while status == 1 and left:
+            left -= 1
+            status = self._settle_one(it, settling, state)
+            if status == 1:
+                status = self.lsm.next(it)
+        settling.start.size = 0
+        if status == 1 and put_bytes(&settling.start, self.lsm.key(it).data, self.lsm.key(it).size) != 0:
+            return Status.ERR_MEMORY
+        return min(status, Status.OK)
+
+    cdef int _settle_one(self, LsmIterator* it, Settling settling, Buffer* state) noexcept nogil:
+        """The key that the iterator stands at. 1, 0 behind the last key, or a negative error."""
+        cdef const Head* horizon = &settling.horizon
+        cdef Slice stored = self.lsm.key(it)
+        cdef const Vector* behind
+        cdef Dot none
+        cdef size_t i
+        cdef int status
+        if stored.data[0] != SPACE_USER:
+            return 0
+        if settling.scope is not None and not settling.scope.has_entry(stored):
+            return 1
+        # Only looked at: joining loads it again.
+        if head_decode(&self.theirs, self.lsm.value(it)) < 0:
+            return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+        if not head_kind(&self.theirs) and not head_deadline(&self.theirs):
+            return 1
+        self.key.size = 0
+        if put_bytes(&self.key, stored.data, stored.size) != 0:
+            return Status.ERR_MEMORY
+        behind = self.background()
+        for i in range(horizon.size):
+            # This store's own horizon speaks for rows that collection has left out.
+            if max(
+                head_context(&self.theirs, horizon.rows[i].origin), vector_get(behind, horizon.rows[i].origin)
+            ) < horizon.rows[i].context:
+                break
+        else:
+            return 1
+        none.origin = none.timestamp = 0
+        state.size = 0
+        if put_change(state, CHANGE_FULL_STATE, none, 0, stored) | put_u8(state, PART_HEAD) | put_slice(
+            state, buffer_slice(&settling.empty)
+        ):
+            return Status.ERR_MEMORY
+        status = self.join_state(buffer_slice(state))
+        return status if status < 0 else 1
+
+    cdef int join_state(self, Slice body) noexcept nogil:
+        """Join a full state without a dot, which is valid, and log it."""
+        cdef int status = self.reserve(body.size)
+        if status >= 0:
+            status = self.apply_change(body)
+        if status >= 0:
+            self.drop_group()
+            status = put_u8(&self.group, FRAME_STATE) | self.group_put(body)
+        return status if status < 0 else self.log_group()

@@ -1,0 +1,9 @@
+from typing_extensions import disjoint_base
+
+from everwrite.replica.store import Store
+
+@disjoint_base
+class KeyStream:
+    def __init__(self, store: Store) -> None: ...
+    def next_keys(self, keys_max: int = 4096) -> bytes: ...
+    def close(self) -> None: ...

@@ -1,0 +1,27 @@
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from everwrite.replica.store import Store
+
+ITEM: np.dtype[np.void]
+
+_T = TypeVar("_T")
+
+def scan_portions(
+    store: Store,
+    leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64],
+    horizon: Mapping[int, int] | None = None,
+    *,
+    by_hash: bool | None = None,
+) -> Generator[None, None, tuple[NDArray[Any], list[bytes]]]: ...
+def sum_portions(
+    store: Store, leaves: NDArray[np.int64], horizon: Mapping[int, int]
+) -> Generator[None, None, bytes]: ...
+def keys_in(store: Store, leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64]) -> list[bytes]: ...
+def scan_leaves(
+    store: Store, leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64], *, by_hash: bool | None = None
+) -> tuple[NDArray[Any], list[bytes]]: ...
+def finished(portions: Generator[object, None, _T]) -> _T: ...

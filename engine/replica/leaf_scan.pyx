@@ -1,0 +1,385 @@
+"""What a store holds in some leaves of its Merkle tree: the items and the keys, for `reconcile`.
+
+A few leaves of many keys are read by the hash index of the table files, whose order is the leaves': that costs those
+leaves' share of the files, and a look at each key in memory tables. Else one scan of all keys in order costs less.
+
+What a digest leaves out can be made to count, see `scan_portions`: docs/protocols/reconcile.md, *Thorough*.
+"""
+
+from libc.stdint cimport uint8_t, uint64_t
+from libc.stdlib cimport free
+
+import numpy as np
+
+from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
+
+from everwrite.crdt.digest cimport (
+    LEAF_BITS,
+    LEAVES,
+    DigestKey,
+    context_item,
+    digest_key,
+    digest_key_from,
+    head_item,
+    leaf_of,
+    leaves_bytes,
+    leaves_new,
+    sum_add,
+)
+from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.lsm cimport LsmIterator, Pin, pin_init, pin_release
+from everwrite.storage.memtable cimport Memtable, entry_key, entry_removed, memtable_walk, slot_entry
+from everwrite.storage.table_format cimport KEY_HASH_SEED, Table
+from everwrite.storage.table_reader cimport HashCursor, hash_cursor_free, hash_cursor_init, hash_cursor_next
+from everwrite.storage.versions cimport Version
+from everwrite.util.coding cimport (
+    Buffer,
+    Reader,
+    Slice,
+    buffer_free,
+    buffer_init,
+    buffer_slice,
+    put_bytes,
+    put_u8,
+    put_u32,
+    put_u64,
+    reader_left,
+    reader_of,
+    slice_of,
+)
+from everwrite.util.hashing cimport hash64
+from everwrite.util.pins cimport counted_hold, counted_release
+from everwrite.util.prefetch cimport prefetch_line
+from everwrite.util.status cimport Status, check, fault_corrupt
+
+ITEM = np.dtype([("hash", "<u8"), ("low", "<u8"), ("high", "<u8")])
+
+cdef enum Tuning:
+    KEYS_AT_ONCE = 1000          # of a scan, before others get the lock
+    PAGE_ENTRIES = 960           # of an index page, all of which are looked at for any part of it
+    BY_HASH_COST = 24            # of an entry found by its hash, in entries of a scan in order
+    LOOK_AHEAD = 8               # slots of a memory table
+
+
+cdef class _Leaves:
+    """Which leaves are wanted, and what was found of them: items and keys, or, when `sums` is there, these alone."""
+
+    cdef bytes bitmap
+    cdef const uint8_t* bits
+    cdef Buffer items
+    cdef Buffer names
+    cdef Buffer start            # where a scan in order goes on
+    cdef bint thorough           # whether contexts count, as far as `horizon` doesn't cover them
+    cdef Vector horizon
+    cdef Sum* sums
+
+    def __cinit__(self):
+        buffer_init(&self.items)
+        buffer_init(&self.names)
+        buffer_init(&self.start)
+        vector_init(&self.horizon)
+        self.sums = NULL
+
+    def __init__(self, leaves, horizon, bint summed):
+        wanted = np.zeros(LEAVES, np.uint8)
+        wanted[leaves] = 1
+        self.bitmap = np.packbits(wanted, bitorder="little").tobytes()
+        self.bits = self.bitmap
+        self.thorough = horizon is not None
+        if self.thorough:
+            vector_load(&self.horizon, horizon)
+        if summed:
+            self.sums = leaves_new()
+        if put_u8(&self.start, SPACE_USER) != 0 or (summed and self.sums == NULL):
+            raise MemoryError("out of memory for a scan")
+
+    def __dealloc__(self):
+        buffer_free(&self.items)
+        buffer_free(&self.names)
+        buffer_free(&self.start)
+        vector_free(&self.horizon)
+        free(self.sums)
+
+    cdef bint has(self, uint64_t key_hash) noexcept nogil:
+        cdef uint64_t leaf = key_hash >> (64 - LEAF_BITS)
+        return (self.bits[leaf >> 3] >> (leaf & 7)) & 1
+
+    cdef int add_name(self, Slice stored) noexcept nogil:
+        """Note a users' key by its entry's key."""
+        if self.sums != NULL:
+            return Status.OK
+        if put_u32(&self.names, <unsigned int>(stored.size - 1)) < 0:
+            return Status.ERR_MEMORY
+        return Status.OK if put_bytes(&self.names, stored.data + 1, stored.size - 1) == 0 else Status.ERR_MEMORY
+
+    cdef int add_item(self, Head* head, Slice value, DigestKey place) noexcept nogil:
+        cdef Sum item
+        if head_decode(head, value) < 0:
+            return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+        item = head_item(head, place)
+        if self.thorough:
+            item = context_item(head, &self.horizon, item, place)
+        if self.sums != NULL:
+            sum_add(&self.sums[leaf_of(place)], item)
+            return Status.OK
+        if put_u64(&self.items, place.first) | put_u64(&self.items, item.low) | put_u64(&self.items, item.high):
+            return Status.ERR_MEMORY
+        return Status.OK
+
+    cdef list take_names(self):
+        cdef Reader r = reader_of(buffer_slice(&self.names))
+        cdef Slice name
+        found = []
+        while reader_left(&r):
+            name = slice_of(r.at + 4, r.at[0] | r.at[1] << 8 | r.at[2] << 16 | <size_t>r.at[3] << 24)
+            found.append(name.data[: name.size])
+            r.at = name.data + name.size
+        self.names.size = 0
+        return found
+
+    cdef object take_items(self):
+        return np.frombuffer(self.items.data[: self.items.size] if self.items.size else b"", ITEM)
+
+
+# ---- all keys in order ----
+
+cdef int _scan_some(Keyspace store, _Leaves found) noexcept nogil:
+    """Add what lies in wanted leaves, and set `found.start` to where to go on: 1; 0: at the end."""
+    cdef LsmIterator* it = store.lsm.iterator()
+    cdef Head head
+    cdef Slice stored
+    cdef uint64_t key_hash
+    cdef size_t left = Tuning.KEYS_AT_ONCE
+    cdef int status
+    if it == NULL:
+        return Status.ERR_MEMORY
+    head_init(&head)
+    status = store.lsm.seek(it, buffer_slice(&found.start))
+    while status == 1:
+        stored = store.lsm.key(it)
+        if stored.data[0] != SPACE_USER:
+            status = 0
+            break
+        if left == 0:
+            found.start.size = 0
+            status = 1 if put_bytes(&found.start, stored.data, stored.size) == 0 else <int>Status.ERR_MEMORY
+            break
+        left -= 1
+        key_hash = hash64(stored, KEY_HASH_SEED)
+        if found.has(key_hash):
+            status = found.add_item(&head, store.lsm.value(it), digest_key_from(key_hash, stored))
+            if status == Status.OK:
+                status = found.add_name(stored)
+            if status < 0:
+                break
+        status = store.lsm.next(it)
+    store.lsm.iterator_free(it)
+    head_free(&head)
+    return status
+
+
+cdef bint _scan_portion(Keyspace store, _Leaves found) except -1:
+    cdef int status
+    with nogil:
+        store.lock()
+        status = store.failed if store.failed else _scan_some(store, found)
+        store.unlock()
+    return check(status)
+
+
+# ---- by hash ----
+
+cdef int _walk_some(Memtable* t, uint64_t* place, _Leaves found) noexcept nogil:
+    """Note the wanted keys of a part of a memory table, those removed from it, too: 1; 0: that was the last one."""
+    cdef const uint64_t* slots
+    cdef size_t count = 0
+    cdef size_t i
+    cdef Slice key
+    cdef int left = memtable_walk(t, place, &slots, &count)
+    for i in range(count):
+        if i + LOOK_AHEAD < count and slots[i + LOOK_AHEAD]:
+            prefetch_line(slot_entry(slots[i + LOOK_AHEAD]))
+        if slots[i] == 0 or entry_removed(slot_entry(slots[i])):
+            continue
+        key = entry_key(slot_entry(slots[i]))
+        if key.data[0] == SPACE_USER and found.has(hash64(key, KEY_HASH_SEED)) and found.add_name(key) < 0:
+            return Status.ERR_MEMORY
+    return left
+
+
+cdef int _walk_leaf(Keyspace store, Table* table, uint64_t leaf, _Leaves found) noexcept nogil:
+    """Note the keys of one leaf in a table file."""
+    cdef HashCursor c
+    cdef int status
+    hash_cursor_init(&c, table, leaf << (64 - LEAF_BITS), ((leaf + 1) << (64 - LEAF_BITS)) - 1)
+    store.lock()
+    status = store.failed if store.failed else hash_cursor_next(&c, store.lsm.cache)
+    while status == 1:
+        if not c.removed and c.key.data[0] == SPACE_USER and found.add_name(c.key) < 0:
+            status = Status.ERR_MEMORY
+            break
+        status = hash_cursor_next(&c, store.lsm.cache)
+    hash_cursor_free(&c)
+    store.unlock()
+    return status
+
+
+cdef class _Walk:
+    """A walk that notes the keys in some leaves, some of them repeatedly, and some that were removed since."""
+
+    cdef Keyspace store
+    cdef Memtable* active
+    cdef Version* version
+
+    def __init__(self, Keyspace store):
+        self.store = store
+        with nogil:
+            store.lock()
+            self.active = store.lsm.active
+            counted_hold(&self.active.counted)
+            self.version = store.lsm.versions.hold()
+            store.unlock()
+
+    def __dealloc__(self):
+        if self.version != NULL:
+            self.store.lsm.versions.release(self.version)
+            counted_release(&self.active.counted)
+
+    cdef bint memtable_portion(self, size_t index, uint64_t* place, _Leaves found) except -1:
+        """Of the memory table `index`, 0 the active one; True when there is more of it."""
+        cdef Memtable* t = self.version.frozen[index - 1] if index else self.active
+        cdef int status
+        with nogil:
+            # Frozen meanwhile, it doesn't need the lock, but nor does it need much of it.
+            self.store.lock()
+            status = _walk_some(t, place, found)
+            self.store.unlock()
+        return check(status)
+
+    cdef int leaf(self, uint64_t leaf, _Leaves found) except -1:
+        """Of all tables, one leaf."""
+        cdef int status = Status.OK
+        cdef size_t i
+        with nogil:
+            for i in range(self.version.table_count):
+                if status == Status.OK:
+                    status = _walk_leaf(self.store, self.version.tables[i], leaf, found)
+        check(status)
+        return 0
+
+
+cdef int _look_up(Keyspace store, bytes entry, _Leaves found) except -1:
+    """Add a key's item: 1; 0: the key isn't there any more."""
+    cdef Slice key = slice_of(<const uint8_t*>entry, len(entry))
+    cdef Slice value
+    cdef Head head
+    cdef Pin pin
+    cdef int status
+    head_init(&head)
+    pin_init(&pin)
+    with nogil:
+        store.lock()
+        status = store.failed if store.failed else store.lsm.get(key, &pin, &value)
+        if status == 1:
+            status = found.add_item(&head, value, digest_key(key))
+            status = 1 if status == Status.OK else status
+        pin_release(&pin)
+        store.unlock()
+    head_free(&head)
+    return check(status)
+
+
+def _name_portions(Keyspace store, leaves, _Leaves found):
+    """Find names by hash, portion by portion; returns them, those that are gone, too."""
+    cdef uint64_t place
+    cdef size_t i
+    cdef _Walk walk = _Walk(store)
+    for i in range(walk.version.frozen_count + 1):
+        place = 0
+        while walk.memtable_portion(i, &place, found):
+            yield
+    for leaf in leaves.tolist():
+        walk.leaf(leaf, found)
+        yield
+    return list(dict.fromkeys(found.take_names()))
+
+
+def _few_portions(Keyspace store, leaves, _Leaves found):
+    """Scan by hash, portion by portion; returns the keys."""
+    names = yield from _name_portions(store, leaves, found)
+    keys = []
+    space = bytes([SPACE_USER])
+    for at, name in enumerate(names):
+        if _look_up(store, space + name, found):
+            keys.append(name)
+        if at % Tuning.KEYS_AT_ONCE == 0:
+            yield
+    return keys
+
+
+cdef bint _are_few(Keyspace store, size_t leaves) noexcept nogil:
+    """Whether reading so many leaves by hash costs less than a scan of everything."""
+    cdef Version* version = store.lsm.versions.hold()
+    cdef size_t entries = 0
+    cdef size_t looked_at = 0
+    cdef size_t i
+    for i in range(version.table_count):
+        entries += version.tables[i].entries
+        looked_at += leaves * max(version.tables[i].entries // LEAVES, PAGE_ENTRIES)
+    store.lsm.versions.release(version)
+    return looked_at * BY_HASH_COST < entries
+
+
+def scan_portions(Keyspace store not None, leaves, horizon=None, *, by_hash=None):
+    """What a store has in these leaves of its tree, a portion each time that this generator is resumed.
+
+    `leaves` is an array of their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is an array
+    of `ITEM`, with the sum (0, 0) for a key of which nothing is alive; `keys` is a list of bytes. What others write
+    meanwhile may be in or not. `by_hash`: whether to go by the tables' hash index or through all keys; None: as costs
+    less. Where there is a `horizon` (a dict, origin to timestamp), what a key's context has above it counts, too: so
+    an item may be other than (0, 0) although nothing is alive, and differs by updates that left nothing behind.
+    """
+    wanted = np.unique(np.asarray(leaves, np.uint64))
+    cdef _Leaves found = _Leaves(wanted, horizon, False)
+    if not len(wanted):
+        return found.take_items(), []
+    if by_hash is None:
+        by_hash = _are_few(store, len(wanted))
+    if by_hash:
+        keys = yield from _few_portions(store, wanted, found)
+    else:
+        while _scan_portion(store, found):
+            yield
+        keys = found.take_names()
+    items = found.take_items()
+    order = np.argsort(items["hash"], kind="stable")
+    return items[order], [keys[at] for at in order.tolist()]
+
+
+def sum_portions(Keyspace store not None, leaves, horizon not None):
+    """The sums of the items of `scan_portions` in these leaves, portion by portion; as in `Store.digest_leaves`."""
+    cdef _Leaves found = _Leaves(leaves, horizon, True)
+    while _scan_portion(store, found):
+        yield
+    return leaves_bytes(found.sums)
+
+
+def keys_in(Keyspace store not None, leaves):
+    """The keys in these leaves, deleted ones too, as a list of bytes; some may be gone, or come, meanwhile."""
+    wanted = np.unique(np.asarray(leaves, np.uint64))
+    return finished(_name_portions(store, wanted, _Leaves(wanted, None, False)))
+
+
+def scan_leaves(Keyspace store not None, leaves, *, by_hash=None):
+    """`scan_portions` at once."""
+    return finished(scan_portions(store, leaves, by_hash=by_hash))
+
+
+def finished(portions):
+    """What a generator returns when it is resumed to the end."""
+    while True:
+        try:
+            next(portions)
+        except StopIteration as end:
+            return end.value

@@ -1,0 +1,45 @@
+"""A cursor over the log for one receiver."""
+
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport Change
+from everwrite.crdt.clock cimport Vector
+from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.replica.store cimport Store
+from everwrite.util.coding cimport Buffer, Slice
+from everwrite.wal.reader cimport WalReader
+
+
+cdef class Stream:
+    cdef Store store
+    cdef WalReader reader
+    cdef Vector since                   # where the receiver stood at the beginning
+    cdef Vector handed_out
+    cdef object store_ids               # set of int, or None for all
+    cdef uint64_t* wanted
+    cdef size_t wanted_count
+    cdef bint everything
+    cdef PartitionSet partitions        # None: of all partitions
+    cdef size_t skipped                 # changes of other partitions, since the last batch
+    cdef dict told                      # what the receiver holds after all batches so far
+    cdef Buffer body
+    cdef readonly uint64_t changes      # handed out so far
+    cdef readonly uint64_t body_bytes   # of their bodies before compression
+    cdef readonly uint64_t last_timestamp
+    cdef bint closed
+    cdef object failure                 # what went wrong while the GIL was held within
+    cdef dict shown                     # keys whose states went ahead of a change: the contexts of these
+    cdef bint pushed                    # a state is in `body`
+    cdef bint holding                   # something waits
+    cdef list waiting                   # (group, count): parts of large states, then the group that builds on them
+    cdef uint64_t frame_origin          # of the log frame that was read last, and where the receiver stood before it
+    cdef uint64_t frame_after
+
+    cdef bint _wants(self, uint64_t origin) noexcept nogil
+    cdef int _take(self, Slice payload, size_t* taken) noexcept nogil
+    cdef int _push_late(self, const Change* change, Buffer* group, size_t* taken) noexcept with gil
+    cdef int _hold_back(self, const Buffer* group, size_t* taken) noexcept with gil
+    cdef bint _builds_on_more(self, const Change* change) noexcept nogil
+    cdef int _push_state(self, const Change* change, Buffer* group) except -1
+    cdef dict _held(self)
+    cdef uint64_t _limit(self) noexcept nogil

@@ -1,0 +1,31 @@
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from typing_extensions import disjoint_base
+
+from everwrite.replica.store import Store
+
+@disjoint_base
+class Stream:
+    changes: int
+    body_bytes: int
+    last_timestamp: int
+    def __init__(
+        self,
+        store: Store,
+        reader: Any,
+        since: Mapping[int, int],
+        store_ids: Collection[int] | None,
+        partitions: bytes | None = None,
+        bits: int = 0,
+    ) -> None: ...
+    def next_batch(
+        self, max_changes: int = 100, max_bytes: int = 1048576, empty: bool = True, log_bytes: int = 0
+    ) -> bytes | None: ...
+    @property
+    def sent(self) -> dict[int, int]: ...
+    @property
+    def passed(self) -> bool: ...
+    def caught_up(self) -> bool: ...
+    def pending(self) -> int: ...
+    def close(self) -> None: ...

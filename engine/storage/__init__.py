@@ -1,0 +1,1 @@
+"""The LSM tree: memtables, table files, the block cache and compaction."""

@@ -1,0 +1,372 @@
+"""What only some stores have of what was written, beside others, and how it is written there as new.
+
+A store that was expelled has updates that nobody else got. They can't be merged as they are: since then others have
+forgotten deletes, which old updates would undo. So the states that both sides have of a key are joined aside, in
+memory, where what either side has seen the end of stays over; and what the key shows then, but doesn't on the other
+side, is written there, by a store as its own.
+
+Either side is one store or several, which may share the keys out: of a key those count that have its partition in full.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from heapq import merge as merge_sorted
+from itertools import chain, groupby, islice
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from everwrite.api.database import Database, open_database
+from everwrite.bindings import access
+from everwrite.bindings.write_batch import WriteBatch
+from everwrite.crdt.clock import merge
+from everwrite.crdt.digest import partition_of
+from everwrite.crdt.kinds import KIND_NAMES
+from everwrite.crdt.partitions import PartitionSet
+from everwrite.errors import ConfigError
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.replica.read_repair import question_about
+
+__all__ = ["Addition", "Part", "Shown", "additions", "beyond", "replay"]
+
+_PREFIX: Final = b"lane/"
+_KEYS_AT_ONCE: Final = 1000
+_LEAF_BITS: Final = 14
+NONE, STRING, SET, MAP, MULTI, FLAG, MAX, MIN, SKETCH, BOUNDED, SORTED, SEQUENCE = KIND_NAMES
+
+
+class Shown(NamedTuple):
+    """What a key shows: its type, its value as Python has it (None: there is none), and its deadline in Unix ms."""
+
+    kind: str
+    value: Any
+    deadline_ms: int | None = None
+
+
+class Bounded(NamedTuple):
+    """The value of a bounded counter."""
+
+    value: int
+    minimum: int
+
+
+class Addition(NamedTuple):
+    """A key that would show something else, had the other stores' updates come in time.
+
+    `by_hand`: why `replay` leaves it as it is; empty: it writes it.
+    """
+
+    key: bytes
+    now: Shown
+    then: Shown
+    by_hand: str
+
+
+class Part(NamedTuple):
+    """A store of one side. `partitions`: those that it was given in full, a bitmap (least significant bit first; empty:
+    all)."""
+
+    store: Database
+    partitions: bytes = b""
+
+
+def additions(others: Sequence[Part], here: Sequence[Part], *, incomplete: bool = False) -> Iterator[Addition]:
+    """What `others` have that is lacking `here`, by key, but for what `replay` has written. Changes nothing.
+
+    The stores that were expelled together belong into one call, since each has updates of the others. Raises
+    ConfigError when the stores of a side don't hold all keys together (`incomplete`: the others needn't), and when
+    updates of these stores were replayed before, but others with them, or not all of these.
+    """
+    sides = _sides(others, here, incomplete=incomplete)
+    return _additions(*sides, _find_note(*sides).key)
+
+
+def replay(others: Sequence[Part], here: Sequence[Part], *, incomplete: bool = False) -> Iterator[Addition]:
+    """Write `here` what `others` alone have, as `additions` tells; yields each key when it is written.
+
+    Each key is written at once, by one store that holds it, together with a note of how far this came: called again,
+    after a crash or whenever, it goes on behind that. These writes are as old as the newest one that there is, so that
+    what others write while these stores are away wins. Raises as `additions`.
+    """
+    away, home = _sides(others, here, incomplete=incomplete)
+    note = _find_note(away, home)
+    newest_ms = max(store.newest_timestamp for store in home.stores) >> 16
+    for store in home.stores:
+        store.set_time(newest_ms)
+    try:
+        for addition in _additions(away, home, note.key):
+            if not addition.by_hand:
+                writer, *replicas = home.holding(addition.key)
+                for each in replicas:  # it writes over what they show, too
+                    writer.join_states(each.answer(writer.question([addition.key])))
+                with writer.batch() as batch:
+                    _write(batch, addition, writer.now_ms())
+                    batch.system_set(
+                        note.name + b"/%012x" % writer.store_id, msgpack.packb([note.beyond, addition.key])
+                    )
+            yield addition
+    finally:
+        for store in home.stores:
+            store.set_time(0)
+
+
+def beyond(others: Iterable[Database], store: Database) -> dict[int, int]:
+    """Up to which update of each origin `others` have applied more than `store`."""
+    held = store.applied
+    vector: Mapping[int, int] = merge(*(each.applied for each in others))
+    return {origin: timestamp for origin, timestamp in vector.items() if held.get(origin, 0) < timestamp}
+
+
+class _Side:
+    """Stores, and which of them have which leaves of the digest in full."""
+
+    def __init__(self, parts: Iterable[Part]) -> None:
+        self._parts = [(store, _filled(store, partitions)) for store, partitions in parts]
+        self.stores: Final = [store for store, _ in self._parts]
+
+    def holding(self, key: bytes) -> list[Database]:
+        leaf = partition_of(key, _LEAF_BITS)
+        return [store for store, leaves in self._parts if leaf in leaves]
+
+    def check_whole(self) -> None:
+        """Raise ConfigError unless the stores hold all keys together."""
+        held = frozenset[int]().union(*(leaves for _, leaves in self._parts))
+        if missing := (1 << _LEAF_BITS) - len(held):
+            share = max(1, round(100 * missing / (1 << _LEAF_BITS)))
+            raise ConfigError(
+                f"{', '.join(str(store.path) for store in self.stores)}: {share} % of the keys are in none of these: "
+                "their region has more nodes than replicas, and each has a part of the keys; name the folders of all "
+                "its nodes"
+            )
+
+
+def _filled(store: Database, partitions: bytes) -> frozenset[int]:
+    """The leaves in some partitions of which a store lacks nothing."""
+    given = PartitionSet(partitions or b"\1", (8 * len(partitions)).bit_length() - 1 if partitions else 0)
+    return frozenset(given.leaves()).difference(
+        PartitionSet(store.unfilled_partitions(_LEAF_BITS), _LEAF_BITS).leaves()
+    )
+
+
+def _sides(others: Iterable[Part], here: Iterable[Part], *, incomplete: bool) -> tuple[_Side, _Side]:
+    away, home = _Side(others), _Side(here)
+    home.check_whole()
+    if not incomplete:
+        away.check_whole()
+    return away, home
+
+
+class _Note(NamedTuple):
+    """In the logs of the stores that a replay writes to: of which updates, by origin, and which key came last."""
+
+    name: bytes
+    beyond: dict[int, int]
+    key: bytes | None
+
+
+def _find_note(others: _Side, here: _Side) -> _Note:
+    more: dict[int, int] = {}
+    for store in here.stores:
+        more |= beyond(others.stores, store)
+    # Keys are written in their order: what any store has noted last was the last one.
+    last: bytes | None = None
+    for _, note in chain.from_iterable(store.system_items(_PREFIX) for store in here.stores):
+        noted, key = msgpack.unpackb(note, strict_map_key=False)
+        if noted == more:
+            last = key if last is None else max(last, key)
+        elif noted.keys() & more.keys():
+            raise ConfigError(
+                "some of what these stores have written was replayed before, from others: it would be written twice. "
+                "Name all folders of a region together; what is still missing has to be written by hand"
+            )
+    # Two that are written in different stores must not meet under one name.
+    origins = b"".join(origin.to_bytes(8, "big") for origin in sorted(more))
+    return _Note(_PREFIX + hashlib.blake2b(origins, digest_size=8).hexdigest().encode(), more, last)
+
+
+# ---- what keys show ----
+
+
+def _additions(others: _Side, here: _Side, written: bytes | None) -> Iterator[Addition]:
+    """The additions, without what was written up to the key `written`."""
+    keys = (key for key, _ in groupby(merge_sorted(*map(_keys, (*others.stores, *here.stores)))))
+    while page := list(islice(keys, _KEYS_AT_ONCE)):
+        for addition in _compare(others, here, page):
+            if written is None or addition.key > written or addition.by_hand:
+                yield addition
+
+
+def _keys(store: Database) -> Iterator[bytes]:
+    start = b""
+    while page := access.keys(store, start, _KEYS_AT_ONCE):
+        yield from (key for key, _ in page)
+        start = page[-1][0] + b"\0"
+
+
+def _compare(others: _Side, here: _Side, keys: Iterable[bytes]) -> Iterator[Addition]:
+    """The additions among these keys."""
+    vectors = {id(store): store.applied for store in here.stores}
+    touched = []
+    for key in keys:
+        away, home = others.holding(key), here.holding(key)
+        applied = merge(*(vectors[id(store)] for store in home))
+        if any(each.answer(question_about(key, applied)) for each in away):
+            touched.append((key, away, home, applied))
+    if not touched:
+        return
+    with closing(open_database("/aside", "os", files=MemoryFiles(), background=False)) as aside:
+        for key, away, home, applied in touched:
+            now = _joined(aside, home, key)
+            then = _joined(aside, away, key)
+            if now != then:
+                by_hand = _by_hand(now, then) or _deleted(key, away, home, applied, now, then)
+                yield Addition(key, now, then, by_hand)
+
+
+def _joined(aside: Database, stores: Iterable[Database], key: bytes) -> Shown:
+    """What a key shows once `aside` has what these stores have of it."""
+    for each in stores:
+        aside.join_states(each.answer(aside.question([key])))
+    return _shown(aside, key)
+
+
+_READ: Final[dict[str, Callable[[Database, bytes], Any]]] = {
+    STRING: lambda store, key: store.get(key),
+    SET: lambda store, key: set(store.set(key)),
+    MAP: lambda store, key: dict(store.map(key).pairs()),
+    MULTI: lambda store, key: tuple(dict.fromkeys(store.multi(key).values)),
+    FLAG: lambda store, key: store.flag(key).enabled,
+    MAX: lambda store, key: store.max(key).value,
+    MIN: lambda store, key: store.min(key).value,
+    SKETCH: lambda store, key: store.hyperloglog(key).count(),
+    BOUNDED: lambda store, key: Bounded(store.bounded_counter(key).value, store.bounded_counter(key).minimum),
+    SORTED: lambda store, key: dict(store.sorted_set(key).items()),
+    SEQUENCE: lambda store, key: dict(store.sequence(key).items()),
+}
+
+
+def _shown(store: Database, key: bytes) -> Shown:
+    kind = store.kind(key)
+    if kind == NONE:
+        return Shown(NONE, None)
+    return Shown(kind, _READ[kind](store, key), access.deadline(store, key))
+
+
+# ---- writing it anew ----
+
+
+def _by_hand(now: Shown, then: Shown) -> str:
+    """Why no write of one store can make a key show that; empty: one can."""
+    if then.kind == MULTI and len(then.value) > 1:
+        return "it has concurrent values: write the one that is right"
+    if then.kind == SKETCH:
+        return "it counts items that it doesn't name: add them again"
+    if then.kind == BOUNDED and now.kind == BOUNDED:
+        if then.value.minimum != now.value.minimum:
+            return "it was created with another minimum"
+        if then.value.value < now.value.value:
+            return "it was decremented: decrement it where there are rights"
+    return ""
+
+
+def _deleted(
+    key: bytes,
+    others: Iterable[Database],
+    here: Iterable[Database],
+    applied: Mapping[int, int],
+    now: Shown,
+    then: Shown,
+) -> str:
+    """Why a string may have been deleted after it was written, which nobody knows any more; empty: it wasn't.
+
+    The stores here have had the key before the others wrote it, and have nothing of it, not even a tombstone.
+    """
+    if now.kind != NONE or then.kind != STRING:
+        return ""
+    if any(store.why(key)["substates"]["register"] is not None for store in here):
+        return ""
+    before = (each.why(key)["context"].items() for each in others)
+    if any(applied.get(origin, 0) >= timestamp for context in before for origin, timestamp in context):
+        return "it was deleted, before or after this was written: write it if it is still wanted"
+    return ""
+
+
+def _write(batch: WriteBatch, addition: Addition, now_ms: int) -> None:
+    """Record what makes the key show what it would show."""
+    key, now, then, _ = addition
+    if now.kind != then.kind:
+        batch.delete(key)
+        now = Shown(NONE, None)
+    if then.kind == NONE:
+        return
+    if now.value != then.value:
+        _WRITE[then.kind](batch, key, now.value, then.value)
+    if then.deadline_ms is not None:
+        batch.expire(key, max(1, then.deadline_ms - now_ms) / 1000)
+    else:
+        batch.persist(key)
+
+
+def _write_set(batch: WriteBatch, key: bytes, now: set[bytes] | None, then: set[bytes]) -> None:
+    batch.set(key).discard(*((now or set()) - then))
+    batch.set(key).add(*(then - (now or set())))
+
+
+def _write_map(batch: WriteBatch, key: bytes, now: dict[bytes, bytes] | None, then: dict[bytes, bytes]) -> None:
+    now = now or {}
+    for field in now.keys() - then.keys():
+        del batch.map(key)[field]
+    batch.map(key).set({field: value for field, value in then.items() if now.get(field) != value})
+
+
+def _write_sorted(batch: WriteBatch, key: bytes, now: dict[bytes, float] | None, then: dict[bytes, float]) -> None:
+    now = now or {}
+    batch.sorted_set(key).discard(*(now.keys() - then.keys()))
+    batch.sorted_set(key).update({member: score for member, score in then.items() if now.get(member) != score})
+
+
+def _write_bounded(batch: WriteBatch, key: bytes, now: Bounded | None, then: Bounded) -> None:
+    counter = batch.bounded_counter(key, then.minimum)
+    amount = then.value - (then.minimum if now is None else now.value)
+    counter.increment(max(1, amount))
+    if amount == 0:
+        counter.decrement(1)  # only an increment creates it
+
+
+def _write_extreme(batch: WriteBatch, key: bytes, kind: str, now: int | None, then: int) -> None:
+    if now is not None and (now > then if kind == MAX else now < then):
+        batch.delete(key)
+    (batch.max(key) if kind == MAX else batch.min(key)).update(then)
+
+
+def _write_sequence(batch: WriteBatch, key: bytes, now: dict[bytes, bytes] | None, then: dict[bytes, bytes]) -> None:
+    """Items keep their positions; new ones go behind the item that they would stand behind."""
+    now, items = now or {}, batch.sequence(key)
+    before: bytes | None = None
+    for known, run in groupby(then.items(), lambda item: item[0] in now):
+        if not known:
+            values = [value for _, value in run]
+            items.insert_all(0, values) if before is None else items.insert_after(before, *values)
+            continue
+        for position, value in run:
+            before = position
+            if now[position] != value:
+                items.set(position, value)
+    items.discard(*(now.keys() - then.keys()))
+
+
+_WRITE: Final[dict[str, Callable[[WriteBatch, bytes, Any, Any], None]]] = {
+    STRING: lambda batch, key, _now, then: batch.put(key, then),
+    SET: _write_set,
+    MAP: _write_map,
+    MULTI: lambda batch, key, _now, then: batch.multi(key).set(then[0]),
+    FLAG: lambda batch, key, _now, _then: batch.flag(key).enable(),
+    MAX: lambda batch, key, now, then: _write_extreme(batch, key, MAX, now, then),
+    MIN: lambda batch, key, now, then: _write_extreme(batch, key, MIN, now, then),
+    BOUNDED: _write_bounded,
+    SORTED: _write_sorted,
+    SEQUENCE: _write_sequence,
+}

@@ -1,0 +1,1 @@
+"""Byte coding, hashes, compression, threads and status codes."""

@@ -1,0 +1,1 @@
+"""The control plane: configuration agents, etcd, INFO and control commands."""

@@ -1,0 +1,61 @@
+"""Submit a ring change and wait for the region to decide on it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Final, Protocol
+
+import trio
+
+from everwrite.server.placement import driver
+from everwrite.server.placement.plan import Change
+from everwrite.server.placement.ring import Ring
+from everwrite.server.placement.view import State
+
+__all__ = ["APPLY_SECONDS_MAX", "RingHost", "carry_out"]
+
+# How long the nodes may take to agree on a change.
+APPLY_SECONDS_MAX: Final = 10.0
+POLL_SECONDS: Final = 0.01
+
+
+class RingHost(Protocol):
+    """What a node gives of its ring."""
+
+    @property
+    def ring(self) -> Ring | None:
+        """The ring that the node goes by."""
+        ...
+
+    def states(self) -> tuple[Mapping[str, State], Collection[str]]:
+        """What each node of the region has said of itself, and which are alive."""
+        ...
+
+    def fills(self) -> list[dict[str, Any]]:
+        """What this node is filling, and what for it waits: see `Filling.fills`."""
+        ...
+
+    def partition_bytes(self) -> int | None:
+        """About what one partition takes on disk; None: this node holds none."""
+        ...
+
+    def change(self, change: Change) -> driver.Request:
+        """Have a change made."""
+        ...
+
+    def forget(self, request: driver.Request) -> None:
+        """Nobody waits for a change any more."""
+        ...
+
+
+async def carry_out(host: RingHost, change: Change) -> driver.Request:
+    """Ask for a change, and wait until it is agreed on or refused, APPLY_SECONDS_MAX at most."""
+    wanted = host.change(change)
+    try:
+        with trio.move_on_after(APPLY_SECONDS_MAX):
+            # It is done in the middle of what the node does with messages, where nothing waits for it.
+            while not wanted.done:  # noqa: ASYNC110
+                await trio.sleep(POLL_SECONDS)
+    finally:
+        host.forget(wanted)
+    return wanted

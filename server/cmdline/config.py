@@ -1,0 +1,250 @@
+"""`everwrite config`: the settings that hold in all regions, their versions, and who may change them."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from everwrite.errors import ConfigError, UnreachableError
+from everwrite.server.cmdline.exabgp import exabgp
+from everwrite.server.cmdline.haproxy import haproxy
+from everwrite.server.cmdline.options import output_option, shown_time
+from everwrite.server.cmdline.ring import call_node, node_option
+
+__all__ = ["config"]
+
+LOOK_SECONDS = 0.5
+
+expect_option = click.option(
+    "--expect", type=click.IntRange(0), metavar="VERSION", help="Only if this is the version that holds."
+)
+
+
+@click.group()
+def config() -> None:
+    """See and change the settings that hold in all regions; `show` those of a single node.
+
+    The page docs/configuration.md says which there are.
+    """
+
+
+config.add_command(exabgp)
+config.add_command(haproxy)
+
+
+@config.command()
+@click.argument("paths", nargs=-1, metavar="[PATH ...]")
+@node_option
+@output_option
+def get(paths: tuple[str, ...], address: str, output: str) -> None:
+    """Show what holds: all settings, or those at or below some paths."""
+    found = call_node(address, "GET", "/v1/config")
+    if output == "json" and not paths:
+        click.echo(json.dumps(found, indent=2))
+        return
+    settings = _flat(found["settings"])
+    chosen = {
+        path: value
+        for path, value in settings.items()
+        if not paths or any(path == each or path.startswith(f"{each}.") for each in paths)
+    }
+    if paths and not chosen:
+        raise ConfigError(f"{', '.join(paths)}: nothing is set there in version {found['version']}")
+    if output == "json":
+        click.echo(json.dumps(chosen, indent=2))
+        return
+    if not paths:
+        _tell(found)
+    for path, value in sorted(chosen.items()):
+        click.echo(f"{path}={_text(value)}")
+
+
+@config.command("set")
+@click.argument("pairs", nargs=-1, metavar="[PATH=VALUE ...]")
+@click.option(
+    "--file", type=click.Path(path_type=Path), help="TOML, or JSON (.json), with all settings that shall hold."
+)
+@expect_option
+@node_option
+@output_option
+def set_settings(pairs: tuple[str, ...], file: Path | None, expect: int | None, address: str, output: str) -> None:
+    """Have settings hold in all regions, all at once or none; PATH= takes one out.
+
+    As `regions.apac.weight=0.5`, or `buckets.cart:.policy=siblings`.
+    """
+    from everwrite.server.conf.global_settings import flat, nested, parse_pairs, read_file
+
+    if not pairs and file is None:
+        raise click.UsageError("say what to set, as regions.apac.weight=0.5, or give a --file")
+    body: dict[str, Any] = {"changes": parse_pairs(pairs)}
+    if file is not None:
+        content = read_file(file)
+        try:
+            body["settings"] = nested(flat(content))
+        except ConfigError as error:
+            raise ConfigError(f"{file}: {error}") from None
+    _change(address, body, expect, output)
+
+
+@config.command()
+@click.argument("version", type=click.IntRange(1))
+@click.option("--with-nodes", is_flag=True, help="Have the rings go back to the nodes of that version, too.")
+@expect_option
+@node_option
+@output_option
+def rollback(version: int, with_nodes: bool, expect: int | None, address: str, output: str) -> None:
+    """Have the settings of an earlier VERSION hold again, as a new version."""
+    body: dict[str, Any] = {"version": version}
+    if with_nodes:
+        kept = {each["version"]: each["settings"] for each in call_node(address, "GET", "/v1/config/history")}
+        if "nodes" not in kept.get(version, {}):
+            raise ConfigError(f"version {version} lists no nodes, or isn't kept: see `everwrite config history`")
+        body = {"settings": {name: table for name, table in kept[version].items() if name != "rings"}}
+    _change(address, body, expect, output)
+
+
+@config.command()
+@node_option
+@output_option
+def history(address: str, output: str) -> None:
+    """Show the versions that are kept, the newest last, with what each has changed."""
+    versions = call_node(address, "GET", "/v1/config/history")
+    if output == "json":
+        click.echo(json.dumps(versions, indent=2))
+        return
+    for number, each in enumerate(versions):
+        _tell_version(each, versions[number - 1] if number else None)
+
+
+@config.command()
+@click.argument("versions", nargs=-1, type=click.IntRange(0), metavar="[FROM [TO]]")
+@node_option
+@output_option
+def diff(versions: tuple[int, ...], address: str, output: str) -> None:
+    """Show what differs between two versions: the last one and what holds, unless others are named."""
+    from everwrite.server.conf.global_settings import differences
+
+    if len(versions) > 2:
+        raise click.UsageError("name at most two versions")
+    known = {0: {}} | {each["version"]: each for each in call_node(address, "GET", "/v1/config/history")}
+    newest = max(known)
+    before, after = (*versions, *((newest,) if versions else (max(0, newest - 1), newest)))[:2]
+    if missing := {before, after} - known.keys():
+        kept = ", ".join(str(each) for each in sorted(known) if each)
+        raise ConfigError(f"version {min(missing)} isn't kept: those that are: {kept or 'none yet'}")
+    found = differences(*(_flat(known[each].get("settings", {})) for each in (before, after)))
+    if output == "json":
+        click.echo(json.dumps([{"path": path, "before": old, "after": new} for path, old, new in found], indent=2))
+        return
+    click.echo("".join(_lines(found)), nl=False)
+
+
+@config.command()
+@click.argument("region")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Ask nobody: when most of those who would have to agree are gone for good.")
+def lead(region: str, address: str, output: str, force: bool) -> None:
+    """Have another REGION carry out changes from now on, also when the one that does is gone.
+
+    A majority of the regions has to agree, or etcd where that decides. What the last leader hasn't had accepted by then
+    is void.
+    """
+    body = json.dumps({"region": region, "force": force}).encode()
+    _tell_found(call_node(address, "POST", "/v1/config/lead", body), output)
+
+
+@config.command()
+@node_option
+@output_option
+def watch(address: str, output: str) -> None:
+    """Print each new version as it comes to hold at a node, until interrupted."""
+    last: dict[str, Any] | None = None
+    while True:
+        try:
+            versions = call_node(address, "GET", "/v1/config/history")
+        except UnreachableError:
+            # It may be restarted meanwhile; at first it's a mistake.
+            if last is None:
+                raise
+            versions = []
+        if last is None:
+            last = versions[-1] if versions else {"version": 0, "settings": {}}
+            _tell_watched(last, None, output)
+        for each in versions:
+            if each["version"] > last["version"]:
+                _tell_watched(each, last, output)
+                last = each
+        time.sleep(LOOK_SECONDS)
+
+
+def _change(address: str, body: dict[str, Any], expect: int | None, output: str) -> None:
+    found = call_node(address, "POST", "/v1/config", json.dumps(body | {"expect": expect}).encode())
+    _tell_found(found, output)
+
+
+# ---- what is shown ----
+
+
+def _flat(tables: Any) -> dict[str, Any]:
+    """Settings by path, also such as this release doesn't know."""
+    found: dict[str, Any] = {}
+    for name, item in tables.items():
+        if isinstance(item, dict):
+            found |= {f"{name}.{path}": value for path, value in _flat(item).items()}
+        else:
+            found[name] = item
+    return found
+
+
+def _text(value: Any) -> str:
+    return (
+        {True: "on", False: "off"}[value]
+        if isinstance(value, bool)
+        else f"{value:g}"
+        if isinstance(value, int | float)
+        else str(value)
+    )
+
+
+def _tell_found(found: Any, output: str) -> None:
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+    else:
+        _tell(found)
+
+
+def _tell(found: Any) -> None:
+    who = f"{found['leader']} leads in term {found['term']}" if found["leader"] else "nobody has set anything yet"
+    click.echo(f"version {found['version']}, {who}")
+
+
+def _tell_version(each: Mapping[str, Any], before: Mapping[str, Any] | None) -> None:
+    from everwrite.server.conf.global_settings import differences
+
+    made = f", {shown_time(each['at_ms'])}, by {each['by']}" if "by" in each else ""
+    click.echo(f"version {each['version']}{made}")
+    # Of the oldest one that is kept nobody knows what it has changed.
+    known = before["settings"] if before is not None else {}
+    for line in _lines(differences(_flat(known), _flat(each["settings"]))):
+        click.echo(f"  {line}", nl=False)
+
+
+def _tell_watched(each: Mapping[str, Any], before: Mapping[str, Any] | None, output: str) -> None:
+    if output == "json":
+        click.echo(json.dumps(each))
+    else:
+        _tell_version(each, before)
+
+
+def _lines(found: Iterable[tuple[str, Any, Any]]) -> Iterable[str]:
+    for path, before, after in found:
+        if before is not None:
+            yield f"- {path}={_text(before)}\n"
+        if after is not None:
+            yield f"+ {path}={_text(after)}\n"

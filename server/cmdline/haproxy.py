@@ -1,0 +1,207 @@
+"""`everwrite config haproxy`: a configuration with which HAProxy divides clients among the nodes of a region."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import click
+
+from everwrite.errors import EverwriteError, ServerError
+from everwrite.server.cmdline.ring import call_node, node_option
+from everwrite.server.util.addresses import is_host, is_loopback, split_address
+
+__all__ = ["Server", "find_servers", "haproxy", "haproxy_config", "shown_place"]
+
+# HAProxy's weights are whole numbers up to 256, and a node may ask for a hundredth of its own.
+WEIGHT_MAX: Final = 200
+# Of the connections that a node takes; the rest is for its operator.
+CONNECTIONS_PART: Final = 0.9
+
+Place = tuple[str, int]
+
+_HEAD: Final = """\
+# The nodes of region {region}, as `everwrite config haproxy` found them in ring {epoch}.
+# Write it anew, and reload HAProxy, when nodes have come or gone; how they are it finds out by itself.
+
+global
+    log stderr format short daemon
+    # Started as root it stays root, unless you name others here:
+    # user haproxy
+    # group haproxy
+
+defaults
+    log global
+    # What goes wrong, but not each request.
+    option dontlog-normal
+    # Only what no node has got is tried again, and at another one: no write is sent twice.
+    retries 3
+    option redispatch 1
+    timeout connect 2s
+    timeout queue 5s
+    timeout check 2s
+    timeout client-fin 30s
+    default-server inter 1s fall 2 rise 1 agent-inter 1s init-addr last,libc,none
+"""
+
+_FRONTEND: Final = """
+frontend {name}
+    mode {mode}
+    bind {bind}
+{settings}
+    # When no node calls itself fit, any that takes clients is better than none.
+    use_backend {name}-any if {{ nbsrv({name}-fit) eq 0 }}
+    default_backend {name}-fit
+"""
+
+# Connections of Redis clients are kept for long, and may be silent for hours: the system finds out which have ended.
+_REDIS_CLIENTS: Final = """\
+    option tcplog
+    option clitcpka
+    timeout client 24h"""
+_REDIS_SERVERS: Final = """\
+    option srvtcpka
+    timeout server 24h
+    balance leastconn"""
+# Below the time after which a node closes an idle connection, so that no request meets its end.
+_HTTP_CLIENTS: Final = """\
+    option httplog
+    timeout http-request 10s
+    timeout http-keep-alive 60s
+    timeout client 60s"""
+_HTTP_SERVERS: Final = """\
+    retry-on conn-failure
+    timeout server 120s
+    balance leastconn"""
+_READY: Final = """\
+    option httpchk GET /readyz
+    http-check expect rstring '"ready": ?true.*"recovering": ?false'"""
+
+
+class Server(NamedTuple):
+    """A node as HAProxy is to know it: where it takes clients, and where it says how it is (None: nowhere)."""
+
+    name: str
+    weight: float
+    redis: Place
+    http: Place
+    agent_check: Place | None = None
+
+
+def haproxy_config(region: str, epoch: int, servers: Sequence[Server], *, resp: Place, http: Place) -> str:
+    """The whole file; `resp` and `http` are where HAProxy listens."""
+    from everwrite.server.web.limits import Limits
+
+    connections = f" maxconn {int(Limits().connections_max * CONNECTIONS_PART)}"
+    heaviest = max(server.weight for server in servers)
+    text = _HEAD.format(region=region, epoch=epoch)
+    for name, mode, bind, clients, settings in (
+        ("everwrite-redis", "tcp", resp, _REDIS_CLIENTS, _REDIS_SERVERS),
+        ("everwrite-http", "http", http, _HTTP_CLIENTS, _HTTP_SERVERS),
+    ):
+        fit, fallback = list[str](), list[str]()
+        for server in servers:
+            place = server.redis if mode == "tcp" else server.http
+            line = f"    server {server.name} {shown_place(place)}" + (connections if mode == "http" else "")
+            fallback.append(f"{line} check")
+            weight = max(1, round(WEIGHT_MAX * server.weight / heaviest))
+            line += f" weight {weight} check port {server.http[1]} on-marked-down shutdown-sessions"
+            if server.agent_check is not None:
+                host, port = server.agent_check
+                # HAProxy asks the server's own address by itself, and refuses a file with a name here that is gone.
+                elsewhere = f" agent-addr {host}" if host != place[0] else ""
+                line += f" agent-check{elsewhere} agent-port {port}"
+            fit.append(line)
+        text += _FRONTEND.format(name=name, mode=mode, bind=shown_place(bind), settings=clients)
+        text += "\n".join(["", f"backend {name}-fit", f"    mode {mode}", settings, _READY, *fit, ""])
+        text += "\n".join(["", f"backend {name}-any", f"    mode {mode}", settings, *fallback, ""])
+    return text
+
+
+def shown_place(place: Place) -> str:
+    """A host and port as one text."""
+    host, port = place
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+@click.command()
+@node_option
+@click.option("--resp", type=click.IntRange(1, 65535), default=6379, show_default=True, help="Port for Redis clients.")
+@click.option("--http", type=click.IntRange(1, 65535), default=8080, show_default=True, help="Port for HTTP.")
+@click.option("--host", default="127.0.0.1", show_default=True, help="Address on which HAProxy shall listen.")
+def haproxy(address: str, resp: int, http: int, host: str) -> None:
+    """Print a configuration with which HAProxy divides clients among the nodes of a region.
+
+    The nodes are those in the ring of the node that is asked. Nothing here authenticates clients: see to it that only
+    they reach HAProxy.
+    """
+    if not is_host(host):
+        raise click.BadParameter(f"{host!r} must be a host name or an IP address", param_hint="--host")
+    if resp == http:
+        raise click.UsageError(f"--resp and --http are both {resp}: each needs a port of its own")
+    ring, servers, lacking = find_servers(address)
+    for server in servers:
+        peers = next(node["address"] for node in ring["nodes"] if node["name"] == server.name)
+        if is_loopback(server.redis[0]) and peers and not is_loopback(split_address(peers)[0]):
+            click.echo(f"{server.name} takes clients of its own machine only: set its `host`", err=True)
+    text = haproxy_config(ring["region"], ring["epoch"], servers, resp=(host, resp), http=(host, http))
+    if lacking:
+        why = f"left out, for it isn't known where they take clients: {', '.join(lacking)}"
+        click.echo(f"{why}. Start them, and write this anew", err=True)
+        text = f"# {why}\n{text}"
+    click.echo(text, nl=False)
+
+
+def find_servers(address: str) -> tuple[Any, list[Server], list[str]]:
+    """The ring of the node at an address, its nodes, and the names of those that nobody knows where to reach.
+
+    Raises ServerError when that are all, UnreachableError.
+    """
+    ring = call_node(address, "GET", "/v1/ring")
+    told = _told(address, ring)
+    servers: list[Server] = []
+    lacking: list[str] = []
+    for node in ring["nodes"]:
+        try:
+            servers.append(_server(node, told[node["name"]]))
+        except (KeyError, ValueError):
+            lacking.append(node["name"])
+    if not servers:
+        raise ServerError(f"{address}: no node of region {ring['region']} has said yet where it takes clients")
+    return ring, servers, lacking
+
+
+def _told(address: str, ring: Any) -> dict[str, Mapping[str, str]]:
+    """Where the nodes of a ring take clients, by name.
+
+    A node without data knows nothing of others like it, but each of those with data knows all.
+    """
+    told = _ask(address, ring)
+    for node in ring["nodes"]:
+        if all(each["name"] in told for each in ring["nodes"]):
+            break
+        if node["alive"] and "data" in node["roles"] and node["name"] in told:
+            # It may have gone, or be reached by other nodes only.
+            with suppress(EverwriteError, ValueError):
+                told |= _ask(shown_place(_place(told[node["name"]]["http"], node)), ring)
+    return told
+
+
+def _ask(address: str, ring: Any) -> dict[str, Mapping[str, str]]:
+    listeners = call_node(address, "GET", "/v1/listeners")
+    return {each["node"]: each for each in listeners if each["region"] == ring["region"]}
+
+
+def _server(node: Any, told: Mapping[str, str]) -> Server:
+    """A node of the ring. Raises ValueError when it can't be told where it takes clients."""
+    agent = _place(told["agent_check"], node) if told["agent_check"] else None
+    return Server(node["name"], node["weight"], _place(told["redis"], node), _place(told["http"], node), agent)
+
+
+def _place(told: str, node: Any) -> Place:
+    """An address that a node has told. Where that has no host, it is the one at which other nodes reach it."""
+    if not told.startswith(":"):
+        return split_address(told)
+    host = split_address(node["address"])[0]
+    return split_address(shown_place((host, int(told[1:]))))

@@ -1,0 +1,235 @@
+"""`everwrite ring`: look at a region's ring and change it, through any of its nodes."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from everwrite.errors import EverwriteError, ServerError, UnreachableError
+from everwrite.server.cmdline.options import output_option
+
+if TYPE_CHECKING:
+    from everwrite.server.placement.view import NodeBody
+
+__all__ = ["call_node", "node_option", "ring"]
+
+TIMEOUT_SECONDS = 30.0
+# How often `--wait` looks, and how long it bears a node that doesn't answer.
+LOOK_SECONDS = 0.5
+SILENCE_SECONDS_MAX = 30.0
+
+node_option = click.option(
+    "--node", "address", metavar="HOST:PORT", default="127.0.0.1:7380", show_default=True, help="HTTP of any node."
+)
+NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
+
+
+@click.group()
+def ring() -> None:
+    """Look at a region's ring, and add, remove and replace nodes.
+
+    The page docs/ring.md says how a ring works.
+    """
+
+
+def change_options(command: Any) -> Any:
+    """The options that say what shall change."""
+    for option in (
+        click.option("--weight", "weights", multiple=True, metavar="NAME=N", help="Give a node another weight."),
+        click.option(
+            "--replace", "replaces", multiple=True, metavar=f"OLD={NODE}", help="Put a node in the place of another."
+        ),
+        click.option("--remove", "removes", multiple=True, metavar="NAME", help="Take a node out."),
+        click.option("--add", "adds", multiple=True, metavar=NODE, help="Add a node that runs with join = true."),
+        node_option,
+        output_option,
+    ):
+        command = option(command)
+    return command
+
+
+@ring.command()
+@node_option
+@output_option
+def show(address: str, output: str) -> None:
+    """Show the nodes, what each holds, and how far a change has got."""
+    found = call_node(address, "GET", "/v1/ring")
+    click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
+
+
+@ring.command()
+@change_options
+def plan(address: str, output: str, **changes: tuple[str, ...]) -> None:
+    """Show what a change would move, and change nothing."""
+    found = call_node(address, "POST", "/v1/ring/plan", _body(**changes))
+    click.echo(json.dumps(found, indent=2) if output == "json" else _plan_text(found))
+
+
+@ring.command()
+@change_options
+@click.option("--wait", is_flag=True, help="Wait until all is where it shall be.")
+def apply(address: str, output: str, wait: bool, **changes: tuple[str, ...]) -> None:
+    """Make a change: agree on it, then move partition by partition while requests go on."""
+    found = call_node(address, "POST", "/v1/ring/apply", _body(**changes))
+    if wait:
+        found = _wait(address, found)
+    click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
+
+
+def _wait(address: str, found: Any) -> Any:
+    """The ring once its change is done; says on standard error how far it is."""
+    heard, shown = time.monotonic(), None
+    while found["change"] is not None:
+        if (line := _progress(found)) != shown:
+            click.echo(line, err=True)
+            shown = line
+        time.sleep(LOOK_SECONDS)
+        try:
+            found = call_node(address, "GET", "/v1/ring")
+            heard = time.monotonic()
+        except UnreachableError:
+            # It may be restarted while it waits for this.
+            if time.monotonic() - heard > SILENCE_SECONDS_MAX:
+                raise
+    return found
+
+
+# ---- what is asked ----
+
+
+def _body(
+    adds: tuple[str, ...], removes: tuple[str, ...], replaces: tuple[str, ...], weights: tuple[str, ...]
+) -> bytes:
+    import msgspec
+
+    from everwrite.server.placement.view import ChangeBody, ReplaceBody
+
+    if not (adds or removes or replaces or weights):
+        raise click.UsageError("say what shall change: --add, --remove, --replace or --weight")
+    pairs = [text.partition("=") for text in replaces]
+    return msgspec.json.encode(
+        ChangeBody(
+            tuple(_node(text, "--add") for text in adds),
+            removes,
+            tuple(ReplaceBody(old, _node(text, "--replace")) for old, _, text in pairs),
+            {name: _number(text, "--weight") for name, _, text in (text.partition("=") for text in weights)},
+        )
+    )
+
+
+def _node(text: str, option: str) -> NodeBody:
+    from everwrite.server.placement.view import NodeBody
+
+    first, *others = text.split(",")
+    name, equals, address = first.partition("=")
+    if not (name and equals and address):
+        raise click.BadParameter(f"{text!r} must be {NODE}", param_hint=option)
+    node = NodeBody(name, address)
+    for item in others:
+        key, _, value = item.partition("=")
+        match key:
+            case "weight":
+                node.weight = _number(value, option)
+            case "rack":
+                node.rack = value
+            case "roles":
+                node.roles = tuple(value.split("+"))
+            case _:
+                raise click.BadParameter(f"{item!r} in {text!r}: known are weight, rack and roles", param_hint=option)
+    return node
+
+
+def _number(text: str, option: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} must be a number", param_hint=option) from None
+
+
+def call_node(address: str, method: str, path: str, body: bytes | None = None) -> Any:
+    """The JSON that a node answers. Raises `UnreachableError`, `ServerError` for what it refuses."""
+    from everwrite.server.util.addresses import split_address
+
+    try:
+        host, port = split_address(address)
+    except ValueError as error:
+        raise click.BadParameter(f"{address!r} {error}", param_hint="--node") from None
+    connection = http.client.HTTPConnection(host, port, timeout=TIMEOUT_SECONDS)
+    try:
+        connection.request(method, path, body)
+        response = connection.getresponse()
+        status, content = response.status, response.read()
+    except (OSError, http.client.HTTPException) as error:
+        raise UnreachableError(f"no answer from {address}: {error}: name a node's HTTP address with --node") from error
+    finally:
+        connection.close()
+    if status == 204:
+        return None
+    try:
+        answer = json.loads(content)
+        if status == 200:
+            return answer
+        message = answer["error"]["message"]
+    except (ValueError, KeyError, TypeError):
+        raise EverwriteError(
+            f"{address} answers {status} and {len(content)} bytes that are no answer of everwrite"
+        ) from None
+    raise ServerError(f"{address}: {message}")
+
+
+# ---- what is shown ----
+
+
+def _ring_text(found: Any) -> str:
+    from everwrite.server.labs.view import columns
+
+    rows = [("node", "address", "weight", "rack", "roles", "partitions", "filled", "epoch", "state")]
+    for node in found["nodes"]:
+        state = ("alive" if node["alive"] else "not heard") + (", leaving" if node["leaving"] else "")
+        rows.append(
+            (
+                node["name"], node["address"] or "-", f"{node['weight']:g}", node["rack"] or "-",
+                "+".join(node["roles"]), str(node["partitions"]), _or_dash(node["filled"]), _or_dash(node["epoch"]),
+                state,
+            )
+        )  # fmt: skip
+    what = f"{found['partitions']} partitions, {found['replication_factor']} replicas"
+    lines = [f"region {found['region']}: ring {found['epoch']}, {what}", columns(rows)]
+    if found["change"] is not None:
+        lines.append(_progress(found))
+    for fill in found["fills"]:
+        had, state = ", ".join(fill["filled_from"]) or "nobody", "under way" if fill["under_way"] else "waiting"
+        lines.append(
+            f"the node asked fills partition {fill['partition']} ({state}): has been to {had}, needs {fill['needed']}, "
+            f"next {' or '.join(fill['waits_for']) or 'nobody'}"
+        )
+    return "\n".join(lines)
+
+
+def _progress(found: Any) -> str:
+    change = found["change"]
+    return (
+        f"ring {found['epoch']}: on the way to {', '.join(change['target'])}: {change['partitions_left']} partitions "
+        f"left, {change['replicas_left']} replicas to copy, {len(change['moving'])} partitions on the move"
+    )
+
+
+def _plan_text(found: Any) -> str:
+    from everwrite.server.labs.view import columns
+
+    rows = [("node", "partitions", "gains", "loses", "bytes to it, about")]
+    rows += [
+        (node["name"], str(node["partitions"]), str(node["gains"]), str(node["loses"]), _or_dash(node["bytes"]))
+        for node in found["nodes"]
+    ]
+    total = "" if found["bytes"] is None else f", about {found['bytes']} bytes"
+    moves = f"{found['replicas']} replicas of {found['partitions']} partitions move{total}"
+    return "\n".join([f"region {found['region']}, from ring {found['epoch']}: {moves}", columns(rows)])
+
+
+def _or_dash(value: int | None) -> str:
+    return "-" if value is None else str(value)

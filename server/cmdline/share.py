@@ -1,0 +1,24 @@
+"""`everwrite share`: how many of its clients a node gets, while its operator wants it to have fewer."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from everwrite.server.cmdline.ring import call_node, node_option
+
+__all__ = ["share"]
+
+
+@click.command()
+@click.argument("percent", type=click.IntRange(0, 100), required=False)
+@node_option
+def share(percent: int | None, address: str) -> None:
+    """Show or set what part of its clients a node wants from HAProxy, in PERCENT.
+
+    With 0 it gets no new ones, and keeps those that it has until they leave: so it is emptied before it is stopped.
+    Once started again it gets all of its share.
+    """
+    method, body = ("GET", None) if percent is None else ("POST", json.dumps({"share": percent / 100}).encode())
+    click.echo(f"{call_node(address, method, '/v1/share', body)['share'] * 100:.0f}%")

@@ -1,0 +1,1 @@
+"""Node and cluster-wide settings, certificates and token keys."""

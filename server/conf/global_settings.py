@@ -1,0 +1,310 @@
+"""The settings that are the same in all regions, by their paths: `buckets.cart:.policy`, `regions.apac.weight`.
+
+A path is a section, in most of them a name, which may have dots in it, and a setting. `KINDS` has all there are. What
+is set here wins over what a node's own configuration says of the same.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import tomllib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from everwrite.bindings.siblings import POLICIES
+from everwrite.errors import ConfigError
+from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
+from everwrite.server.conf.policies import Policy, check_policy
+from everwrite.server.placement.region_paths import Topology
+from everwrite.server.util.consistency import Level
+from everwrite.server.util.priorities import LOW, NORMAL
+
+__all__ = [
+    "KINDS",
+    "NO_ADDRESS",
+    "NO_POLICY",
+    "Settings",
+    "Value",
+    "changed",
+    "check",
+    "differences",
+    "flat",
+    "nested",
+    "parse_pairs",
+    "read_file",
+    "switched_on",
+    "taken",
+    "topology_in",
+]
+
+# A bucket's, so that not even what a node's own configuration says holds.
+NO_POLICY: Final = "none"
+# A node's, which only the others of its region know.
+NO_ADDRESS: Final = "unknown"
+BYTES_MAX: Final = 32 << 10
+PRIORITIES: Final = {"low": LOW, "normal": NORMAL}
+
+Value = str | float | bool
+# By path; what isn't there is as each node's configuration says, or else as `KINDS` does.
+Settings = Mapping[str, Value]
+
+
+class _Kind(NamedTuple):
+    """A setting: what may be given, in words, how that is taken, what holds without it, and what it does."""
+
+    allowed: str
+    take: Callable[[object], Value]
+    default: str
+    meaning: str
+
+
+def _word(*words: str) -> Callable[[object], Value]:
+    def take(given: object) -> Value:
+        if given not in words:
+            raise ValueError
+        return str(given)
+
+    return take
+
+
+def _text(given: object) -> Value:
+    if not isinstance(given, str) or not all(given.partition(":")):
+        raise ValueError
+    return given
+
+
+def _of_node(given: object) -> Value:
+    """Any text: the ring says what is wrong with it."""
+    if not isinstance(given, str) or not given:
+        raise ValueError
+    return given
+
+
+def _share(given: object) -> Value:
+    if isinstance(given, bool) or not isinstance(given, str | int | float):
+        raise ValueError
+    number = float(given)
+    if not 0 <= number < math.inf:
+        raise ValueError
+    return number
+
+
+def _topology(given: object) -> Value:
+    Topology.parse(str(given))
+    return str(given)
+
+
+def _switch(given: object) -> Value:
+    return {"on": True, "true": True, "off": False, "false": False}[str(given).lower()]
+
+
+_LEVELS: Final = tuple(level.name for level in Level)
+KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
+    ("buckets", "policy"): _Kind(
+        f"one of {', '.join(POLICIES)}, {NO_POLICY}", _word(*POLICIES, NO_POLICY), "as the node says, or `lww`",
+        "what becomes of concurrent writes; `none`: as with the next shorter prefix",
+    ),
+    ("buckets", "resolver"): _Kind(
+        "MODULE:FUNCTION", _text, "none", "what makes one value of several, with the policy `custom`"
+    ),
+    ("buckets", "consistency"): _Kind(
+        f"one of {', '.join(_LEVELS)}", _word(*_LEVELS), "the node's `consistency`",
+        "the level of requests that name none",
+    ),
+    ("buckets", "priority"): _Kind(
+        "low or normal", _word(*PRIORITIES), "normal",
+        "whose requests are refused first when a node has more to do than it can",
+    ),
+    ("regions", "weight"): _Kind(
+        "a number from 0 on", _share, "the name server's `--weight`, or 1", "its share of clients; 0: none"
+    ),
+    ("replication", "topology"): _Kind(
+        "mesh, hub: REGION, OTHER ... or hierarchical: REGION, OTHER ...; REGION, OTHER ...", _topology,
+        "the node's `topology`", "by way of which regions changes get to others",
+    ),
+    ("features", "alerts"): _Kind("on or off", _switch, "on", "whether people are told when a region gets worse"),
+    ("features", "resolvers"): _Kind(
+        "on or off", _switch, "on", "whether handlers run; without them `custom` is as `siblings`"
+    ),
+    ("features", "rings"): _Kind("on or off", _switch, "off", "whether the nodes and rings of all regions are listed"),
+    ("nodes", "address"): _Kind("HOST:PORT", _of_node, "no such node", "where the others of its region reach it"),
+    ("nodes", "weight"): _Kind("a number above 0", _share, "1", "its share of the region's keys"),
+    ("nodes", "rack"): _Kind("a name", _of_node, "none", "what it shares a fate with"),
+    ("nodes", "roles"): _Kind("data, api or data+api", _of_node, "data", "whether it holds keys"),
+    ("rings", "epoch"): _Kind("a number", _share, "read-only", "the ring on which the list of nodes builds"),
+    ("rings", "digest"): _Kind("a hash", _of_node, "read-only", "of that ring; with `+` where the list changes it"),
+    ("rings", "partitions"): _Kind("a number", _share, "read-only", "into how many parts the keys are divided"),
+    ("rings", "replication_factor"): _Kind("a number", _share, "read-only", "how many nodes hold each"),
+}  # fmt: skip
+# What each section has names of.
+NAMED: Final = {"buckets": "PREFIX", "regions": "REGION", "nodes": "REGION/NODE", "rings": "REGION"}
+
+
+def paths() -> list[str]:
+    """All there are, with a word in place of names."""
+    return [".".join(filter(None, (section, NAMED.get(section), name))) for section, name in KINDS]
+
+
+def _kind_of(path: str) -> _Kind:
+    """Raises ConfigError when there is no such setting."""
+    section, _, rest = path.partition(".")
+    name, _, setting = rest.rpartition(".")
+    kind = KINDS.get((section, setting))
+    if kind is None or bool(name) != (section in NAMED) or len(name) > PREFIX_CHARACTERS_MAX:
+        raise ConfigError(f"{path[:100]}: there is no such setting: there are {', '.join(paths())}")
+    return kind
+
+
+def taken(path: str, given: object) -> Value:
+    """A setting as it is kept. Raises ConfigError when there is no such one, or it can't be that."""
+    kind = _kind_of(path)
+    try:
+        return kind.take(given)
+    except (ValueError, KeyError, TypeError):
+        raise ConfigError(f"{path} = {str(given)[:100]!r}: must be {kind.allowed}") from None
+
+
+def parse_pairs(pairs: Iterable[str]) -> dict[str, Value | None]:
+    """What `path=value` says, each once; without a value the setting is taken out. Raises ConfigError."""
+    found: dict[str, Value | None] = {}
+    for pair in pairs:
+        # A prefix may have the sign in it, a value can't.
+        path, sign, text = pair.rpartition("=")
+        if not sign:
+            raise ConfigError(f"{pair[:100]!r}: must be like PATH=VALUE, as regions.eu-west.weight=0.5")
+        if path in found:
+            raise ConfigError(f"{path} is given twice: leave one out")
+        _kind_of(path)
+        found[path] = taken(path, text) if text else None
+    return found
+
+
+def read_file(path: Path) -> Any:
+    """What a TOML or JSON file holds. Raises ConfigError that says where it can't be read."""
+    try:
+        text = path.read_text(encoding="utf-8")
+        return json.loads(text) if path.suffix == ".json" else tomllib.loads(text)
+    except OSError as error:
+        raise ConfigError(f"{path} can't be read: {error.strerror or error}") from None
+    except ValueError as error:
+        raise ConfigError(f"{path} is no {'JSON' if path.suffix == '.json' else 'TOML'}: {error}") from None
+
+
+def flat(content: object) -> dict[str, Value]:
+    """The settings in tables within each other, as a file has them. Raises ConfigError for anything else."""
+    found: dict[str, Value] = {}
+
+    def take(table: object, path: str, depth: int) -> None:
+        if not isinstance(table, dict):
+            raise ConfigError(f"{path or 'the whole'}: must be a table, as {'.'.join(['buckets', 'cart:'][:depth])}")
+        for name, item in table.items():
+            below = f"{path}.{name}" if path else str(name)
+            section = below.partition(".")[0]
+            if depth < 1 + (section in NAMED):
+                take(item, below, depth + 1)
+            else:
+                found[below] = taken(below, item)
+
+    take(content, "", 0)
+    return found
+
+
+def nested(settings: Settings) -> dict[str, Any]:
+    """Settings as tables within each other: what `flat` takes."""
+    tables: dict[str, Any] = {}
+    for path, value in sorted(settings.items()):
+        section, _, rest = path.partition(".")
+        name, _, setting = rest.rpartition(".")
+        table = tables.setdefault(section, {})
+        table = table.setdefault(name, {}) if name else table
+        # A later release may have one below another, which no file can say.
+        if isinstance(table, dict):
+            table[setting] = value
+    return tables
+
+
+def changed(settings: Settings, changes: Mapping[str, Value | None]) -> dict[str, Value]:
+    """Settings after some were given, or taken out (None)."""
+    return {path: value for path, value in {**settings, **changes}.items() if value is not None}
+
+
+def differences(before: Settings, after: Settings) -> list[tuple[str, Value | None, Value | None]]:
+    """What differs, by path: what it was and what it is; None: it wasn't, or isn't, set."""
+    return [
+        (path, before.get(path), after.get(path))
+        for path in sorted({*before, *after})
+        if before.get(path) != after.get(path)
+    ]
+
+
+def check(settings: Settings, before: Settings, *, regions: Collection[str], resolvers: Collection[str]) -> None:
+    """Raise ConfigError unless what is new since `before` may hold everywhere.
+
+    `regions` are those there are, `resolvers` those that a node may run.
+    """
+    new = {path: value for path, value in settings.items() if path not in before or before[path] != value}
+    for path, value in new.items():
+        if taken(path, value) != value:
+            raise ConfigError(f"{path} = {value!r}: must be {_kind_of(path).allowed}")
+    for region in nested(new).get("regions", {}):
+        if region not in regions:
+            raise ConfigError(
+                f"regions.{region}: there is no such region: there are {', '.join(sorted(regions))}; take it out with "
+                f"regions.{region}.weight="
+            )
+    topology = topology_in(new)
+    if topology is not None and (unknown := sorted({*topology.regions} - {*regions})):
+        raise ConfigError(f"replication.topology names {', '.join(unknown)}: there are {', '.join(sorted(regions))}")
+    held = policies_in(before)
+    for prefix, policy in policies_in(settings).items():
+        if policy != held.get(prefix):
+            check_policy(prefix, policy, resolvers)
+    if (size := len(msgspec.msgpack.encode(settings))) > BYTES_MAX:
+        raise ConfigError(f"the settings have {size} bytes together, and may have {BYTES_MAX}: take some out")
+
+
+def policies_in(settings: Settings) -> dict[bytes, Policy]:
+    """The policies of buckets, by prefix; those with a resolver alone among them, which `check` refuses."""
+    return {
+        prefix: Policy(str(bucket.get("policy", "")).replace(NO_POLICY, ""), str(bucket.get("resolver", "")))
+        for prefix, bucket in _buckets(settings).items()
+        if bucket.keys() & {"policy", "resolver"}
+    }
+
+
+def levels_in(settings: Settings) -> dict[bytes, Level]:
+    """The consistency levels of buckets, by prefix."""
+    named = {prefix: bucket.get("consistency") for prefix, bucket in _buckets(settings).items()}
+    return {prefix: Level[str(name)] for prefix, name in named.items() if name in _LEVELS}
+
+
+def priorities_in(settings: Settings) -> dict[bytes, int]:
+    """The priorities of buckets, by prefix."""
+    named = {prefix: bucket.get("priority") for prefix, bucket in _buckets(settings).items()}
+    return {prefix: PRIORITIES[str(name)] for prefix, name in named.items() if name in PRIORITIES}
+
+
+def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:
+    """The settings of buckets, by prefix; a later release's may be among them, which this one doesn't know."""
+    found: dict[bytes, dict[str, Value]] = {}
+    for path, value in settings.items():
+        section, _, rest = path.partition(".")
+        prefix, _, setting = rest.rpartition(".")
+        if section == "buckets" and prefix:
+            found.setdefault(prefix.encode(), {})[setting] = value
+    return found
+
+
+def topology_in(settings: Settings) -> Topology | None:
+    """By way of which regions changes get to others; None: as each node's configuration says."""
+    text = settings.get("replication.topology")
+    return None if text is None else Topology.parse(str(text))
+
+
+def switched_on(settings: Settings, feature: str) -> bool:
+    """Whether a feature is."""
+    return settings.get(f"features.{feature}", True) is not False

@@ -1,0 +1,1 @@
+"""Region health, drains, manual failover and alerts."""

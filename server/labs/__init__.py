@@ -1,0 +1,1 @@
+"""`everwrite lab`: a multi-region cluster on one machine."""

@@ -1,0 +1,1 @@
+"""The peer protocol and membership. Sans-I/O."""

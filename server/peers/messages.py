@@ -1,0 +1,319 @@
+"""What two nodes say to each other on a replication connection.
+
+The node that dials receives the log of the node that it dialled. Both say `Hello` first.
+Each message is one msgpack array whose first item is the tag (see docs/protocols/replication.md);
+items beyond those named here are ignored, so that a later release can add to a message.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Annotated, Final
+
+import msgspec
+
+__all__ = [
+    "CALM",
+    "HEAVY",
+    "PROTOCOL_VERSION",
+    "Ack",
+    "Answer",
+    "Ask",
+    "Batch",
+    "Changed",
+    "Forward",
+    "Forwarded",
+    "Goodbye",
+    "Heartbeat",
+    "Hello",
+    "KeyState",
+    "Message",
+    "Pull",
+    "Reconcile",
+    "Reconciling",
+    "Relayed",
+    "Reroute",
+    "Resync",
+    "ResyncEnd",
+    "RingNews",
+    "RingState",
+    "RingVote",
+    "Route",
+    "Taken",
+    "Want",
+    "Watch",
+]
+
+PROTOCOL_VERSION: Final = 1
+
+Unsigned = Annotated[int, msgspec.Meta(ge=0)]
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+Vector = dict[Unsigned, Unsigned]
+
+
+class Route(enum.IntEnum):
+    """How a node gets the log of another one: see relays.py."""
+
+    DIRECT = 0  # on the connection on which it has dialled the other one
+    RELAYED = 1  # from a node of its region
+    RELAYING = 2  # on that connection, together with what its neighbours want
+
+
+class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """Who speaks, and how far it has applied each origin's log.
+
+    From the node that dials, `applied` is also where it wants the stream to start.
+    `now_ms` is the speaker's wall clock, Unix milliseconds; `members` are the nodes of the speaker's region as it is
+    configured, itself among them, sorted. `partitions` are those of which the speaker wants the changes, a bitmap
+    (least significant bit first; empty: all), `ring` the ring of its region (see ring.py; empty: it knows none).
+    `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
+    that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py).
+    """
+
+    protocol: Unsigned
+    cluster: Name
+    region: Name
+    node: Name
+    store_id: Unsigned
+    origin: Unsigned
+    now_ms: Unsigned
+    applied: Vector
+    software: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    members: tuple[Name, ...] = ()
+    partitions: bytes = b""
+    ring: bytes = b""
+    route: Route = Route.DIRECT
+    requests: bytes = b""
+
+
+class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """A stretch of the sender's log, or of a resync. `sequence` counts from 1 on each connection.
+
+    `data` is what `Store.apply_batch` takes, compressed already.
+    """
+
+    sequence: Unsigned
+    changes: Unsigned
+    last_timestamp: Unsigned
+    data: bytes
+
+
+class Ack(msgspec.Struct, array_like=True, frozen=True, tag=3):
+    """All batches up to `sequence` are applied and committed; `applied` is the receiver's vector after them."""
+
+    sequence: Unsigned
+    applied: Vector
+
+
+class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=4):
+    """Sent both ways. `newest` is the newest timestamp of the speaker's own origin, `pending` how many
+    changes it has yet to send on this connection (0 from a receiver). `complete`: the speaker holds all that it
+    has ever acknowledged, so that its answers count for a quorum. `reaches`: the regions of which it can pass changes
+    on; within the region those whose logs it receives itself, with "!" before it if it is behind."""
+
+    now_ms: Unsigned
+    newest: Unsigned
+    pending: Unsigned
+    complete: bool
+    reaches: tuple[Name, ...] = ()
+
+
+class Pull(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """The receiver needs the whole state of `key` to apply the change (`origin`, `timestamp`)."""
+
+    key: bytes
+    origin: Unsigned
+    timestamp: Unsigned
+
+
+class KeyState(msgspec.Struct, array_like=True, frozen=True, tag=6):
+    """The answer to a `Pull`: the state of `key` as the sender holds it."""
+
+    key: bytes
+    state: bytes
+
+
+class Resync(msgspec.Struct, array_like=True, frozen=True, tag=7):
+    """The log no longer reaches back to the receiver: whole states follow, up to `ResyncEnd`."""
+
+    reason: Annotated[str, msgspec.Meta(max_length=1024)]
+
+
+class ResyncEnd(msgspec.Struct, array_like=True, frozen=True, tag=8):
+    """All whole states are sent; the log stream goes on after the receiver has acknowledged `sequence`."""
+
+    sequence: Unsigned
+
+
+class Goodbye(msgspec.Struct, array_like=True, frozen=True, tag=9):
+    """The speaker closes the connection: a short machine-readable cause, and a sentence for people."""
+
+    cause: Annotated[str, msgspec.Meta(max_length=64)]
+    message: Annotated[str, msgspec.Meta(max_length=1024)]
+
+
+class Ask(msgspec.Struct, array_like=True, frozen=True, tag=10):
+    """The receiver wants to know what the sender knows more of some keys than it does; `question` is of
+    `Database.question`. `number` is the receiver's name for it. `whole`: states are wanted, whatever their size."""
+
+    number: Unsigned
+    question: bytes
+    whole: bool = False
+
+
+class Answer(msgspec.Struct, array_like=True, frozen=True, tag=11):
+    """The answer to an `Ask`, or a piece of it: states, and parts of states, of the keys of which the sender
+    knows more. `more`: another piece follows. `positions`: instead of states that are large, how far the receiver
+    has to have applied the logs that its stores follow anyway."""
+
+    number: Unsigned
+    states: list[bytes]
+    more: bool
+    positions: Vector = {}
+
+
+class Want(msgspec.Struct, array_like=True, frozen=True, tag=12):
+    """From the receiver: the partitions of which it wants the changes from now on, as in its hello. The sender says
+    the same back in the order of its stream: what follows there is of these partitions. `number` counts up, so that
+    what is wanted once more isn't taken for what was wanted before."""
+
+    number: Unsigned
+    partitions: bytes
+
+
+class RingNews(msgspec.Struct, array_like=True, frozen=True, tag=13):
+    """The ring of a region, that of the speaker or another one, as `Ring.encode` gives it. What the speaker sends on
+    this connection later goes by this ring, or a newer one."""
+
+    ring: bytes
+
+
+class RingState(msgspec.Struct, array_like=True, frozen=True, tag=14):
+    """How far the speaker is with the ring of its region: the epoch that it goes by, and the partitions that it
+    holds and is through with filling (a bitmap, least significant bit first)."""
+
+    epoch: Unsigned
+    filled: bytes
+
+
+class RingVote(msgspec.Struct, array_like=True, frozen=True, tag=15):
+    """A message of the register in which the data nodes of a region settle its next ring (placement/register.py)."""
+
+    payload: bytes
+
+
+class Reconcile(msgspec.Struct, array_like=True, frozen=True, tag=16):
+    """A message of a reconciliation, from the side that asks; `number` is its name for it. The first one may say how
+    far the answering side has to be before it answers: `after`, a vector."""
+
+    number: Unsigned
+    payload: bytes
+    after: Vector = {}
+
+
+class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
+    """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over."""
+
+    number: Unsigned
+    payload: bytes
+
+
+class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
+    """Requests that a node leaves to another one, of its region: to the one that it has dialled. `kind` 0: `count`
+    commands of Redis clients, one after the other, to be run at `level` (0: the default) and answered in version
+    `protocol`; 1: an HTTP request; 2: a wait for other regions; 3: a command of a session; 4: what a region has of
+    a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
+    `timeout_ms`. `number` is the asking node's name for them."""
+
+    number: Unsigned
+    kind: Unsigned
+    level: Annotated[int, msgspec.Meta(ge=0, le=3)]
+    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=86_400_000)]
+    count: Unsigned
+    requests: bytes
+
+
+class Forwarded(msgspec.Struct, array_like=True, frozen=True, tag=19):
+    """The answer to a `Forward`, or a piece of it unless it is the last one (`more`). `refused`, in the last one: why
+    the requests that have no answer were not carried out."""
+
+    number: Unsigned
+    replies: bytes
+    more: bool
+    refused: Annotated[str, msgspec.Meta(max_length=1024)] = ""
+
+
+class Watch(msgspec.Struct, array_like=True, frozen=True, tag=20):
+    """From the receiver: with `taken` 0, it wants to be told which keys the sender's log changes from now on, by
+    `Changed`; later, that it has taken in so many of these."""
+
+    taken: Unsigned
+
+
+class Changed(msgspec.Struct, array_like=True, frozen=True, tag=21):
+    """These keys have changed: 8 bytes each, hashes as `KeyStream` gives them. `everything`: any may have. From the
+    receiver: they were written through it, and the sender keeps what was read of them."""
+
+    keys: bytes
+    everything: bool = False
+
+
+class Reroute(msgspec.Struct, array_like=True, frozen=True, tag=22):
+    """From the receiver: it gets the sender's log by this route from now on. The sender says the same back in the order
+    of its stream, with the last `number`; and by itself, with that very number, when it goes back to DIRECT because the
+    receiver got nothing."""
+
+    number: Unsigned
+    route: Route
+
+
+class Relayed(msgspec.Struct, array_like=True, frozen=True, tag=23):
+    """A batch of the log of another region's node, passed on: all changes of these partitions (a bitmap; empty: all).
+    `store_id` is that node's; the rest is as in `Batch`."""
+
+    store_id: Unsigned
+    partitions: bytes
+    changes: Unsigned
+    last_timestamp: Unsigned
+    data: bytes
+
+
+class Taken(msgspec.Struct, array_like=True, frozen=True, tag=24):
+    """From the receiver: so many bytes of `data` in `Relayed` have come on this connection, and aren't waiting."""
+
+    size: Unsigned
+
+
+Message = (
+    Hello
+    | Batch
+    | Ack
+    | Heartbeat
+    | Pull
+    | KeyState
+    | Resync
+    | ResyncEnd
+    | Goodbye
+    | Ask
+    | Answer
+    | Want
+    | RingNews
+    | RingState
+    | RingVote
+    | Reconcile
+    | Reconciling
+    | Forward
+    | Forwarded
+    | Watch
+    | Changed
+    | Reroute
+    | Relayed
+    | Taken
+)
+
+# What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what
+# follows is taken with the quorums of the new ring.
+HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile, Reconciling)
+# What makes no link begin or end. Where one of the last two tells something new, `Gateways` notices that itself.
+CALM: Final = (Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Heartbeat, RingNews)

@@ -1,0 +1,69 @@
+"""The kinds of requests that nodes send each other by `Forward`, and which of them a node answers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from everwrite.server.placement.ring import bitmap_of, partitions_in
+
+if TYPE_CHECKING:
+    from everwrite.server.peers.messages import Hello
+
+__all__ = [
+    "ACCEPTOR",
+    "ACROSS",
+    "ANSWERED",
+    "COMMANDS",
+    "CONFIG",
+    "FETCH",
+    "HAND_OVER",
+    "HEALTH",
+    "HOLD",
+    "HOME",
+    "HTTP",
+    "KINDS",
+    "MOVE_HOME",
+    "OPERATE",
+    "POSITIONS",
+    "PROVE",
+    "REGION",
+    "RIGHTS",
+    "SERIAL",
+    "SESSION",
+    "WAIT",
+    "answers",
+]
+
+COMMANDS: Final = 0
+HTTP: Final = 1
+WAIT: Final = 2
+SESSION: Final = 3
+REGION: Final = 4
+HOLD: Final = 5
+SERIAL: Final = 6
+ACCEPTOR: Final = 7
+OPERATE: Final = 8
+POSITIONS: Final = 9
+FETCH: Final = 10
+PROVE: Final = 11
+HOME: Final = 12
+MOVE_HOME: Final = 13
+RIGHTS: Final = 14
+HEALTH: Final = 15
+CONFIG: Final = 20
+HAND_OVER: Final = 21
+
+# Nodes of other regions may send these alone.
+ACROSS: Final = frozenset(
+    (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER)
+)  # fmt: skip
+# What releases answer that don't tell; one that they don't know ends the connection there.
+_UNTOLD: Final = frozenset(range(HEALTH + 1))
+KINDS: Final = _UNTOLD | {CONFIG, HAND_OVER}
+# What a `Hello` tells of them.
+ANSWERED: Final = bitmap_of(KINDS, 24)
+
+
+def answers(hello: Hello, kind: int) -> bool:
+    """Whether the node that has sent this hello answers requests of a kind, if only by refusing them."""
+    return kind in (partitions_in(hello.requests) if hello.requests else _UNTOLD)

@@ -1,0 +1,46 @@
+"""What replication keeps in the system registers of a store, as msgpack."""
+
+from __future__ import annotations
+
+import msgspec
+
+__all__ = ["Expelled", "FilledEntry", "OriginEntry", "ReportEntry"]
+
+
+class OriginEntry(msgspec.Struct):
+    """The node that writes as an origin."""
+
+    region: str
+    node: str
+
+
+class ReportEntry(msgspec.Struct):
+    """How far a store has come, durably, and by which rings (region: epoch) it says so, for garbage collection."""
+
+    applied: dict[int, int]
+    rings: dict[str, int] = {}
+
+
+class Expelled(msgspec.Struct, frozen=True):
+    """An entry of the log about a store; its name ends with the store's id. `at_ms` is in Unix time."""
+
+    region: str
+    node: str
+    at_ms: int
+
+
+class FilledEntry(msgspec.Struct, array_like=True):
+    """What filling keeps across restarts; in the store it is as durable as what it speaks of. Bitmaps.
+
+    `epoch` is that of the ring that it was made by, `restricted` whether streams carried less than everything, and
+    `patched` whether something was filled, since the last survey.
+    """
+
+    origin: int
+    epoch: int
+    restricted: bool
+    held: bytes
+    filled: bytes
+    leaving: bytes
+    purging: bytes
+    patched: bool = True

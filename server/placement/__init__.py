@@ -1,0 +1,1 @@
+"""Where data and clients go: a region's ring, and the topology between regions."""

@@ -1,0 +1,1 @@
+"""Request coordination: quorums, SERIAL, admission control and peer RPC."""

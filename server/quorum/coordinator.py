@@ -1,0 +1,587 @@
+"""The coordinator of a node: what clients ask at a consistency level, between the tick, HTTP and replication.
+
+The two phases are those of `levels.pxd`: before an operation, the other replicas are asked for what they have of its
+keys; after a write, their acknowledgements are awaited. The tick does both natively for its connections and only
+hands its questions through here; `before` and `after` are the same for whoever serves one request at a time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+import trio
+
+from everwrite.crdt.digest import partition_of
+from everwrite.errors import ReadTimeout, Recovering, Unavailable, WriteTimeout
+from everwrite.server.peers.effects import CachesChanged, KeysChanged, RegionChanged, RingChanged
+from everwrite.server.placement.ring import NODES_MAX, bitmap_of
+from everwrite.server.quorum.acknowledgements import AcknowledgementWaits, Quorum
+from everwrite.server.quorum.admission_queue import Gate
+from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
+from everwrite.server.reactor.hot_cache import HotCache
+from everwrite.server.util.consistency import Level
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.placement.ring import Ring
+    from everwrite.server.quorum.global_quorum import GlobalQuorum
+    from everwrite.server.quorum.serial import Serial
+    from everwrite.server.reactor.frontend import Frontend
+
+__all__ = ["Coordination"]
+
+EXPIRE_INTERVAL_SECONDS: Final = 0.02
+CACHE_BYTES_MIN: Final = 1 << 18
+TIMESTAMP_MAX: Final = (1 << 64) - 1
+# The bits of a mask: this node, and all that a ring may name.
+MEMBERS_MAX: Final = NODES_MAX + 1
+
+T = TypeVar("T")
+
+
+class _Replicas(Protocol):
+    """What asks other replicas: a `Transport`."""
+
+    def ask(self, question: bytes, answers: int, seconds: float, replicas: tuple[str, ...] | None = None) -> int: ...
+    def tell_written(self, node: str, keys: bytes) -> None: ...
+
+
+@dataclass(slots=True)
+class _Outcome:
+    """Of a question in several parts: how many are under way, and what the one that lacks most has brought so far."""
+
+    parts: int
+    received: int = TIMESTAMP_MAX
+    required: int = 0
+
+
+class Coordination:
+    """See the module. `timeout_seconds`: how long an operation may wait that says nothing else."""
+
+    def __init__(
+        self,
+        store: Database,
+        frontend: Frontend,
+        replicas: _Replicas,
+        *,
+        consistency: Level,
+        buckets: Mapping[bytes, Level],
+        timeout_seconds: float,
+        on_write: Callable[[], object],
+        cache_bytes: int = 0,
+        cache_ttl_ms: int = 1,
+        cache_unwell_factor: int = 1,
+    ) -> None:
+        self.region = RegionChanged(("",), (True,), (TIMESTAMP_MAX,))
+        # What `before` and `after` have raised, by the error code of HTTP.
+        self.refusals: Counter[str] = Counter()
+        # What GLOBAL_QUORUM adds; without it that is LOCAL_QUORUM.
+        self.across: GlobalQuorum | None = None
+        # What SERIAL adds.
+        self.serial: Serial | None = None
+        self._store = store
+        self._frontend = frontend
+        self._replicas = replicas
+        self._timeout_seconds = timeout_seconds
+        self._asks: dict[int, Callable[[int], object]] = {}
+        self._on_write = on_write
+        self._writes: AcknowledgementWaits[trio.Event] = AcknowledgementWaits()
+        self._waits = trio.Event()
+        self._ring: Ring | None = None
+        self._filled: frozenset[int] = frozenset()
+        # The members by their bits in masks: those of the region, and whom the ring names besides.
+        self._members = self.region.members
+        # Of each member its place in `region`, if it is there.
+        self._places: list[int | None] = [0]
+        self._caching = frontend.caching
+        self._cache_bytes = cache_bytes
+        # By whether the region is unwell.
+        self._cache_ttls_ms = cache_ttl_ms, cache_ttl_ms * cache_unwell_factor
+        # The nodes that cache and are alive, and the data nodes that tell which keys change.
+        self._caches: tuple[str, ...] = ()
+        self._watched: frozenset[str] = frozenset()
+        self._names: dict[int, tuple[str, ...] | None] = {}
+        self._configured = buckets
+        self.shedding = frontend.shedding
+        self.gate = Gate(frontend.shedding)
+        self._set_levels = partial(
+            frontend.set_levels, self._ask_for_tick, consistency=consistency, timeout_seconds=timeout_seconds
+        )
+        self.set_buckets({})
+
+    def set_buckets(self, levels: Mapping[bytes, Level]) -> None:
+        """Say at which level requests are that name none, by prefix of their keys; else it is as configured."""
+        self._set_levels(buckets={**self._configured, **levels})
+
+    # -- events of replication ------------------------------------------------------------------------
+
+    def answered(self, token: int, received: int) -> None:
+        """The ask `token` is over: so many other replicas have answered, and what they had is joined."""
+        done = self._asks.pop(token, None)
+        if done is not None:
+            done(received)
+
+    def region_changed(self, region: RegionChanged) -> None:
+        """Replicas have come, gone, or acknowledged more."""
+        others = region.members != self.region.members
+        self.region = region
+        if others:
+            self._renew_quorums()
+            self._place()
+        self._count()
+
+    def ring_changed(self, changed: RingChanged) -> None:
+        """The region's ring is another one, or this node has filled other partitions."""
+        if changed.ring is not self._ring:
+            self._renew_quorums()
+            if self._caching.cache is not None:
+                # Who held a key may not any more, and tells nothing of it then.
+                self._caching.cache.clear()
+            if self.serial is not None:
+                self.serial.ring_changed(_moved(self._ring, changed.ring))
+            if self.across is not None:
+                self.across.ring_changed()
+        self._ring = changed.ring
+        self._filled = changed.filled
+        self._place()
+        self._count()
+
+    def without_ring(self, partitions: int) -> None:
+        """This node knows no ring yet: until it does nothing is served, at any level. Before clients come."""
+        nobody = [0] * partitions
+        self._frontend.set_ring(1, partitions.bit_length() - 1, bitmap_of((), partitions), nobody, nobody, nobody)
+        self._frontend.set_routes([[]] * partitions)
+        self._count()
+
+    def _renew_quorums(self) -> None:
+        """Have the writes that wait look for whom they wait now."""
+        for write in self._writes.clear():
+            write.set()
+
+    def _place(self) -> None:
+        """Tell the tick which members each partition's quorums are made of."""
+        ring = self._ring
+        members = self.region.members
+        if ring is not None:
+            # Who isn't a member yet, or any more, counts as one that is down.
+            named = (*ring.data_nodes(), *ring.cache_nodes)
+            members = (*members, *(name for name in named if name not in members))
+            if len(members) > MEMBERS_MAX:
+                # Who isn't named there holds nothing that is counted, and is left out first.
+                members = (members[0], *sorted(members[1:], key=lambda name: name not in named))
+        members = members[:MEMBERS_MAX]
+        places = {name: place for place, name in enumerate(self.region.members)}
+        self._places = [places.get(name) for name in members]
+        numbers = {name: number for number, name in enumerate(members)}
+        moved = [numbers.get(name, -1) for name in self._members] if members != self._members else None
+        self._members = members
+        self._names = {(1 << len(members)) - 1: None}
+        if ring is None:
+            return
+        bits = {name: 1 << number for number, name in enumerate(members)}
+
+        def mask(names: Iterable[str]) -> int:
+            return sum(bits[name] for name in names)
+
+        partitions = range(ring.partitions)
+        write_sets = [ring.write_sets(partition) for partition in partitions]
+        # A node that holds everything may be `recovering` as a whole; then it still serves ONE.
+        serving = bitmap_of(
+            (
+                partition
+                for partition in partitions
+                if members[0] in ring.coordinators(partition) and (partition in self._filled or not ring.sharded)
+            ),
+            ring.partitions,
+        )
+        self._frontend.set_ring(
+            ring.epoch,
+            ring.bits,
+            serving,
+            [mask(ring.read_set(partition)) for partition in partitions],
+            [mask(sets[0]) for sets in write_sets],
+            [mask(sets[1]) if len(sets) > 1 else 0 for sets in write_sets],
+        )
+        routes = [[numbers[name] for name in ring.coordinators(each)] for each in partitions]
+        self._frontend.set_routes(routes, moved=moved)
+        self._place_cache(renumbered=moved is not None)
+
+    def cache_changed(self, changed: CachesChanged | KeysChanged) -> None:
+        """Other nodes cache, or keys have changed."""
+        cache = self._caching.cache
+        if isinstance(changed, CachesChanged):
+            self._caches = changed.nodes
+            self._place_cache()
+            self._count()
+        elif cache is None:
+            pass
+        elif not changed.everything:
+            cache.end_keys(changed.keys)
+        elif not changed.node:
+            cache.clear()
+        else:
+            self._watched -= {changed.node}
+            self._place_cache()
+            if not changed.lost:
+                self._watched |= {changed.node}
+                self._place_cache()
+
+    def wrote(self, key: bytes) -> None:
+        """A key was written through this node, otherwise than by a command that the tick has forwarded."""
+        self._caching.wrote(key)
+
+    def keep_answers(self, *, unwell: bool) -> None:
+        """While the region is unwell, the cache's answers last longer, and those of nodes that are gone are given."""
+        caching = self._caching
+        caching.lasting = unwell and self._cache_ttls_ms[0] < self._cache_ttls_ms[1]
+        if caching.cache is not None:
+            caching.cache.ttl_ms = self._cache_ttls_ms[caching.lasting]
+
+    def _place_cache(self, *, renumbered: bool = False) -> None:
+        """Tell the tick which of the nodes that cache has which keys, and whose answers count here."""
+        ring, caching, members = self._ring, self._caching, self._members
+        caches = [name for name in self._caches if name in members]
+        if ring is None or members[0] not in caches or not self._cache_bytes:
+            caching.rest()
+            return
+        if caching.cache is None:
+            ttl_ms = self._cache_ttls_ms[caching.lasting]
+            caching.begin(HotCache(max(self._cache_bytes, CACHE_BYTES_MIN), ttl_ms), self._tell_written)
+        elif renumbered:
+            caching.cache.clear()
+        caching.set_owners(bytes(members.index(name) for name in ring.owners(caches)), ring.bits)
+        caching.set_watched(sum(1 << number for number, name in enumerate(members) if name in self._watched))
+
+    def _tell_written(self, member: int, keys: bytes) -> None:
+        self._replicas.tell_written(self._members[member], keys)
+
+    @property
+    def node(self) -> str:
+        """This node's name."""
+        return self._members[0]
+
+    @property
+    def partitions(self) -> int:
+        """How many partitions the region has; 1 as long as there is no ring."""
+        return self._ring.partitions if self._ring is not None else 1
+
+    def name_of(self, member: int) -> str:
+        """The name of a member by its bit in masks; empty when there is none."""
+        return self._members[member] if member < len(self._members) else ""
+
+    def members_in(self, mask: int) -> list[str]:
+        """The names of the members in a mask."""
+        return [name for number, name in enumerate(self._members) if mask >> number & 1]
+
+    def mask_of(self, names: Iterable[str]) -> int:
+        """A mask of those of the nodes that are members."""
+        return sum(1 << self._members.index(name) for name in {*names} if name in self._members)
+
+    def serves(self, key: bytes) -> bool:
+        """Whether this node answers for a key."""
+        return self._frontend.quorums.serves(key)
+
+    def stores(self, key: bytes) -> bool:
+        """Whether this node is among those that hold a key, or are to."""
+        ring = self._ring
+        return ring is not None and partition_of(key, ring.bits) in ring.holdings(self.node)
+
+    def vouches(self, key: bytes) -> bool:
+        """Whether this node is among those that hold a key, and lacks nothing of it that it has acknowledged."""
+        ring = self._ring
+        if ring is None or self.recovering:
+            return not self.recovering
+        partition = partition_of(key, ring.bits)
+        return partition in ring.holdings(self.node) and (
+            partition in self._filled or not ring.sharded or self.node not in ring.read_set(partition)
+        )
+
+    def partition_of(self, key: bytes) -> int:
+        """The partition of a key; 0 as long as there is no ring."""
+        return 0 if self._ring is None else partition_of(key, self._ring.bits)
+
+    def write_sets(self, key: bytes) -> Sequence[Sequence[str]]:
+        """The sets of nodes of each of which a majority has to hold a write of a key."""
+        ring = self._ring
+        return ((self.node,),) if ring is None else ring.write_sets(partition_of(key, ring.bits))
+
+    def living_neighbours(self) -> list[str]:
+        """The other nodes of the region that store keys and can be reached."""
+        ring, region = self._ring, self.region
+        others = zip(region.members[1:], region.alive[1:], strict=True)
+        return [name for name, living in others if living and (ring is None or name in ring.data_nodes())]
+
+    def coordinators_of(self, key: bytes) -> list[str]:
+        """The nodes that answer for a key and can be reached, in the order of preference."""
+        ring = self._ring
+        if ring is None:
+            return []
+        living = {name for name, living in zip(self.region.members, self.region.alive, strict=True) if living}
+        return [
+            name
+            for name in ring.coordinators(partition_of(key, ring.bits))
+            if (self._frontend.quorums.serves(key) if name == self.node else name in living)
+        ]
+
+    def shares(
+        self, partitions: Iterable[int] | None = None, *, without: Collection[str] = ()
+    ) -> dict[str, frozenset[int]] | None:
+        """Each of these partitions (all) with one node that answers for it and can be reached, but none of `without`.
+
+        None: of some there is none.
+        """
+        ring = self._ring
+        if ring is None:
+            return None
+        living = {name for name, living in zip(self.region.members, self.region.alive, strict=True) if living}
+        found: dict[str, set[int]] = {}
+        for partition in range(ring.partitions) if partitions is None else partitions:
+            able = [
+                name
+                for name in ring.coordinators(partition)
+                if name not in without and (partition in self._filled if name == self.node else name in living)
+            ]
+            if not able:
+                return None
+            found.setdefault(self.node if self.node in able else able[0], set()).add(partition)
+        return {node: frozenset(each) for node, each in found.items()}
+
+    def _count(self) -> None:
+        """Tell the tick who is alive and has acknowledged what, and whoever waits for it."""
+        region = self.region
+        places = self._places
+        alive = sum(region.alive[place] << number for number, place in enumerate(places) if place is not None)
+        acked = [region.acked[place] if place is not None else 0 for place in places]
+        self._frontend.set_members(alive, acked, recovering=self.recovering)
+        caches = sum(1 << self._members.index(name) for name in self._caches if name in self._members)
+        self._frontend.set_reachable((alive | caches) & ~1)
+        for write in self._writes.covered(self._frontend.quorums.too_few_hold):
+            write.set()
+
+    @property
+    def recovering(self) -> bool:
+        """Whether this node may lack what it once acknowledged, so that it refuses all levels but ONE.
+
+        In a sharded region that is a matter of partitions: of those that it may lack something of it serves none.
+        """
+        return self.region.recovering and not (self._ring is not None and self._ring.sharded)
+
+    async def run(self) -> None:
+        """Give up what has waited for too long, until cancelled."""
+        while True:
+            if not self._frontend.waiting:
+                self._waits = trio.Event()
+                await self._waits.wait()
+            await trio.sleep(EXPIRE_INTERVAL_SECONDS)
+            self._frontend.expire()
+
+    def notice_waits(self) -> None:
+        """Commands wait for other nodes: `run` has to look after them."""
+        self._waits.set()
+
+    # -- operations -----------------------------------------------------------------------------------
+
+    def level_of(self, keys: Iterable[bytes]) -> Level:
+        """The level of a request of these keys that names none: the strongest of their buckets."""
+        return Level(self._frontend.level_of_keys(keys))
+
+    def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None:
+        """Raise `Unavailable` or `Recovering` when an operation on these keys can't be carried out now.
+
+        `writes`: enough replicas have to be alive for its updates, too.
+        """
+        level = self.level_of(keys) if level is None else level
+        if level.of_regions and self.across is not None:
+            self.across.admit()
+        level = level.within_region
+        quorums = self._frontend.quorums
+        for key in keys:
+            mask, required = quorums.to_ask(key, level)
+            if (self.recovering and required > 1) or not quorums.serves(key):
+                self.refusals["recovering"] += 1
+                raise Recovering(
+                    "this node is catching up with its region; nothing was done: ask another node, or again soon",
+                    required=required, alive=(quorums.alive & mask).bit_count(),
+                )  # fmt: skip
+            lack = quorums.too_few_alive(key, level, writes=writes)
+            if lack is not None:
+                alive, required = lack
+                self.refusals["too_few_replicas"] += 1
+                raise Unavailable(
+                    "too few replicas of this region are alive; nothing was done: try again, or ask for the level ONE "
+                    f"(required {required}, alive {alive})",
+                    required=required, alive=alive,
+                )  # fmt: skip
+
+    async def before(
+        self, keys: Sequence[bytes], level: Level | None = None, seconds: float | None = None, *, writes: bool = False
+    ) -> float:
+        """Bring what enough replicas have of these keys into the store; for reads at levels of regions see `read`.
+
+        Returns how many of the `seconds` that the whole operation may wait for others are left. Raises what `admit`
+        raises, and `ReadTimeout`; nothing was done then.
+        """
+        level = self.level_of(keys) if level is None else level
+        seconds = self._timeout_seconds if seconds is None else seconds
+        deadline = trio.current_time() + seconds
+        if level.of_regions and self.across is not None:
+            self.admit(keys, level.within_region, writes=writes)
+            await self.across.before(keys, seconds)
+            return max(0.0, deadline - trio.current_time())
+        level, quorums = level.within_region, self._frontend.quorums
+        while True:
+            epoch = quorums.epoch
+            self.admit(keys, level, writes=writes)
+            parts = self._parts_of(keys, level)
+            outcome = await self._ask_and_wait(parts, max(0.0, deadline - trio.current_time())) if parts else None
+            if outcome is not None and outcome.received < outcome.required:
+                self.refusals["read_timeout"] += 1
+                raise ReadTimeout(
+                    "too few replicas answered in time; nothing was done: try again "
+                    f"(received {outcome.received}, required {outcome.required})",
+                    received=outcome.received, required=outcome.required,
+                )  # fmt: skip
+            # Another ring has other quorums: what was asked for under an older one says too little.
+            if epoch == quorums.epoch and all(quorums.serves(key) for key in keys):
+                return max(0.0, deadline - trio.current_time())
+
+    async def read(self, keys: Sequence[bytes], action: Callable[[], Awaitable[T]], level: Level | None = None) -> T:
+        """The result of an `action` that reads these keys before it waits for anything. Raises what `before` raises."""
+        level = self.level_of(keys) if level is None else level
+        if level.of_regions and self.across is not None:
+            self.admit(keys, level.within_region)
+            return await self.across.read(keys, self._timeout_seconds, lambda _left: action(), at_once=True)
+        await self.before(keys, level)
+        return await action()
+
+    async def operate(self, words: Sequence[bytes]) -> bytes:
+        """Carry out a command of Redis at SERIAL; its reply in RESP3. Raises what `Serial.operate` raises."""
+        assert self.serial is not None, "a node has it"
+        return await self.serial.operate(list(words), self._timeout_seconds, 3)
+
+    async def after(
+        self, keys: Sequence[bytes], timestamp: int, level: Level | None = None, seconds: float | None = None
+    ) -> None:
+        """Wait until enough replicas of these keys hold this node's updates up to `timestamp`, and no longer than
+        any write may.
+
+        Raises `WriteTimeout`: whether the update survives is unknown then.
+        """
+        level = self.level_of(keys) if level is None else level
+        seconds = self._timeout_seconds if seconds is None else min(seconds, self._timeout_seconds)
+        if level.of_regions and self.across is not None:
+            deadline = trio.current_time() + seconds
+            await self.after(keys, timestamp, level.within_region, seconds)
+            await self.across.after(keys, max(0.0, deadline - trio.current_time()))
+            return
+        level = level.within_region
+        if level is Level.ONE:
+            return
+        with trio.move_on_after(seconds):
+            while (found := self._lack(keys, level, timestamp)) is not None:
+                await self._acknowledged(found[0], level, timestamp)
+            return
+        found = self._lack(keys, level, timestamp)
+        if found is None:
+            return
+        _, (received, required) = found
+        self.refusals["write_timeout"] += 1
+        raise WriteTimeout(
+            "written here, but not acknowledged by enough replicas in time: it still spreads, but whether it survives "
+            f"is unknown (received {received}, required {required})",
+            received=received, required=required,
+        )  # fmt: skip
+
+    def _lack(self, keys: Sequence[bytes], level: Level, timestamp: int) -> tuple[bytes, tuple[int, int]] | None:
+        """The first of the keys whose replicas lack something, and how many have it and are required."""
+        lacks = ((key, self._frontend.quorums.too_few_hold(key, level, timestamp)) for key in keys)
+        return next(((key, lack) for key, lack in lacks if lack is not None), None)
+
+    async def _acknowledged(self, key: bytes, level: Level, timestamp: int) -> None:
+        """Wait until enough replicas of a key hold this, or others are to."""
+        event = trio.Event()
+        quorum = Quorum(*self._frontend.quorums.to_hold(key), level)
+        wait = self._writes.add(quorum, key, timestamp, event)
+        try:
+            await event.wait()
+        finally:
+            self._writes.remove(quorum, wait)
+
+    # -- questions ------------------------------------------------------------------------------------
+
+    def _parts_of(self, keys: Sequence[bytes], level: Level) -> list[tuple[int, int, bytes]]:
+        """What has to be asked about the keys, divided by whom it goes to, as the tick does it."""
+        asked: dict[tuple[int, int], list[bytes]] = {}
+        for key in keys:
+            mask, required = self._frontend.quorums.to_ask(key, level)
+            if required > (mask & 1):
+                asked.setdefault((mask, required - (mask & 1)), []).append(key)
+        return [(mask, answers, self._store.question(group)) for (mask, answers), group in asked.items()]
+
+    def _ask(
+        self, parts: Iterable[tuple[int, int, bytes]], seconds: float, over: Callable[[_Outcome], object]
+    ) -> list[int]:
+        """Ask each part's members; `over` is called once for all parts. Returns the tokens."""
+        outcome = _Outcome(0)
+        tokens = []
+        for mask, answers, question in parts:
+            own = mask & 1
+            token = self._replicas.ask(question, answers, seconds, self._names_of(mask))
+            self._asks[token] = partial(self._part_over, outcome, over, own, own + answers)
+            outcome.parts += 1
+            tokens.append(token)
+        return tokens
+
+    def _part_over(
+        self, outcome: _Outcome, over: Callable[[_Outcome], object], own: int, required: int, received: int
+    ) -> None:
+        if own + received - required < outcome.received - outcome.required:
+            outcome.received, outcome.required = own + received, required
+        outcome.parts -= 1
+        if outcome.parts == 0:
+            over(outcome)
+
+    def _names_of(self, mask: int) -> tuple[str, ...] | None:
+        """The members of a mask; None: all."""
+        if mask not in self._names:
+            self._names[mask] = tuple(name for number, name in enumerate(self._members) if mask >> number & 1)
+        return self._names[mask]
+
+    async def _ask_and_wait(self, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> _Outcome:
+        event = trio.Event()
+        found: list[_Outcome] = []
+
+        def over(outcome: _Outcome) -> None:
+            found.append(outcome)
+            event.set()
+
+        tokens = self._ask(parts, seconds, over)
+        try:
+            await event.wait()
+        finally:
+            for token in tokens:
+                self._asks.pop(token, None)
+        return found[0]
+
+    def _ask_for_tick(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
+        self._ask(parts, seconds, partial(self._go_on, number))
+
+    def _go_on(self, number: int, outcome: _Outcome) -> None:
+        """Run what has waited for a question at once: another turn of the loop would cost more than it."""
+        self._frontend.answered(number, outcome.received, outcome.required)
+        state = self._frontend.tick()
+        if state & TICK_WROTE:
+            self._on_write()
+        if state & TICK_MORE:
+            self._frontend.wake_up()
+
+
+def _moved(before: Ring | None, ring: Ring | None) -> frozenset[int] | None:
+    """The partitions whose writes other nodes have to hold than before; None: perhaps all."""
+    if before is None or ring is None or before.partitions != ring.partitions:
+        return None
+    return frozenset(each for each in range(ring.partitions) if before.write_sets(each) != ring.write_sets(each))

@@ -1,0 +1,325 @@
+"""Requests that go from node to node within a region: the shell between the tick, HTTP and the links.
+
+The tick's batches pass through here in both directions. What Python asks another node for by itself (a part of a scan,
+an HTTP request) is a *call*. Numbers of calls lie above those of the tick's batches.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+import trio
+
+from everwrite.errors import EverwriteError, ProtocolError, WriteTimeout
+from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
+from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.request_kinds import COMMANDS
+from everwrite.server.quorum.node_choice import TIMED, NodeChoice
+from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
+
+if TYPE_CHECKING:
+    from everwrite.server.reactor.frontend import Frontend
+
+__all__ = ["Outcome", "Remote", "Server", "request_of"]
+
+logger = logging.getLogger("everwrite.forward")
+
+FIRST_CALL: Final = 1 << 62
+# Of one answer to a call: pieces come until it is whole.
+ANSWER_BYTES_MAX: Final = 512 << 20
+EXPIRE_INTERVAL_SECONDS: Final = 0.02
+# Of what a call may take the part that the target gets: it can say more than that it hasn't answered.
+TARGETS_PART: Final = 0.9
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """How a call has ended: `data` is None unless it was answered; else it was `refused` (why) or lost.
+
+    `sent`: it may have been carried out all the same.
+    """
+
+    data: bytes | None
+    refused: str = ""
+    sent: bool = True
+
+
+@dataclass(slots=True)
+class _Call:
+    done: Callable[[Outcome], object]
+    deadline: float
+    pieces: list[bytes]
+    size: int = 0
+    # Of one to a node of another region: what `NodeChoice` is told of it.
+    node: str = ""
+    kind: int = 0
+    begun: float = 0.0
+    asked_size: int = 0
+    late_at: float = math.inf
+    sending: bool = False
+
+
+class _Carrier(Protocol):
+    """What moves requests and answers: a `Transport`."""
+
+    def forward(self, node: str, forward: Forward) -> None: ...
+    def answer(self, connection: int, number: int, replies: bytes, *, more: bool = ..., refused: str = ...) -> None: ...
+    def refuse(self, connection: int, reason: str) -> None: ...
+
+
+Server = Callable[[bytes, float], Awaitable[bytes]]
+
+
+class Remote:
+    """See the module. `name_of` gives the name of a member by the number that the tick knows it by.
+
+    `servers` carries out calls of other nodes, by kind: a payload, and how many seconds it may take, to an answer. An
+    `EverwriteError` of theirs says that nothing was done, but for `WriteTimeout`. `choice` is told how long nodes of
+    other regions take.
+    """
+
+    def __init__(
+        self,
+        frontend: Frontend,
+        carrier: _Carrier,
+        *,
+        node: str,
+        name_of: Callable[[int], str],
+        on_write: Callable[[], object],
+        choice: NodeChoice,
+    ) -> None:
+        self.choice = choice
+        self.servers: dict[int, Server] = {}
+        # Commands of the tick that were sent, by node.
+        self.forwarded: Counter[str] = Counter()
+        self._frontend = frontend
+        self._carrier = carrier
+        self._node = node
+        self._name_of = name_of
+        self._on_write = on_write
+        self._numbers = itertools.count(FIRST_CALL)
+        self._calls: dict[int, _Call] = {}
+        self._called = trio.Event()
+        # What the tick runs for others, by token: what to do with the replies, the last ones or more to come.
+        self._tokens = itertools.count(1)
+        self._serving: dict[int, Callable[[bytes, bool, str, int], object]] = {}
+        self._nursery: trio.Nursery | None = None
+        frontend.set_forwarding(self._send_batch, self._served)
+
+    async def run(self) -> None:
+        """Give up what has waited for too long, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            while True:
+                if not self._calls:
+                    self._called = trio.Event()
+                    await self._called.wait()
+                await trio.sleep(EXPIRE_INTERVAL_SECONDS)
+                now = trio.current_time()
+                for call in [call for call in self._calls.values() if call.late_at <= now]:
+                    call.late_at = math.inf
+                    self.choice.late(now, call.node)
+                for number in [number for number, call in self._calls.items() if call.deadline <= now]:
+                    self._end(number, Outcome(None))
+
+    # -- this node asks ---------------------------------------------------------------------------
+
+    def call(
+        self, node: str, kind: int, payload: bytes, seconds: float, done: Callable[[Outcome], object], **how: int
+    ) -> None:
+        """Have a node (this one, too) carry out a request; `done` is called once, later.
+
+        `how`: `level` and `protocol` of commands.
+        """
+        number = next(self._numbers)
+        now = trio.current_time()
+        self._calls[number] = call = _Call(done, now + seconds, [])
+        if kind in TIMED and "/" in node:
+            call.node, call.kind, call.begun, call.asked_size = node, kind, now, len(payload)
+            call.late_at = now + self.choice.late_after(node, kind, len(payload))
+        self._called.set()
+        timeout_ms = max(1, min(86_400_000, int(seconds * 1000 * TARGETS_PART)))
+        forward = Forward(number, kind, how.get("level", 0), how.get("protocol", 2), timeout_ms, 1, payload)
+        if node != self._node:
+            self._carrier.forward(node, forward)
+            return
+        self._serve(forward, partial(self._take, number))
+
+    async def ask(self, node: str, kind: int, payload: bytes, seconds: float) -> Outcome:
+        """`call`, and wait for the outcome."""
+        over = trio.Event()
+        found: list[Outcome] = []
+
+        def done(outcome: Outcome) -> None:
+            found.append(outcome)
+            over.set()
+
+        self.call(node, kind, payload, seconds, done)
+        await over.wait()
+        return found[0]
+
+    def run_commands(
+        self, text: bytes, level: int, protocol: int, seconds: float, done: Callable[[bytes, int], object]
+    ) -> None:
+        """Run commands as a client of this node does that has turned the cache off, wherever their keys are.
+
+        `done` gets the replies, later, and a mask of the other members that have run writes among them.
+        """
+        pieces: list[bytes] = []
+
+        def take(replies: bytes, more: bool, _refused: str, wrote_at: int) -> None:
+            pieces.append(replies)
+            if not more:
+                done(b"".join(pieces), wrote_at)
+
+        token = next(self._tokens)
+        self._serving[token] = take
+        if not self._frontend.serve_forward(token, level, protocol, int(seconds * 1e9), text, roams=True, bypass=True):
+            del self._serving[token]
+            done(b"-ERR the node's memory for requests is used up; try again later\r\n", 0)
+
+    async def run_here(self, text: bytes, level: int, protocol: int, seconds: float) -> bytes | None:
+        """Run commands as a client of this node does, but only here; the replies. None: it doesn't serve their keys."""
+        over = trio.Event()
+        pieces: list[bytes] = []
+        refusals: list[str] = []
+
+        def take(replies: bytes, more: bool, refused: str, _wrote_at: int) -> None:
+            pieces.append(replies)
+            if refused:
+                refusals.append(refused)
+            if not more:
+                over.set()
+
+        token = next(self._tokens)
+        self._serving[token] = take
+        # 0 would be the default.
+        if not self._frontend.serve_forward(token, level, protocol, max(1_000_000, int(seconds * 1e9)), text):
+            del self._serving[token]
+            return b"-ERR the node's memory for requests is used up; try again later\r\n"
+        self._go_on()
+        await over.wait()
+        return None if refusals else b"".join(pieces)
+
+    def _go_on(self) -> None:
+        """Let the tick serve what it was given at once: another turn of the loop would cost more than it."""
+        if self._frontend.ticking:
+            return
+        state = self._frontend.tick()
+        if state & TICK_WROTE:
+            self._on_write()
+        if state & TICK_MORE:
+            self._frontend.wake_up()
+
+    def _send_batch(
+        self, number: int, member: int, level: int, protocol: int, timeout_ns: int, count: int, text: bytes
+    ) -> None:
+        timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
+        forward = Forward(number, COMMANDS, level, protocol, timeout_ms, count, text)
+        node = self._name_of(member)
+        self.forwarded[node] += count
+        self._carrier.forward(node, forward)
+
+    # -- what comes from links --------------------------------------------------------------------
+
+    def handle(self, effect: ForwardReceived | ForwardAnswered | ForwardLost) -> None:
+        """Take what replication says of requests between nodes."""
+        match effect:
+            case ForwardReceived(connection, forward):
+                self._serve(forward, partial(self._answer, connection, forward.number))
+            case ForwardLost(number, sent) if number >= FIRST_CALL:
+                self._end(number, Outcome(None, sent=sent))
+            case ForwardLost(number, sent):
+                self._frontend.forward_lost(number, sent=sent)
+            case ForwardAnswered(connection, answer) if answer.number >= FIRST_CALL:
+                self._take(answer.number, answer.replies, answer.more, answer.refused)
+            case ForwardAnswered(connection, answer):
+                try:
+                    self._frontend.forwarded(answer.number, answer.replies, more=answer.more, refused=answer.refused)
+                except ProtocolError as error:
+                    self._carrier.refuse(connection, str(error))
+
+    def _take(self, number: int, replies: bytes, more: bool, refused: str) -> None:
+        call = self._calls.get(number)
+        if call is None:
+            return
+        call.pieces.append(replies)
+        call.size += len(replies)
+        if more and call.node and not call.sending:
+            call.sending, call.late_at = True, math.inf
+            self.choice.sends(call.node)
+        if refused:
+            self._end(number, Outcome(None, refused, sent=False))
+        elif call.size > ANSWER_BYTES_MAX:
+            self._end(number, Outcome(None))
+        elif not more:
+            # Nothing at all: it wasn't done in time, or not as a whole.
+            self._end(number, Outcome(b"".join(call.pieces) or None))
+
+    def _end(self, number: int, outcome: Outcome) -> None:
+        call = self._calls.pop(number, None)
+        if call is None:
+            return
+        if call.sending:
+            self.choice.sent(call.node)
+        if call.node and outcome.data is not None:
+            now = trio.current_time()
+            self.choice.answered(now, call.node, call.kind, now - call.begun, max(call.asked_size, call.size))
+        call.done(outcome)
+
+    # -- other nodes ask --------------------------------------------------------------------------
+
+    def _answer(self, connection: int, number: int, replies: bytes, more: bool, refused: str) -> None:
+        self._carrier.answer(connection, number, replies, more=more, refused=refused)
+
+    def _serve(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
+        if forward.kind == COMMANDS:
+            self._serve_commands(forward, answer)
+        elif self._nursery is not None and forward.kind in self.servers:
+            self._nursery.start_soon(self._serve_call, forward, answer)
+        else:
+            answer(b"", False, "this node is starting")
+
+    def _serve_commands(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
+        token = next(self._tokens)
+        self._serving[token] = lambda replies, more, refused, _wrote_at: answer(replies, more, refused)
+        taken = self._frontend.serve_forward(
+            token, forward.level, forward.protocol, forward.timeout_ms * 1_000_000, forward.requests
+        )
+        if not taken:
+            del self._serving[token]
+            answer(b"", False, "this node takes nothing on now")
+        else:
+            self._go_on()
+
+    def _served(self, token: int, replies: bytes, more: bool, refused: str, wrote_at: int) -> None:
+        answer = self._serving[token] if more else self._serving.pop(token)
+        answer(replies, more, refused, wrote_at)
+
+    async def _serve_call(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
+        seconds = forward.timeout_ms / 1000
+        refused, data = "", b""
+        try:
+            with trio.move_on_after(seconds):
+                data = await self.servers[forward.kind](forward.requests, seconds)
+        except WriteTimeout:
+            # It may have been done. No answer says so; what is refused is done by another node.
+            logger.debug("a request of another node has an unknown outcome")
+        except EverwriteError as error:
+            refused = str(error)[:1000]
+        except Exception:
+            # A defect, reached by what another node has sent: it must not be a way to end this one.
+            logger.exception("a request of another node failed [event=internal]")
+        answer(data, False, refused)
+
+
+def request_of(words: Sequence[bytes]) -> bytes:
+    """A command as an array of bulk strings."""
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)

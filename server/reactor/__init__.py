@@ -1,0 +1,1 @@
+"""The native event loop that serves Redis clients."""

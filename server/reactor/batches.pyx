@@ -1,0 +1,87 @@
+"""Commands that go to another node together; batches.pxd says what holds."""
+
+from libc.stdint cimport uint8_t, uint64_t
+from libc.stdlib cimport calloc, free, realloc
+
+from everwrite.server.reactor.connection cimport Slot, slot_free
+from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
+
+cdef enum:
+    BATCH_BYTES_MAX = 4 << 20           # above it another batch is begun
+    SAME_DEADLINE_NS = 5_000_000
+
+cdef uint64_t newest_number = 0
+
+
+cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) noexcept nogil:
+    global newest_number
+    cdef int state = BATCH_OPEN if member >= 0 else BATCH_PARKED
+    cdef Batch* batch = first[0]
+    while batch != NULL:
+        if batch.state == state and (state == BATCH_PARKED or (
+            batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
+            and -SAME_DEADLINE_NS < batch.deadline_ns - slot.deadline_ns < SAME_DEADLINE_NS
+            # One connection's commands stay together: at the target those of two batches may overtake each other.
+            and (batch.text.size + size <= BATCH_BYTES_MAX or batch.newest == slot.connection)
+        )):
+            return batch
+        batch = batch.next
+    batch = <Batch*>calloc(1, sizeof(Batch))
+    if batch != NULL:
+        buffer_init(&batch.text)
+        buffer_init(&batch.replies)
+        newest_number += 1
+        batch.number = newest_number
+        batch.state = state
+        batch.member = member
+        batch.level = slot.level
+        batch.protocol = slot.protocol
+        batch.deadline_ns = slot.deadline_ns
+        batch.next = first[0]
+        first[0] = batch
+    return batch
+
+
+cdef bint batch_add(Batch* batch, Slot* slot, const uint8_t* text, size_t size) noexcept nogil:
+    cdef Slot** grown
+    if batch.count == batch.capacity:
+        grown = <Slot**>realloc(batch.slots, (2 * batch.capacity + 8) * sizeof(Slot*))
+        if grown == NULL:
+            return False
+        batch.slots = grown
+        batch.capacity = 2 * batch.capacity + 8
+    if put_bytes(&batch.text, text, size) < 0:
+        return False
+    slot.start = batch.text.size - size
+    slot.size = size
+    batch.slots[batch.count] = slot
+    batch.newest = slot.connection
+    batch.count += 1
+    return True
+
+
+cdef Batch* batch_find(Batch* first, uint64_t number) noexcept nogil:
+    while first != NULL and (first.number != number or first.state != BATCH_SENT):
+        first = first.next
+    return first
+
+
+cdef void batch_unlink(Batch** first, Batch* batch) noexcept nogil:
+    while first[0] != batch:
+        first = &first[0].next
+    first[0] = batch.next
+
+
+cdef void batch_free(Batch* batch) noexcept nogil:
+    cdef size_t i
+    for i in range(batch.count):
+        if batch.slots[i] != NULL:
+            slot_free(batch.slots[i])
+    buffer_free(&batch.text)
+    buffer_free(&batch.replies)
+    free(batch.slots)
+    free(batch)
+
+
+cdef size_t batch_bytes(const Batch* batch) noexcept nogil:
+    return batch.text.capacity + batch.replies.capacity + batch.capacity * sizeof(Slot*)

@@ -1,0 +1,201 @@
+"""What a node without data remembers of other nodes' answers; caching.pxd says what holds."""
+
+cimport cython
+from libc.stdint cimport uint8_t, uint64_t
+
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+
+from everwrite.replica.key_stream cimport user_key_hash
+from everwrite.server.reactor.batches cimport Batch
+from everwrite.server.reactor.connection cimport (
+    OUTPUT_SOFT_BYTES_MAX, Connection, Slot, monotonic_ns, output_waiting,
+)
+from everwrite.server.reactor.hot_cache cimport Entry, HotCache
+from everwrite.server.reactor.quorums cimport LEVEL_ONE, MEMBERS_MAX
+from everwrite.server.redis.commands cimport COMMANDS_MAX, Command, Family, find_command
+from everwrite.server.redis.resp cimport Parsed, Parser, parser_free, parser_init, parser_next, parser_restart
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, load_u64, put_bytes, put_u64, slice_of
+
+from everwrite.server.redis.commands import TABLE as _TABLE
+
+# Reads of a key whose answers follow from its state alone: not from the time, and from no cursor.
+CACHED = frozenset(
+    "get mget strlen exists type smembers sismember scard hget hmget hgetall hexists hlen".split()
+)
+cdef enum:
+    WRITTEN_BYTES_MAX = 1 << 20
+
+
+@cython.final
+cdef class Caching:
+    """See caching.pxd. Nothing is cached before `begin`."""
+
+    def __cinit__(self):
+        cdef int i
+        buffer_init(&self.written)
+        parser_init(&self.reader)
+        for i in range(COMMANDS_MAX):
+            self.cacheable[i] = i < <int>len(_TABLE) and _TABLE[i].name in CACHED
+
+    def __dealloc__(self):
+        buffer_free(&self.written)
+        parser_free(&self.reader)
+
+    def begin(self, HotCache cache not None, teller):
+        """Cache from now on. `teller(member, hashes)` tells another member of keys of its that were written here."""
+        self.cache = cache
+        self.teller = teller
+        self.active = self.owners != NULL
+
+    def set_owners(self, bytes owners not None, int bits):
+        """Say which member caches the keys of each of 2 ** `bits` partitions, a byte each: 0 this node."""
+        if len(owners) != 1 << bits or max(owners) >= MEMBERS_MAX:
+            raise ValueError(f"{len(owners)} owners, for {1 << bits} partitions, among {MEMBERS_MAX} members")
+        self.owner_bytes = owners
+        self.owners = <const uint8_t*>PyBytes_AS_STRING(owners)
+        self.bits = bits
+        self.active = self.cache is not None
+
+    def rest(self):
+        """Cache nothing until owners are set again: nobody tells this node of changes any more."""
+        self.active = False
+        self.watched = 0
+        if self.cache is not None:
+            self.cache.clear()
+
+    def set_watched(self, uint64_t members):
+        """Say which members tell of all changes, a bit mask; what one that no longer does has answered is forgotten."""
+        cdef int member
+        if self.cache is not None:
+            for member in range(MEMBERS_MAX):
+                if (self.watched ^ members) >> member & 1:
+                    self.cache.end_member(member)
+        self.watched = members
+
+    def wrote(self, bytes key not None):
+        """A key was written through this node, otherwise than by a command."""
+        cdef Slice written
+        if self.active:
+            written = slice_of(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
+            self._wrote_key(user_key_hash(written))
+            self.tell()
+
+    def statistics(self):
+        """Counters and gauges, by name; empty where nothing is cached."""
+        return self.cache.statistics() if self.cache is not None else {}
+
+    cdef bint takes(self, const Command* command, const Parser* parsed, int level) noexcept nogil:
+        return (
+            self.active and level == LEVEL_ONE and command != NULL and self.cacheable[command.index]
+            and (parsed.count == 2 or command.last_key == 1)
+        )
+
+    cdef void begin_run(self) noexcept nogil:
+        self.run_writes = self.run_reads_elsewhere = False
+
+    cdef int begin_command(
+        self, Connection* c, const Command* command, const Parser* parsed, Slice text, int level, uint64_t reachable,
+        int* target
+    ) noexcept nogil:
+        cdef bint taken = self.takes(command, parsed, level)
+        cdef int before = target[0], bypass = c.bypass
+        cdef const Entry* found
+        self.lease = 0
+        if (c.token and not (c.roams or taken)) or output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
+            return CACHED_BREAK
+        if command.family == Family.FAMILY_WRITE:
+            # The read could be the slower one, and see this write.
+            if self.run_reads_elsewhere:
+                return CACHED_BREAK
+            self.run_writes = True
+        if bypass == BYPASS_ONCE:
+            c.bypass = BYPASS_NONE
+        # What the run writes is to be seen by its reads: these go the same way.
+        if not taken or bypass or self.run_writes or before == 0:
+            return CACHED_NOTHING
+        found = self._look(c, parsed.args[1], text, reachable, target)
+        self.run_reads_elsewhere |= target[0] != before
+        if found == NULL:
+            return CACHED_NOTHING
+        self.reply = self.cache.reply_of(found)
+        if c.first_slot != NULL:
+            return CACHED_HELD
+        if put_bytes(&c.output, self.reply.data, self.reply.size) < 0:
+            return CACHED_NOTHING
+        c.replies += 1
+        return CACHED_REPLIED
+
+    cdef const Entry* _look(
+        self, const Connection* c, Slice key, Slice text, uint64_t reachable, int* target
+    ) noexcept nogil:
+        cdef uint64_t key_hash = user_key_hash(key)
+        cdef int owner = self.owners[key_hash >> (64 - self.bits)]
+        cdef const Entry* entry
+        # What another node sends stays here, or two that know of different owners could send it back and forth.
+        if owner != 0 and (not c.token or c.roams) and reachable >> owner & 1:
+            target[0] = owner
+            return NULL
+        entry = self.cache.find(key_hash, text, c.protocol, self.watched & reachable, monotonic_ns())
+        if entry == NULL:
+            self.lease = self.cache.lease(key_hash)
+        return entry
+
+    cdef Slice last_known(
+        self, const Connection* c, const Command* command, const Parser* parsed, const uint8_t* data, size_t size,
+        int level
+    ) noexcept nogil:
+        cdef const Entry* entry = NULL
+        cdef size_t consumed = 0
+        if not self.lasting or c.token or c.bypass or not self.takes(command, parsed, level):
+            return slice_of(NULL, 0)
+        if parser_next(&self.reader, data, size, &consumed) == Parsed.PARSE_COMMAND:
+            entry = self.cache.find_alone(
+                user_key_hash(parsed.args[1]), slice_of(data, consumed), c.protocol, monotonic_ns()
+            )
+        parser_restart(&self.reader)
+        return self.cache.reply_of(entry) if entry != NULL else slice_of(NULL, 0)
+
+    cdef void answered(self, const Batch* batch, const Slot* slot, Slice reply) noexcept nogil:
+        cdef Slice text = slice_of(batch.text.data + slot.start, slot.size)
+        cdef size_t consumed = 0
+        if parser_next(&self.reader, text.data, text.size, &consumed) != Parsed.PARSE_COMMAND:
+            # Out of memory: which keys it may have written isn't known.
+            self.cache.end_all()
+        elif slot.writes:
+            self._wrote(find_command(self.reader.args[0]), &self.reader)
+        elif reply.size and reply.data[0] != b"-" and batch.member > 0 and self.watched >> batch.member & 1:
+            self.cache.put(
+                user_key_hash(self.reader.args[1]), text, slot.protocol, reply, batch.member, slot.lease, monotonic_ns()
+            )
+        parser_restart(&self.reader)
+
+    cdef void _wrote(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef size_t key = command.first_key
+        cdef size_t last = command.last_key if command.last_key >= 0 else parsed.count + command.last_key
+        while key <= last and key < parsed.count:
+            self._wrote_key(user_key_hash(parsed.args[key]))
+            key += command.key_step
+
+    cdef void _wrote_key(self, uint64_t key_hash) noexcept nogil:
+        self.cache.end(key_hash)
+        if self.owners[key_hash >> (64 - self.bits)]:
+            # Out of memory: the data node tells the owner, too, a moment later.
+            put_u64(&self.written, key_hash)
+
+    cdef int tell(self) except -1:
+        cdef size_t at = 0
+        cdef uint64_t key_hash
+        told = {}
+        while at < self.written.size:
+            key_hash = load_u64(self.written.data + at)
+            told.setdefault(self.owners[key_hash >> (64 - self.bits)], bytearray()).extend(
+                self.written.data[at : at + 8]
+            )
+            at += 8
+        self.written.size = 0
+        if self.written.capacity > WRITTEN_BYTES_MAX:
+            buffer_free(&self.written)
+        for member, hashes in told.items():
+            if member:
+                self.teller(member, bytes(hashes))
+        return 0

@@ -1,0 +1,76 @@
+"""Commands of keys that other nodes of the region answer for: taken here, run there, answered here.
+
+A command whose keys all lie in partitions that this node doesn't coordinate is gathered, as it was received, with
+those of other connections for the same node, level and version of the protocol; a tick sends one batch to each. At the
+target a connection without a socket runs them like a client's. The replies come back in the order of the batch, and
+each goes to the place, the *slot*, that its connection keeps for it.
+
+A connection sends a run of consecutive commands at once, to several nodes at a time, and its next command waits until
+all of them are answered. Within a run, commands of this node's own keys go as a batch to this node itself, so that
+they ask other replicas while the others are under way.
+
+Invariants: each slot is in exactly one batch until it is done; then it belongs to its connection, and is gone with it.
+The slots of one connection and key that aren't done are in one batch, in order, with no other connection's among them:
+whatever is sent again, commands of one key never overtake each other. That holds because a batch is routed anew as a
+whole and those of one key go the same way; a command of several keys is a run of its own.
+"""
+
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from everwrite.server.reactor.batches cimport Batch
+from everwrite.server.reactor.caching cimport Caching
+from everwrite.server.reactor.connection cimport Connection, Slot
+from everwrite.server.reactor.routes cimport Routes
+from everwrite.server.reactor.slots cimport SlottedConnections
+from everwrite.server.redis.resp cimport Parser
+from everwrite.util.coding cimport Slice
+
+cdef enum Detour:
+    DETOUR_NONE = 0                 # the command runs here
+    DETOUR_TAKEN = 1                # it goes elsewhere, was answered, or waits
+    DETOUR_SPLIT = 2
+
+
+cdef struct ForwardCounters:
+    uint64_t commands               # of connections, sent elsewhere
+    uint64_t batches
+    uint64_t retried                # commands that were sent again
+    uint64_t refused                # batches that the target did not serve, or not to the end
+    uint64_t unknown                # writes whose node was lost before it answered
+    uint64_t unreachable            # commands refused because nobody can be reached
+    uint64_t expired
+
+
+cdef class ForwardingConnections(SlottedConnections):
+    cdef object forwarder
+    cdef Routes routes
+    cdef uint64_t reachable             # bit mask of the members that commands can be sent to
+    cdef Parser rereader                # of commands that are sent again
+    cdef Batch* batches
+    cdef int64_t retry_ns               # when what is parked is tried again
+    cdef ForwardCounters forward_counters
+    cdef readonly Caching caching
+
+    # What is to become of the command that the connection's parser holds, which begins at `data`.
+    cdef int detour(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
+    # Enter the run of commands that begins at `data` and may go out at once: those of keys elsewhere and, behind or
+    # before them, of this node's own. The connection's `ahead` says how far it goes behind the first command.
+    cdef void gather(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
+    cdef bint _enter(self, Slot* slot, const uint8_t* text, size_t size, int member) noexcept nogil
+    cdef void _account_batch(self, Batch* batch) noexcept nogil
+    cdef void _free_batch(self, Batch* batch) noexcept nogil
+    cdef void _refuse_now(self, Connection* c, const char* text) noexcept nogil
+    cdef void _reply_now(self, Connection* c, Slice reply) noexcept nogil
+    cdef void _again(self, Batch* batch, bint sent, bint elsewhere) noexcept nogil
+    cdef void _route_again(self, Batch* batch, Slot* slot) noexcept nogil
+    cdef size_t _mark_writes(self, const Batch* batch, size_t first) noexcept nogil
+    cdef bint _is_marked(self, const Slot* slot) noexcept nogil
+    cdef void _note_overtaken(self, Batch* batch) noexcept nogil
+    cdef void _refuse_batch(self, Batch* batch, const char* text) noexcept nogil
+    cdef int _renumber(self, list moved) except -1
+    cdef int _take_replies(self, Batch* batch) noexcept nogil
+    cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
+    cdef void _move_reads(self) noexcept nogil
+    cdef void _retry_parked(self) noexcept nogil
+    cdef int _send(self, Batch* batch) except -1
+    cdef int send_forwards(self) except -1

@@ -1,0 +1,1 @@
+"""The RESP codec, the command table and the native command handlers."""

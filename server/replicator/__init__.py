@@ -1,0 +1,1 @@
+"""Replication, bootstrap and anti-entropy, and the transport that drives them."""

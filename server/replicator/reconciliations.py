@@ -1,0 +1,335 @@
+"""The reconciliations that a node has under way with its peers, as the side that asks and as the side that answers.
+
+Sans-I/O; bootstrap.py decides with whom and about what. The messages of a reconciliation are those of the engine
+(docs/protocols/reconcile.md), carried by `Reconcile` and `Reconciling`.
+
+Invariants:
+- At most one a peer as the side that asks, and one a connection as the side that answers; each has at most one message
+  under way, so that memory is bounded.
+- What takes long is done in portions, one in `PORTION_INTERVAL` whatever else happens, so that requests and heartbeats
+  get their turn in between and have most of the time; fewer while requests are slow (`pace`).
+- What is sent and received, both sides together, is at most `reconcile_bytes_per_second` on the average.
+- What is sent to a peer takes at most `REPAIRS_SHARE` of `link_bytes_per_second`, and the log gets that much less.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from everwrite.api.reconcile_messages import Root, decode_message
+from everwrite.errors import ReadOnlyError
+from everwrite.reconcile import Initiator, Reconciled, Responder
+from everwrite.replica.store import Store
+from everwrite.server.peers.effects import Effect, Log, SendFrame
+from everwrite.server.peers.messages import Reconcile, Reconciling
+from everwrite.server.peers.peer import Peer
+from everwrite.server.peers.protocol import Identity
+from everwrite.server.peers.receiver import Receiver
+from everwrite.server.peers.sender import REPAIRS_SHARE, Sender
+from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.replicator.repair_pace import RepairPace
+
+__all__ = ["Reconciliations"]
+
+# A peer that is there and doesn't answer for so long has forgotten the question; it may have to look at all its keys.
+ANSWER_SECONDS: Final = 600.0
+# From the beginning of one portion to the next. Most take less than half a millisecond.
+PORTION_INTERVAL: Final = 0.002
+
+Done = Callable[[float, Reconciled | None], None]
+
+
+@dataclass(slots=True)
+class _Asking:
+    number: int
+    link: Receiver
+    initiator: Initiator
+    done: Done
+    deadline: float
+
+
+@dataclass(slots=True)
+class _Work:
+    """What is done in portions: `done` gets what comes out, and whether that is anything."""
+
+    link: Receiver | Sender
+    number: int
+    portions: Generator[None, None, bytes | None]
+    done: Callable[[float, bytes | None, bool], None]
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """A question that is answered once this node is far enough."""
+
+    link: Sender
+    question: Reconcile
+    deadline: float
+
+
+class Reconciliations:
+    """See the module.
+
+    `store` None: this node can't reconcile. `guard` runs an action that concerns a link, which its errors end. What is
+    told to `done`: what a reconciliation came to, None when it wasn't finished.
+    """
+
+    def __init__(
+        self,
+        store: Store | None,
+        peers: Iterable[Peer],
+        settings: ReplicationSettings,
+        emit: Callable[[Effect], None],
+        guard: Callable[[float, Receiver | Sender, Callable[[], None]], None],
+    ) -> None:
+        # Whether this node has come as far as a peer's question takes for granted.
+        self.covers: Callable[[Mapping[int, int]], bool] = lambda after: True
+        # Whether this node may be asked about some partitions.
+        self.holds: Callable[[bytes], bool] = lambda partitions: True
+        self.pace = RepairPace()
+        self.finished = 0
+        self.unfinished = 0
+        self.answered = 0
+        self.refused = 0
+        self.bytes = 0
+        self.keys = 0
+        self.uncommitted = False  # something was joined that no commit covers yet
+        self._store = store
+        self._peers = peers
+        self._settings = settings
+        self._emit = emit
+        self._guard = guard
+        self._asking: dict[str, _Asking] = {}
+        self._answering: dict[int, tuple[int, Responder]] = {}
+        self._waiting: dict[int, _Waiting] = {}
+        self._working: deque[_Work] = deque()
+        self._work_at = float("-inf")  # no portion before that
+        self._outgoing: deque[tuple[Receiver | Sender, Reconcile | Reconciling]] = deque()
+        self._free_at = float("-inf")
+        self._link_free_at: dict[Identity | None, float] = {}
+        self._next_number = 1
+
+    def __len__(self) -> int:
+        return len(self._asking)
+
+    def asks(self, node: str) -> bool:
+        """Whether this node asks a node of its region, or another one's by `region/node`, already."""
+        return node in self._asking
+
+    def statistics(self) -> dict[str, int]:
+        """Flat counters."""
+        return {
+            "reconciliations": len(self._asking),
+            "reconciliations_working": len(self._working),
+            "reconciliations_finished": self.finished,
+            "reconciliations_unfinished": self.unfinished,
+            "reconciliations_answered": self.answered,
+            "reconciliations_refused": self.refused,
+            "reconciliation_bytes": self.bytes,
+            "reconciliation_keys": self.keys,
+        }
+
+    # -- as the side that asks --------------------------------------------------------------------
+
+    def begin(
+        self,
+        now: float,
+        name: str,
+        link: Receiver,
+        partitions: bytes,
+        bits: int,
+        after: Mapping[int, int],
+        done: Done,
+        *,
+        thorough: bool = False,
+        dry_run: bool = False,
+    ) -> None:
+        """Ask the peer at the other end of a link about these partitions, once it has come as far as `after`."""
+        assert self._store is not None, "what can't reconcile was asked to"
+        assert name not in self._asking, "one at a time"
+        initiator = Initiator(self._store, partitions, bits, thorough=thorough, dry_run=dry_run)
+        number, self._next_number = self._next_number, self._next_number + 1
+        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS)
+        self._queue(now, link, Reconcile(number, initiator.start(), dict(after)))
+
+    def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
+        """Take an answer: join what it brings, and go on. Raises what `Initiator.receive` raises."""
+        name = next((name for name, each in self._asking.items() if each.link is link), None)
+        asking = self._asking[name] if name is not None else None
+        if name is None or asking is None or asking.number != message.number:
+            return  # of one that was given up
+        self._charge(now, len(message.payload))
+        if not message.payload:
+            self._end(now, name, None)
+            return
+        asking.deadline = math.inf  # the next word is this node's
+        portions = asking.initiator.portions(message.payload)
+        self._resume(now, _Work(link, message.number, portions, partial(self._go_on_asking, name, asking)))
+
+    def _go_on_asking(self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool) -> None:
+        if self._asking.get(name) is not asking:
+            return
+        self.uncommitted |= worked
+        if payload is None:
+            self._end(now, name, asking.initiator.result if worked else None)
+            return
+        asking.deadline = now + ANSWER_SECONDS
+        self._queue(now, asking.link, Reconcile(asking.number, payload))
+
+    # -- as the side that answers -----------------------------------------------------------------
+
+    def take_question(self, now: float, link: Sender, question: Reconcile) -> None:
+        """Take a question: answer it, at once or when this node has come as far as it says.
+
+        Raises what `Responder.receive` raises.
+        """
+        self._charge(now, len(question.payload))
+        connection = link.session.connection
+        self._waiting.pop(connection, None)
+        if self._store is None:
+            self._queue(now, link, Reconciling(question.number, b""))
+        elif self.covers(question.after):
+            self._answer(now, link, question)
+        else:
+            self._waiting[connection] = _Waiting(link, question, now + self._settings.reconcile_wait)
+
+    def stop_answering(self) -> None:
+        """Refuse what is under way, and whatever comes next of it: those who ask may begin again."""
+        self._answering.clear()
+        for work in [work for work in self._working if isinstance(work.link, Sender)]:
+            self._working.remove(work)
+            self._outgoing.append((work.link, Reconciling(work.number, b"")))
+
+    # -- what the replicator drives ---------------------------------------------------------------
+
+    def link_lost(self, now: float, link: Receiver | Sender) -> None:
+        """A connection is gone, and what was under way on it."""
+        connection = link.session.connection
+        self._answering.pop(connection, None)
+        self._waiting.pop(connection, None)
+        self._working = deque(work for work in self._working if work.link is not link)
+        self._outgoing = deque(item for item in self._outgoing if item[0] is not link)
+        for name in [name for name, each in self._asking.items() if each.link is link]:
+            self._end(now, name, None)
+
+    def go_on(self, now: float) -> None:
+        """Do what has become possible or is due."""
+        if not (self._working or self._waiting or self._asking or self._outgoing):
+            return
+        if self._working and self._work_at <= now:
+            work = self._working.popleft()
+            self._pause(now)
+            self._guard(now, work.link, partial(self._resume, now, work))
+        for connection, waiting in list(self._waiting.items()):
+            if self.covers(waiting.question.after):
+                del self._waiting[connection]
+                self._guard(now, waiting.link, partial(self._answer, now, waiting.link, waiting.question))
+            elif waiting.deadline <= now:
+                del self._waiting[connection]
+                self.refused += 1
+                self._queue(now, waiting.link, Reconciling(waiting.question.number, b""))
+        for name in [name for name, each in self._asking.items() if each.deadline <= now]:
+            self._end(now, name, None)
+        self._send(now)
+
+    def next_time(self) -> float | None:
+        """When `go_on` has something to do; None: not before something happens."""
+        if not (self._working or self._waiting or self._asking or self._outgoing):
+            return None
+        times = [each.deadline for each in self._waiting.values()]
+        times += [each.deadline for each in self._asking.values()]
+        times += [self._sendable_at(link) for link, _ in self._outgoing]
+        if self._working:
+            times.append(self._work_at)
+        return min(times, default=None)
+
+    # -- within -----------------------------------------------------------------------------------
+
+    def _answer(self, now: float, link: Sender, question: Reconcile) -> None:
+        assert self._store is not None, "what can't reconcile was about to answer"
+        connection = link.session.connection
+        number, responder = self._answering.get(connection, (0, None))
+        if responder is None or number != question.number:
+            first = decode_message(question.payload)
+            if not isinstance(first, Root) or not self.holds(first.partitions):
+                self.refused += 1
+                self._queue(now, link, Reconciling(question.number, b""))
+                return
+            responder = Responder(self._store)
+            self._answering[connection] = question.number, responder
+        # Whoever asks anew before it has its answer doesn't want that any more.
+        self._working = deque(work for work in self._working if work.link is not link)
+        portions = responder.portions(question.payload)
+        self._resume(now, _Work(link, question.number, portions, partial(self._go_on_answering, link, question.number)))
+
+    def _go_on_answering(self, link: Sender, number: int, now: float, payload: bytes | None, worked: bool) -> None:
+        if not worked:
+            self._answering.pop(link.session.connection, None)
+        self.answered += 1
+        self.uncommitted = True
+        self._queue(now, link, Reconciling(number, payload or b""))
+
+    def _pause(self, now: float) -> None:
+        self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)
+
+    def _resume(self, now: float, work: _Work) -> None:
+        """Do a portion. Raises what the reconciliation raises."""
+        # Messages that come in quick succession mustn't put off for ever what waits.
+        if not self._working:
+            self._pause(now)
+        payload, worked = None, True
+        try:
+            next(work.portions)
+        except StopIteration as end:
+            payload = end.value
+        except ReadOnlyError as error:
+            self._emit(Log(logging.WARNING, "disk_full", f"what a reconciliation brings can't be joined: {error}"))
+            worked = False
+        else:
+            self._working.append(work)
+            return
+        work.done(now, payload, worked)
+
+    def _end(self, now: float, name: str, result: Reconciled | None) -> None:
+        asking = self._asking.pop(name)
+        if result is None:
+            self.unfinished += 1
+        else:
+            self.finished += 1
+            self.keys += result.keys
+        asking.done(now, result)
+
+    def _queue(self, now: float, link: Receiver | Sender, message: Reconcile | Reconciling) -> None:
+        self._outgoing.append((link, message))
+        self._send(now)
+
+    def _send(self, now: float) -> None:
+        for _ in range(len(self._outgoing)):
+            link, message = self._outgoing.popleft()
+            if self._sendable_at(link) > now:
+                self._outgoing.append((link, message))
+                continue
+            frame = link.session.encode(message)
+            self._charge(now, len(frame))
+            self._charge_link(now, link, len(frame))
+            self._emit(SendFrame(link.session.connection, frame))
+
+    def _sendable_at(self, link: Receiver | Sender) -> float:
+        return max(self._free_at, self._link_free_at.get(link.session.identity, -math.inf))
+
+    def _charge_link(self, now: float, link: Receiver | Sender, size: int) -> None:
+        if rate := link.settings.link_bytes_per_second:
+            self._link_free_at[link.session.identity] = until = now + size / (rate * REPAIRS_SHARE)
+            for peer in self._peers:
+                if peer.sender is not None and link in (peer.sender, peer.receiver):
+                    peer.sender.shared_until = until
+
+    def _charge(self, now: float, size: int) -> None:
+        self.bytes += size
+        self._free_at = max(self._free_at, now) + size / self._settings.reconcile_bytes_per_second

@@ -1,0 +1,611 @@
+"""The replication machine of one node: every connection with every peer, no I/O.
+
+Thread safety: none; one thread drives it. Each method that takes `now` (seconds of any steady
+clock) returns the effects to perform, in order. The wall clock is the store's.
+
+Invariants:
+- A batch is acknowledged only after a `store.commit()` that began when it was applied as a whole.
+- At most one dialled and one accepted connection a peer; a newer one replaces the older.
+- What is queued for a peer is bounded by its window: the log is the queue.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from everwrite.errors import EverwriteError, PeerError, StorageError
+from everwrite.server.peers.causes import cause_of
+from everwrite.server.peers.cursor_waits import RegionWaits
+from everwrite.server.peers.dialler import Dialler
+from everwrite.server.peers.effects import Close, Effect, Fail, Log, Persist, Resume, SendFrame, SetTimer
+from everwrite.server.peers.expulsions import consequences
+from everwrite.server.peers.forwards import Forwards
+from everwrite.server.peers.membership import Membership, RingSetup
+from everwrite.server.peers.messages import (
+    CALM,
+    HEAVY,
+    Ack,
+    Answer,
+    Ask,
+    Goodbye,
+    Hello,
+    Message,
+    Reroute,
+    Resync,
+    Want,
+)
+from everwrite.server.peers.peer import Peer, PeerAddress, PeerTable
+from everwrite.server.peers.protocol import Identity, Role, Session, check_greeting
+from everwrite.server.peers.receiver import Receiver
+from everwrite.server.peers.replicated_store import ReplicatedStore
+from everwrite.server.peers.reports import Reporter, announce_origin
+from everwrite.server.peers.rollback_guard import OwnLog
+from everwrite.server.peers.sender import Sender
+from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.placement.driver import Request
+from everwrite.server.placement.plan import Change
+from everwrite.server.placement.region_paths import MESH, Topology
+from everwrite.server.replicator.bootstrap import Filling
+from everwrite.server.replicator.garbage_collection import Collection
+from everwrite.server.replicator.gateways import STANDBY, Gateways
+from everwrite.server.replicator.invalidation import Watching
+from everwrite.server.replicator.reconciliations import Reconciliations
+from everwrite.server.replicator.region import Region
+from everwrite.server.replicator.relays import Relays
+from everwrite.server.replicator.timers import Timers
+
+__all__ = ["Replicator"]
+
+
+class Replicator:
+    """See the module. `identity` is this node; `peers` are dialled, others may connect with a certificate."""
+
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        identity: Identity,
+        peers: Sequence[PeerAddress],
+        *,
+        rng: random.Random,
+        settings: ReplicationSettings | None = None,
+        software: str = "",
+        ring: RingSetup | None = None,
+        topology: Topology = MESH,
+    ) -> None:
+        self.identity, self.settings = identity, settings or ReplicationSettings()
+        self._near_settings = self.settings.within_region()
+        self.peers = PeerTable(identity.region, peers)
+        self._store, self._software = store, software
+        self._links: dict[int, Receiver | Sender] = {}
+        self._peer_of: dict[int, Peer] = {}
+        self._effects: list[Effect] = []
+        setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
+        self.membership = Membership(identity, setup, self.peers, self._links, self._emit, rng)
+        self._own_log = OwnLog(store, setup.database, self._emit)
+        self.membership.start()
+        self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
+        self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
+        self.forwards = Forwards(identity.region, self.peers, self._links, self._emit)
+        self.watching = Watching(self.membership, self.peers, self._links, self._emit)
+        self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
+        self.region = Region(store, self.membership, self.settings, self._emit)
+        self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
+        self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region)
+        reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
+        self.filling = Filling(store, self.membership, self.region, self._reporter, reconciliations, self.settings, rng)
+        parts = (self._gateways, self._relays, self.forwards, self.filling, self.membership, self.watching)
+        self.handlers: list[Callable[[float, Receiver | Sender, Message], bool]] = [part.handle for part in parts]
+        self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
+        self._timer_at: float | None = None
+        sources = [part.next_time for part in (self.filling, self.membership, self._relays)]
+        sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
+        self._timers = Timers(self._links, self._dialler, self.region, sources)
+        self._stirred = True  # anything may have changed but positions since `_finish` has looked
+        # The applied vector as of the last commit that has ended, and of the one under way.
+        self._committed: dict[int, int] = {}
+        self._committing: tuple[dict[int, int], dict[int, tuple[int, int]]] | None = None
+        self._stopping = self._failed = False
+
+    # -- the shell's events -----------------------------------------------------------------------
+
+    def start(self, now: float) -> list[Effect]:
+        """Begin: announce this node's origin, dial every peer."""
+        self._committed = dict(self._store.applied)
+        self._guard(now, None, announce_origin, self._store, self.identity)
+        self._guard(now, None, self.filling.start, now)
+        for peer in self.peers:
+            peer.behind_since = now
+        self._dialler.arrange(now)
+        return self._finish(now)
+
+    def accepted(self, now: float, identity: Identity) -> tuple[int, list[Effect]]:
+        """A peer has connected and its certificate says `identity`. Returns the connection's number."""
+        connection = self._dialler.take_number()
+        session = Session(connection, Role.SENDER, identity, now)
+        for old in list(self._links.values()):
+            if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
+                self._refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
+        self._links[connection] = Sender(session, self._store, self._settings_for(identity))
+        return connection, self._finish(now)
+
+    def dialled(self, now: float, connection: int, identity: Identity) -> list[Effect]:
+        """A dial has succeeded and the peer's certificate says `identity`."""
+        if (peer := self._dialler.ended(connection)) is None:
+            return [Close(connection, "no longer wanted")]
+        self._peer_of[connection] = peer
+        session = Session(connection, Role.RECEIVER, identity, now)
+        receiver = Receiver(session, self._store, self._settings_for(identity), peer.level)
+        self._links[connection] = peer.receiver = receiver
+        try:
+            peer.check_certificate(identity, self.identity.cluster)
+            peer.node = identity.node
+        except PeerError as error:
+            self._refuse(now, receiver, error.cause, str(error))
+            return self._finish(now)
+        receiver.route = self._relays.first_route(peer, connection)
+        receiver.begin(self._send_hello(receiver), self.membership.wanted(), receiver.route)
+        return self._finish(now)
+
+    def dial_failed(self, now: float, connection: int, reason: str) -> list[Effect]:
+        """A dial has failed."""
+        if (peer := self._dialler.ended(connection)) is not None:
+            self._unreachable(now, peer, reason)
+        return self._finish(now)
+
+    def received(self, now: float, connection: int, data: bytes | bytearray | None) -> list[Effect]:
+        """Bytes have arrived, in any division; None: go on with those that have arrived before."""
+        if (link := self._links.get(connection)) is None or self._failed:
+            return []
+        if data is not None and not link.session.feed(now, data) and not link.has_held:
+            return []
+        self._drain(now, link)
+        return self._finish(now, stirred=False)
+
+    def resume(self, now: float, connection: int) -> list[Effect]:
+        """Go on with what has arrived before; the answer to a `Resume`."""
+        return self.received(now, connection, None)
+
+    def taken(self, now: float, connection: int) -> None:
+        """The peer takes what had to wait for it: a sign of life, also while nothing is read from it."""
+        if (link := self._links.get(connection)) is not None:
+            link.session.held_up(now)
+
+    def disconnected(self, now: float, connection: int, reason: str) -> list[Effect]:
+        """A connection is gone. Unknown and closed ones are ignored."""
+        if (link := self._links.get(connection)) is not None:
+            peer = self._peer_of.get(connection)
+            if peer is not None and not self._stopping:
+                self._note(now, peer, "disconnected", f"the connection with peer {peer} has ended: {reason}")
+            self._drop(now, link)
+        return self._finish(now)
+
+    def local_write(self, now: float) -> list[Effect]:
+        """The local log has grown. Cheap when nothing is to be sent at once."""
+        scheduled = bool(self._guard(now, None, self.watching.flush))
+        for peer in self.peers:
+            if peer.sender is None and peer.behind_since is None:
+                peer.behind_since = now
+        for link in self._links.values():
+            if isinstance(link, Sender):
+                before = link.flush_at
+                if link.write_noticed(now):
+                    self._flush(now, link)
+                    scheduled = True
+                elif link.flush_at != before:
+                    scheduled = True
+        if not scheduled and (self._timer_at is not None or self._reporter.due_at() is None):
+            return []
+        return self._finish(now, stirred=False)
+
+    def persisted(self, now: float) -> list[Effect]:
+        """The commit that a `Persist` asked for has succeeded."""
+        if self._committing is not None:
+            self._committed, marks = self._committing
+            self._committing = None
+            for connection, progress in marks.items():
+                link = self._links.get(connection)
+                if isinstance(link, Receiver):
+                    frame = link.acknowledge(progress, self._committed)
+                    self._send(link, [frame] if frame is not None else [])
+            self._gateways.committed(self._committed)
+            self._check_recovered(now)
+            self._wake_senders(now)
+        return self._finish(now, stirred=False)
+
+    def timer(self, now: float) -> list[Effect]:
+        """The time that `SetTimer` named has come."""
+        self._timer_at = None
+        if self._failed:
+            return []
+        self._check_dials(now)
+        self._gateways.read_names(now)
+        for link in list(self._links.values()):
+            self._check_link(now, link)
+        self.waits.expire(now)
+        self.region.tick(now)
+        self._guard(now, None, self.membership.tick, now)
+        self._guard(now, None, self.filling.tick, now)
+        if self._guard(now, None, self._reporter.tick, now):
+            self._wake_senders(now)
+        self._guard(now, None, self._collection.tick, now)
+        self._relays.tick(now)
+        return self._finish(now, stirred=self._timers.stirs(now))
+
+    def stop(self, now: float) -> list[Effect]:
+        """Say goodbye to every peer; no effects but those follow."""
+        self._stopping = True
+        self._effects += self._dialler.stop()
+        for link in list(self._links.values()):
+            self._part(now, link, "stopping", "this node is stopping")
+        self.waits.expire(math.inf)
+        self.region.tick(math.inf)
+        return self._finish(now)
+
+    # -- waiting for acknowledgement, asking the region -------------------------------------------
+
+    def wait(self, now: float, timestamp: int, count: int, deadline: float | None) -> tuple[int, list[Effect]]:
+        """Wait until `count` regions other than this one hold this node's updates up to `timestamp`.
+
+        Returns a token, and effects; a later `Resolve` (perhaps among them) has the token and the number of
+        regions that do, which is below `count` when the deadline (seconds, None for none) came first. Without
+        a deadline, a count that can't be reached is answered at once.
+        """
+        return self.waits.begin(now, timestamp, count, deadline), self._finish(now, stirred=False)
+
+    def ask(
+        self, now: float, question: bytes, answers: int, deadline: float, replicas: tuple[str, ...] | None = None
+    ) -> tuple[int, list[Effect]]:
+        """Ask `answers` other replicas of the region what they know more of some keys than this node's store.
+
+        `question`: of `Store.question`, `deadline` in seconds. Only nodes in `replicas` are asked (None: all). Returns
+        a token, and effects; an `Answered`, perhaps among them, has the token and how many answers were joined into the
+        store: fewer than `answers` when the deadline came first, or so many replicas aren't alive.
+        """
+        return self.region.ask(now, question, answers, deadline, replicas), self._finish(now, stirred=False)
+
+    def change_ring(self, now: float, change: Change) -> tuple[Request, list[Effect]]:
+        """Ask for a change of the region's ring; `Request.done` says when it is made, or can't be."""
+        return self.membership.request(change), self._finish(now)
+
+    # -- figures ----------------------------------------------------------------------------------
+
+    def drained(self) -> bool:
+        """Whether every connected peer has acknowledged the whole log."""
+        return all(peer.sender.behind_since() is None for peer in self.peers if peer.sender is not None)
+
+    def statuses(self, now: float) -> list[dict[str, Any]]:
+        """The status of each peer."""
+        changes, route = self._local_changes(), self._gateways.route
+        alive, origin = self.region.is_alive, self._store.origin
+        return [peer.status(now, origin, changes, alive(now, peer), *route(peer)) for peer in self.peers]
+
+    def statistics(self) -> dict[str, int]:
+        """Flat counters over all peers."""
+        return {
+            **(totals := self.peers.totals()),
+            "answers_given": totals["sent_asks_served"],
+            **self.region.statistics(),
+            **self.filling.statistics(),
+            **self._collection.statistics(),
+            **self._relays.statistics(),
+            "peers": len(self.peers),
+            "connections": len(self._links),
+            "waits": len(self.waits),
+            "reporting": int(self._reporter.recovered),
+        }
+
+    # -- receiving --------------------------------------------------------------------------------
+
+    def _drain(self, now: float, link: Receiver | Sender) -> None:
+        """Handle what has arrived, up to and including one batch or pull: these take time, and pulls memory."""
+        session = link.session
+        connection = session.connection
+        while connection in self._links:
+            if link.has_held:
+                ok = self._guard(now, link, lambda: self._send(link, link.next_held(), urgent=isinstance(link, Sender)))
+                heavy = True
+            else:
+                if (message := self._guard(now, link, session.next_message)) is None:
+                    return
+                ok = self._guard(now, link, self._handle, now, link, message)
+                heavy = isinstance(message, HEAVY)
+            if ok and heavy and (session.buffered or link.has_held):
+                self._effects.append(Resume(connection))
+            if heavy or not ok or not (session.buffered or link.has_held):
+                return
+
+    def _handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        self._stirred |= not isinstance(message, CALM)
+        if isinstance(message, Hello):
+            self._greet(now, link, message)
+        elif isinstance(message, Goodbye):
+            peer = self._peer_of.get(link.session.connection)
+            text = f"{link.session.who} has closed the connection: {message.message}"
+            if peer is not None and message.cause != STANDBY:
+                self._note(now, peer, f"peer_{message.cause}", text)
+                peer.retry_soon = message.cause == "stopping"
+            self._effects += [Close(link.session.connection, text), *consequences(message)]
+            self._drop(now, link)
+        elif not isinstance(message, Ack) and any(handle(now, link, message) for handle in self.handlers):
+            pass
+        elif isinstance(link, Receiver) and isinstance(message, Answer):
+            self.region.receive(now, link, message)
+        elif isinstance(link, Receiver):
+            if isinstance(message, Resync):
+                self._log_resync(link, f"sends the whole states: {message.reason}")
+            self._send(link, link.handle(message))
+        else:
+            acked_before = link.acked.get(self._store.origin, 0)
+            self._send(link, link.handle(now, message), urgent=isinstance(message, Ask))
+            if isinstance(message, (Want, Reroute)) and not self._arrange_link(now, link):
+                return False
+            if link.acked.get(self._store.origin, 0) != acked_before:
+                self._peer_of[link.session.connection].acked = link.acked
+                self.waits.advance()
+            if link.flush_at is not None and link.flush_at <= now:
+                self._flush(now, link)
+        return True
+
+    def _greet(self, now: float, link: Receiver | Sender, hello: Hello) -> None:
+        session = link.session
+        assert session.identity is not None
+        members = self.membership.configured_members()
+        check_greeting(hello, session, self._own_log, self.identity, members, self.settings.max_clock_drift_ms)
+        session.accept_hello(hello)
+        if isinstance(link, Sender):
+            peer = self.peers.settle(session.identity)
+            if peer.sender is not None:
+                self._refuse(now, peer.sender, "replaced", f"{session.who} has connected anew", quiet=True)
+            peer.sender = link
+            self._peer_of[session.connection] = peer
+            self._send_hello(link)
+            self.membership.greeted(now, link, hello)
+            self.filling.greeted(peer)
+            self._told(now, peer, hello)
+            link.greeted(hello)
+            selection, behind = self._gateways.selection(now, link), peer.behind(self._local_changes()) or 0
+            self._drive(link, link.begin, now, selection, peer.behind_since, behind)
+            if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
+                self._send(link, [link.heartbeat(self.region.complete, self._gateways.reaches(link))])
+            self._dialler.hurry(now, peer)
+        else:
+            peer = self._peer_of[session.connection]
+            peer.connections += 1
+            self._told(now, peer, hello)
+            self.membership.greeted(now, link, hello)
+            self.filling.greeted(peer)
+            told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
+            self._log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
+        self.watching.greeted(link)
+
+    def _told(self, now: float, peer: Peer, hello: Hello) -> None:
+        """Take in what a checked hello says of the peer's positions."""
+        peer.told(hello.origin, hello.applied)
+        peer.held_of_ours = self._reporter.held_of_ours(hello.applied)
+        self.region.told(peer, hello.applied)
+        self._check_recovered(now)
+        self.waits.advance()
+
+    def _check_recovered(self, now: float) -> None:
+        self._reporter.check_recovered([peer.held_of_ours for peer in self.peers])
+        if self._guard(now, None, self.region.check, self._committed):
+            self._wake_senders(now)
+            self._tell_complete(now)
+
+    def _tell_complete(self, now: float) -> None:
+        # The region is to know at once.
+        for link in self._links.values():
+            if isinstance(link, Sender) and link.session.hello is not None:
+                self._heartbeat(now, link)
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    def _emit(self, effect: Effect) -> None:
+        self._effects.append(effect)
+
+    def _settings_for(self, identity: Identity) -> ReplicationSettings:
+        return self._near_settings if identity.region == self.identity.region else self.settings
+
+    def _send(self, link: Receiver | Sender, frames: list[bytes], *, urgent: bool = False) -> bool:
+        for frame in frames:
+            self._effects.append(SendFrame(link.session.connection, frame, urgent))
+        return True
+
+    def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
+        link.session.heartbeat_at = now
+        self._send(link, [link.heartbeat(self.region.complete, self._gateways.reaches(link))], urgent=True)
+
+    def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
+        store, session = self._store, link.session
+        applied = dict(self._committed)
+        # Own updates beyond the last commit aren't to be sent back to their author.
+        applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
+        if not applied[store.origin]:
+            del applied[store.origin]
+        frame = session.greeting(self.identity, store, applied, self._software, self.membership.greeting(), link.route)
+        self._send(link, [frame])
+        return applied
+
+    def _wake_senders(self, now: float) -> None:
+        self._guard(now, None, self.watching.flush)
+        # Also when nothing of it is for the peer: the cursor has to pass it, or the log is cut behind its back.
+        for link in list(self._links.values()):
+            if isinstance(link, Sender) and link.write_noticed(now):
+                self._flush(now, link)
+
+    def _flush(self, now: float, link: Sender) -> None:
+        self._guard(now, link, self._drive, link, link.flush, now)
+
+    def _carry(self, now: float, link: Sender) -> None:
+        self._drive(link, link.carry, now, self._gateways.selection(now, link))
+
+    def _drive(self, link: Sender, step: Callable[..., list[bytes]], *arguments: Any) -> None:
+        """Send what a step of a stream gives, and say so when that begins with whole states."""
+        resyncs = link.resyncs
+        self._send(link, step(*arguments))
+        if link.resyncs > resyncs:
+            self._log_resync(link, "is far behind: it gets whole states now, not the log")
+
+    def _log_resync(self, link: Receiver | Sender, what: str) -> None:
+        self._log(logging.WARNING, "resync", f"{link.session.who} {what}", peer=str(link.session.identity))
+
+    def _local_changes(self) -> int:
+        return self._store.statistics().get("local_changes", 0)
+
+    # -- which links there are, and what they carry ----------------------------------------------
+
+    def _arrange_link(self, now: float, link: Receiver | Sender) -> bool:
+        """Let a link carry what it should, or end it when this node doesn't follow the peer; False when it is over."""
+        session = link.session
+        peer = self._peer_of[session.connection]
+        if isinstance(link, Sender):
+            self._guard(now, link, self._carry, now, link)
+        elif self._gateways.follows(peer):
+            self._relays.arrange(now, peer, link)
+            frame = link.remind(self._committed) if self._gateways.anywhere else None
+            self._send(link, [frame] if frame is not None else [])
+        else:
+            self._part(now, link, STANDBY, "another node of its region follows this node")
+        return session.connection in self._links
+
+    # -- dialling, time, ends ---------------------------------------------------------------------
+
+    def _check_dials(self, now: float) -> None:
+        self.peers.forget_former()
+        for peer, close in self._dialler.expire(now):
+            self._effects.append(close)
+            self._unreachable(now, peer, f"no answer within {self.settings.dial_timeout:g} s")
+        self._effects += self._dialler.due(now)
+
+    def _unreachable(self, now: float, peer: Peer, reason: str) -> None:
+        self._note(now, peer, "unreachable", f"can't connect to peer {peer} at {peer.address}: {reason}")
+        self._dialler.schedule(now, peer)
+
+    def _check_link(self, now: float, link: Receiver | Sender) -> None:
+        session = link.session
+        if session.connection not in self._links:
+            return
+        # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
+        if session.heard_at + self.settings.dead_after <= now:
+            self._refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")
+            return
+        if session.hello is None:
+            return
+        if session.heartbeat_at + link.settings.heartbeat_interval <= now:
+            self._heartbeat(now, link)
+            if not self._arrange_link(now, link):
+                return
+        if isinstance(link, Receiver) and link.settle_at <= now:
+            self._guard(now, link, lambda: self._send(link, link.settle(now)))
+            self._drain(now, link)
+        if isinstance(link, Sender):
+            if link.flush_at is not None and link.flush_at <= now:
+                self._flush(now, link)
+        elif (peer := self._peer_of.get(session.connection)) is not None:
+            peer.last_heard = session.heard_at
+            if now - session.opened_at >= self.settings.backoff_max:
+                peer.attempts = 0
+
+    def _guard(self, now: float, link: Receiver | Sender | None, action: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a step; an error ends the connection that it concerns, or the node when the store has failed."""
+        try:
+            return action(*arguments)
+        except EverwriteError as error:
+            cause, message = cause_of(error), str(error)
+            if cause is None:
+                if not isinstance(error, StorageError):
+                    raise
+                self._failed = True
+                self._effects.append(Fail(error))
+                return None
+        if link is None:
+            self._log(logging.ERROR, cause, message)
+        else:
+            self._refuse(now, link, cause, message)
+        return None
+
+    def _refuse(self, now: float, link: Receiver | Sender, cause: str, message: str, *, quiet: bool = False) -> None:
+        """End a connection, tell the peer why, count it, log it once a peer and cause."""
+        session = link.session
+        peer = self._peer_of.get(session.connection)
+        if peer is None:
+            peer = self.peers.of_stranger(session.identity)
+        if quiet:
+            peer.errors[cause] += 1
+        else:
+            self._note(now, peer, cause, message)
+        if isinstance(link, Receiver) and cause != "timeout":
+            peer.retry_soon = False
+        self._part(now, link, cause, message)
+
+    def _part(self, now: float, link: Receiver | Sender, cause: str, message: str) -> None:
+        self._send(link, [link.session.encode(Goodbye(cause, message[:1000]))])
+        self._effects.append(Close(link.session.connection, message))
+        self._drop(now, link)
+
+    def _drop(self, now: float, link: Receiver | Sender) -> None:
+        """Forget a connection and, if this node dialled it, plan the next dial."""
+        self._stirred = True
+        connection = link.session.connection
+        self.filling.link_lost(now, link)
+        self.watching.link_lost(link)
+        self._relays.link_lost(connection)
+        del self._links[connection]
+        peer = self._peer_of.pop(connection, None)
+        self.forwards.link_lost(connection)
+        if isinstance(link, Sender):
+            if peer is not None and peer.sender is link:
+                peer.retire_sender(self._local_changes())
+            else:
+                link.close()
+        elif peer is not None and peer.receiver is link:
+            self.region.link_lost(now, link)
+            peer.last_heard = link.session.heard_at
+            peer.retire_receiver()
+            self._dialler.schedule(now, peer)
+
+    def _note(self, now: float, peer: Peer, cause: str, message: str) -> None:
+        if peer.note_error(cause, message, now, self.settings.log_repeat_interval):
+            self._log(logging.WARNING, cause, message, peer=str(peer), count=peer.errors[cause])
+
+    def _log(self, level: int, event: str, message: str, **fields: Any) -> None:
+        self._effects.append(Log(level, event, message, fields))
+
+    # -- the end of every event -------------------------------------------------------------------
+
+    def _finish(self, now: float, *, stirred: bool = True) -> list[Effect]:
+        self._stirred |= stirred
+        while not self._failed:
+            if self._guard(now, None, self.filling.note_changes, now):
+                self._tell_complete(now)
+            if not self._guard(now, None, self.membership.note_changes, now):
+                break
+            self._stirred = True
+            self.region.set_members(now, self.membership.members())
+            self._dialler.arrange(now)
+        if self._committing is None and not self._failed:
+            marks = {n: one.progress for n, one in self._links.items() if isinstance(one, Receiver) and one.uncommitted}
+            if marks or self.region.uncommitted or self.filling.reconciliations.uncommitted:
+                self.region.uncommitted = self.filling.reconciliations.uncommitted = False
+                self._committing = (dict(self._store.applied), marks)
+                self._effects.append(Persist())
+        self.region.note_changes(now)
+        self.watching.note_changes(now)
+        if self._gateways.look(stirred=self._stirred):
+            self._stirred = True
+            self._dialler.arrange(now)
+            tells = self._gateways.tells_anew()
+            for link in list(self._links.values()):
+                if link.session.hello is not None and self._arrange_link(now, link) and tells:
+                    self._heartbeat(now, link)
+        at = None if self._stopping or self._failed else self._timers.next_time(now, stirred=self._stirred)
+        self._stirred = False
+        if at != self._timer_at:
+            self._timer_at = at
+            self._effects.append(SetTimer(at))
+        effects, self._effects = self._effects, []
+        return effects

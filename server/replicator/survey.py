@@ -1,0 +1,91 @@
+"""How a node's applied vector comes to tell again what it holds, after partitions came by other means than logs.
+
+Sans-I/O; bootstrap.py drives it. A vector passes over what streams left out, and a fill asks as many replicas as it
+takes to have all that was acknowledged: what was not may be missing. So once nothing moves any more, the node
+reconciles what it holds, thoroughly, with every node of every region that holds any of it: whatever lies behind its
+vector and is anywhere at all is here after that. And so is all that there is of origins that nobody writes as any more:
+of their logs others may have got more, which nobody is going to send.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from everwrite.server.peers.membership import Membership
+from everwrite.server.peers.peer import Peer
+from everwrite.server.peers.replicated_store import ReplicatedStore
+from everwrite.server.placement.ring import Ring
+
+__all__ = ["Survey"]
+
+
+class Survey:
+    """See the module.
+
+    `patched`: whether something was filled since the last survey. `claims`: once everybody was asked, what may be taken
+    for applied. `patience`: seconds for which logs may yet bring what others have more.
+
+    Invariant: what is due with a node is what it has yet to be asked about since the rings are as they are.
+    """
+
+    def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
+        self.patched = False
+        self.claims: Mapping[int, int] = {}
+        self._store = store
+        self._membership = membership
+        self._patience = patience
+        self._behind_since: float | None = None
+        self._rings: Mapping[str, Ring] | None = None
+        self._due: dict[tuple[str, str], set[int]] = {}
+
+    def look(self, now: float, *, restricted: bool, filled: bool) -> bool:
+        """Begin, go on or give up, as the rings say; whether everybody was asked.
+
+        `restricted`: streams have carried less than everything; `filled`: this node has what it holds by its ring, and
+        nothing else.
+        """
+        membership, rings = self._membership, self._membership.rings()
+        # Where each holds everything, neighbours relay what others have more.
+        needed = self.patched or (self._lags(now) if membership.anywhere_sharded else restricted)
+        if not (needed and filled and membership.stores and membership.quiet()):
+            self._rings, self._due = None, {}
+        elif self._rings != rings:
+            own, holdings = membership.identity, membership.holdings()
+            nodes = {(region, name): ring for region, ring in rings.items() for name in ring.data_nodes()}
+            del nodes[own.region, own.node]
+            due = {node: set(holdings & ring.holdings(node[1])) for node, ring in nodes.items()}
+            there = {(peer.region, str(peer.node)) for peer in membership.peers if peer.receiver and peer.origin}
+            if not nodes.keys() <= there:
+                # Who isn't connected may write as an origin that this node knows from others only.
+                membership.unmet = frozenset(nodes)
+                return False
+            self._rings, self._due, self.claims = rings, due, self.left_behind()
+        membership.unmet = frozenset(node for node, due in self._due.items() if due)
+        return self._rings is not None and not membership.unmet
+
+    def _lags(self, now: float) -> bool:
+        if not self.left_behind():
+            self._behind_since = None
+            return False
+        if self._behind_since is None:
+            self._behind_since = now
+        return self._behind_since + self._patience <= now
+
+    def left_behind(self) -> dict[int, int]:
+        """Of origins that nobody writes as any more, as far as is known: how much more than this node others have."""
+        peers, applied = self._membership.peers, self._store.applied
+        writing = {self._store.origin, *(peer.origin for peer in peers)}
+        more: dict[int, int] = {}
+        for peer in peers:
+            for origin, timestamp in peer.acked.items():
+                if origin not in writing and timestamp > max(applied.get(origin, 0), more.get(origin, 0)):
+                    more[origin] = timestamp
+        return more
+
+    def due(self, peer: Peer) -> set[int]:
+        """What is to be compared with a node."""
+        return self._due.get((peer.region, str(peer.node)), set())
+
+    def met(self, peer: Peer, partitions: frozenset[int]) -> None:
+        """These were."""
+        self.due(peer).difference_update(partitions)

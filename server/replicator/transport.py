@@ -1,0 +1,500 @@
+"""The trio shell of replication: dials, TLS, bytes, timers. What they mean is decided in replication.py.
+
+Invariants:
+- Nothing that a connection does ends the node: each one's errors end that connection.
+- No peer reaches the replicator before its certificate was verified and names it.
+- Each connection buffers a bounded amount: while its outbox is full nothing is read from it, and what is
+  sent unasked is bounded by the replicator's window.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import ssl
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+import trio
+
+from everwrite.errors import PeerError, StorageError
+from everwrite.server.conf.certs import peer_identity
+from everwrite.server.peers.effects import (
+    Answered,
+    CachesChanged,
+    Close,
+    Dial,
+    Effect,
+    Fail,
+    ForwardAnswered,
+    ForwardLost,
+    ForwardReceived,
+    KeysChanged,
+    Log,
+    Persist,
+    RegionChanged,
+    Resolve,
+    Resume,
+    RingChanged,
+    SendFrame,
+    SetTimer,
+)
+from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.protocol import Identity
+from everwrite.server.placement import driver
+from everwrite.server.placement.plan import Change
+from everwrite.server.replicator.connection import CLOSE_SECONDS, CONNECTION_ERRORS, PeerConnection
+from everwrite.server.replicator.replication import Replicator
+from everwrite.server.util.addresses import split_address
+from everwrite.server.util.tls_socket import TlsSocket
+
+__all__ = ["Transport"]
+
+logger = logging.getLogger("everwrite.replication")
+
+READ_BYTES: Final = 64 << 10
+# What one connection may take of a turn of the loop. A single message in each would be too little where others take
+# long: requests would wait for answers that are there.
+TURN_SECONDS: Final = 0.005
+HANDSHAKES_MAX: Final = 64
+HANDSHAKE_SECONDS: Final = 10.0
+TLS_LOG_SECONDS: Final = 600.0
+
+
+class Transport:
+    """Runs a `Replicator`.
+
+    `commit` makes the store's log durable; it is called in a worker thread when `commit_blocks` (it
+    waits for the device), else in the loop. `on_resolve(token, regions)` gets the results of waits,
+    `on_answered(token, received)` those of questions, `on_region_changed` what is known of the region,
+    `on_ring_changed` its ring, `on_forward` requests that go from node to node, `on_cache` what a cache has to know.
+    `on_applied()` is called whenever the store may have applied more than before.
+    `run` raises `StorageError` when the store fails.
+    """
+
+    def __init__(
+        self,
+        replicator: Replicator,
+        *,
+        commit: Callable[[], None],
+        commit_blocks: bool,
+        server_context: ssl.SSLContext | None,
+        client_context: ssl.SSLContext | None,
+        on_resolve: Callable[[int, int], None],
+        on_answered: Callable[[int, int], None] = lambda token, received: None,
+        on_region_changed: Callable[[RegionChanged], None] = lambda changed: None,
+        on_ring_changed: Callable[[RingChanged], None] = lambda changed: None,
+        on_forward: Callable[[ForwardReceived | ForwardAnswered | ForwardLost], None] = lambda effect: None,
+        on_cache: Callable[[CachesChanged | KeysChanged], None] = lambda effect: None,
+        on_applied: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.replicator = replicator
+        self._commit = commit
+        self._commit_blocks = commit_blocks
+        self._server_context = server_context
+        self._client_context = client_context
+        self._on_resolve = on_resolve
+        self._on_answered = on_answered
+        self._on_region_changed = on_region_changed
+        self._on_ring_changed = on_ring_changed
+        self._on_forward = on_forward
+        self._on_cache = on_cache
+        self._on_applied = on_applied
+        self._connections: dict[int, PeerConnection] = {}
+        self._dials: dict[int, trio.CancelScope] = {}
+        self._handshakes = 0
+        self._counters: Counter[str] = Counter()
+        self._tls_logged_at = float("-inf")
+        self._nursery: trio.Nursery | None = None
+        # What is to be done: in this order, and the connections that frames were queued for.
+        self._effects: deque[Effect] = deque()
+        self._tell: deque[Callable[[], None]] = deque()
+        self._to_pump: dict[int, PeerConnection] = {}
+        self._to_persist = False
+        # Its own: the threads that all share may be taken, for minutes by names that no server resolves.
+        self._persist_limiter = trio.CapacityLimiter(1)
+        self._performing = False
+        self._timer_at: float | None = None
+        self._timer_armed: float | None = None  # what the timer's task waits for
+        self._timer_changed = trio.Event()
+        self._stopping = False
+        self._drained = trio.Event()
+        self._connection_ended = trio.Event()
+
+    # -- for the node -----------------------------------------------------------------------------
+
+    async def run(
+        self,
+        listeners: Sequence[trio.SocketListener],
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Replicate until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            self.perform(self.replicator.start(trio.current_time()))
+            nursery.start_soon(self._run_timer)
+            if listeners:
+                nursery.start_soon(partial(trio.serve_listeners, self._accept, list(listeners)))
+            task_status.started()
+
+    def local_write(self) -> None:
+        """The store has local changes that are committed."""
+        effects = self.replicator.local_write(trio.current_time())
+        if effects:
+            self.perform(effects)
+        else:
+            self._on_applied()
+
+    def wait(self, timestamp: int, count: int, seconds: float | None) -> int:
+        """Start to wait until `count` other regions hold this node's updates up to `timestamp`; the token.
+
+        `on_resolve` may be called before this returns, but not before the loop runs again.
+        """
+        now = trio.current_time()
+        token, effects = self.replicator.wait(now, timestamp, count, None if seconds is None else now + seconds)
+        self.perform(effects)
+        return token
+
+    def ask(self, question: bytes, answers: int, seconds: float, replicas: tuple[str, ...] | None = None) -> int:
+        """Ask `answers` other replicas of the region, of those named if any are, what they know more of some keys;
+        the token.
+
+        `on_answered` is called once, within `seconds`, but not before the loop runs again; see `Replicator.ask`.
+        """
+        now = trio.current_time()
+        token, effects = self.replicator.ask(now, question, answers, now + seconds, replicas)
+        nursery = self._nursery
+        assert nursery is not None, "run comes first"
+        for effect in effects:
+            # Who asks doesn't have its token yet.
+            if isinstance(effect, Answered):
+                nursery.start_soon(self._later, partial(self._on_answered, effect.token, effect.received))
+        self.perform([effect for effect in effects if not isinstance(effect, Answered)])
+        return token
+
+    def change_ring(self, change: Change) -> driver.Request:
+        """Have the ring of the region changed; see `Replicator.change_ring`."""
+        request, effects = self.replicator.change_ring(trio.current_time(), change)
+        self.perform(effects)
+        return request
+
+    def repair(self, *, dry_run: bool, thorough: bool) -> bool:
+        """Compare what this node holds with all others now; see `Repairs.start`."""
+        begun = self.replicator.filling.repair(dry_run=dry_run, thorough=thorough)
+        self.perform(self.replicator.timer(trio.current_time()))
+        return begun
+
+    def catch_up(self) -> bool:
+        """Have this node get what others have; see `Filling.catch_up`."""
+        begun = self.replicator.filling.catch_up()
+        self.perform(self.replicator.timer(trio.current_time()))
+        return begun
+
+    def prove(self, after: Mapping[int, int]) -> bool:
+        """Begin the comparisons of a proof; see `Filling.prove`."""
+        begun = self.replicator.filling.prove(after)
+        self.perform(self.replicator.timer(trio.current_time()))
+        return begun
+
+    def use_certificates(self, server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> None:
+        """Begin connections with these from now on; those that are there stay."""
+        self._server_context, self._client_context = server_context, client_context
+
+    def forward(self, node: str, forward: Forward) -> None:
+        """Send requests to a node of the region; `on_forward` gets what comes of them."""
+        self.perform(self.replicator.forwards.send(node, forward))
+
+    def tell_written(self, node: str, keys: bytes) -> None:
+        """Tell a node that caches of keys that were written through this one."""
+        self.perform(self.replicator.watching.tell(node, keys))
+
+    def answer(self, connection: int, number: int, replies: bytes, *, more: bool = False, refused: str = "") -> None:
+        """Answer requests that another node has forwarded."""
+        self.perform(self.replicator.forwards.answer(connection, number, replies, more=more, refused=refused))
+
+    def refuse(self, connection: int, reason: str) -> None:
+        """End a connection whose node has answered with what is no answer."""
+        self.perform(self.replicator.forwards.refuse(connection, reason))
+
+    async def stop(self, seconds: float) -> None:
+        """Give connected peers up to `seconds` to take what they lack, then say goodbye and close."""
+        self._stopping = True
+        if not self.replicator.drained():
+            with trio.move_on_after(seconds):
+                await self._drained.wait()
+        self.perform(self.replicator.stop(trio.current_time()))
+        for scope in self._dials.values():
+            scope.cancel()
+        with trio.move_on_after(CLOSE_SECONDS):
+            while self._connections:
+                self._connection_ended = trio.Event()
+                await self._connection_ended.wait()
+
+    def statistics(self) -> dict[str, int]:
+        """Counters of the shell: handshakes, refused clients, bytes that wait."""
+        return {
+            "handshakes": self._handshakes,
+            "outbox_bytes": sum(connection.outbox_bytes for connection in self._connections.values()),
+            "tls_failures": self._counters["tls_failures"],
+            "handshakes_refused": self._counters["handshakes_refused"],
+            "internal_errors": self._counters["internal_errors"],
+        }
+
+    # -- effects ----------------------------------------------------------------------------------
+
+    def perform(self, effects: Iterable[Effect]) -> None:
+        """Do what the replicator asks for; from within, what it asks for besides is done by the outer call."""
+        self._on_applied()
+        self._effects.extend(effects)
+        if self._performing:
+            return
+        self._performing = True
+        try:
+            while True:
+                while self._effects:
+                    self._do(self._effects.popleft())
+                # Frames first: others wait for them.
+                while self._to_pump:
+                    self._to_pump.popitem()[1].pump()
+                if self._to_persist:
+                    self._to_persist = False
+                    self._commit()
+                    self._effects.extend(self.replicator.persisted(trio.current_time()))
+                elif self._tell:
+                    self._tell.popleft()()
+                elif not self._effects:
+                    return
+        finally:
+            self._performing = False
+
+    def _do(self, effect: Effect) -> None:
+        nursery = self._nursery
+        assert nursery is not None, "run comes first"
+        match effect:
+            case SendFrame(number):
+                if (connection := self._connections.get(number)) is not None:
+                    connection.send(effect)
+                    self._to_pump[number] = connection
+            case SetTimer(at):
+                self._timer_at = at
+                # Each event moves it: to wake too early now and then costs less than a turn of the loop each time.
+                if at is not None and (self._timer_armed is None or at < self._timer_armed):
+                    self._timer_changed.set()
+            case Resume(number):
+                if (connection := self._connections.get(number)) is not None:
+                    connection.resume = True
+                    if connection.waits:
+                        # It was the timer that went on with what had come before.
+                        nursery.start_soon(self._resume, connection)
+            case Persist() if self._commit_blocks:
+                nursery.start_soon(self._persist)
+            case Persist():
+                self._to_persist = True
+            case Dial(number, address):
+                nursery.start_soon(self._dial, number, address)
+            case Close(number, _):
+                if (connection := self._connections.get(number)) is not None:
+                    connection.close()
+                elif (scope := self._dials.get(number)) is not None:
+                    scope.cancel()
+            case Resolve(token, regions):
+                # Not at once: who waits may not have its token yet.
+                nursery.start_soon(self._later, partial(self._on_resolve, token, regions))
+            case Answered(token, received):
+                self._tell.append(partial(self._on_answered, token, received))
+            case RegionChanged():
+                self._tell.append(partial(self._on_region_changed, effect))
+            case RingChanged():
+                self._tell.append(partial(self._on_ring_changed, effect))
+            case CachesChanged() | KeysChanged():
+                self._tell.append(partial(self._on_cache, effect))
+            case ForwardReceived() | ForwardAnswered() | ForwardLost():
+                self._tell.append(partial(self._on_forward, effect))
+            case Log(level, event, message, fields):
+                shown = "".join(f" {name}={value}" for name, value in fields.items())
+                logger.log(level, "%s: %s [event=%s%s]", event, message, event, shown)
+            case Fail(error):
+                nursery.start_soon(self._fail, error)
+
+    async def _later(self, tell: Callable[[], None]) -> None:
+        tell()
+
+    async def _fail(self, error: Exception) -> None:
+        raise error
+
+    async def _persist(self) -> None:
+        # More batches may arrive before the commit begins or while it waits; the next one covers them.
+        await trio.to_thread.run_sync(self._commit, limiter=self._persist_limiter)
+        self.perform(self.replicator.persisted(trio.current_time()))
+
+    async def _run_timer(self) -> None:
+        while True:
+            self._timer_changed = trio.Event()
+            self._timer_armed = self._timer_at
+            with trio.CancelScope() as waiting:
+                waiting.deadline = math.inf if self._timer_armed is None else self._timer_armed
+                await self._timer_changed.wait()
+            if self._timer_at is not None and self._timer_at <= trio.current_time():
+                self._timer_at = None
+                self.perform(self.replicator.timer(trio.current_time()))
+
+    # -- connections ------------------------------------------------------------------------------
+
+    async def _dial(self, number: int, address: str) -> None:
+        assert self._client_context is not None, "peers without certificates are refused in the configuration"
+        host, port = split_address(address)
+        tls: TlsSocket | None = None
+        identity: Identity | None = None
+        reason = "cancelled"
+        with trio.CancelScope() as scope:
+            self._dials[number] = scope
+            try:
+                tls = TlsSocket(await trio.open_tcp_stream(host, port), self._client_context)
+                identity = await self._identify(tls)
+            except (*CONNECTION_ERRORS, PeerError) as error:
+                reason = _reason(error)
+        self._dials.pop(number, None)
+        now = trio.current_time()
+        if tls is not None and identity is not None and not scope.cancelled_caught:
+            await self._run_connection(number, tls, lambda: self.replicator.dialled(now, number, identity))
+            return
+        if tls is not None:
+            tls.close()
+        self.perform(self.replicator.dial_failed(now, number, reason))
+
+    async def _accept(self, tcp: trio.SocketStream) -> None:
+        assert self._server_context is not None, "no listener without certificates"
+        if self._handshakes >= HANDSHAKES_MAX:
+            # Who hasn't shown a certificate gets only so much memory, all together.
+            self._counters["handshakes_refused"] += 1
+            await trio.aclose_forcefully(tcp)
+            return
+        tls = TlsSocket(tcp, self._server_context, server_side=True)
+        self._handshakes += 1
+        try:
+            with trio.fail_after(HANDSHAKE_SECONDS):
+                identity = await self._identify(tls)
+        except (*CONNECTION_ERRORS, trio.TooSlowError, PeerError) as error:
+            self._note_refused(tls, error)
+            tls.close()
+            return
+        except BaseException:  # cancelled
+            tls.close()
+            raise
+        finally:
+            self._handshakes -= 1
+        number, effects = self.replicator.accepted(trio.current_time(), identity)
+        await self._run_connection(number, tls, lambda: effects)
+
+    async def _identify(self, tls: TlsSocket) -> Identity:
+        await tls.handshake()
+        return Identity(*peer_identity(tls))
+
+    def _note_refused(self, tls: TlsSocket, error: BaseException) -> None:
+        self._counters["tls_failures"] += 1
+        now = trio.current_time()
+        if now - self._tls_logged_at >= TLS_LOG_SECONDS:
+            self._tls_logged_at = now
+            try:
+                address = str(tls.getpeername()[0])
+            except OSError:
+                address = "an address that is gone"
+            logger.warning(
+                "tls: refused a connection from %s on the peer port: %s [event=tls count=%d]",
+                address,
+                _reason(error),
+                self._counters["tls_failures"],
+            )
+
+    async def _run_connection(self, number: int, tls: TlsSocket, begin: Callable[[], list[Effect]]) -> None:
+        """Move bytes both ways until either side ends it."""
+        connection = PeerConnection(number, tls, lambda: self.replicator.taken(trio.current_time(), number))
+        self._connections[number] = connection
+        reasons: list[str] = []
+        try:
+            self.perform(begin())
+            with connection.scope:
+                async with trio.open_nursery() as nursery:
+                    for part in (partial(self._read, connection), connection.write):
+                        nursery.start_soon(self._run_part, part, connection, nursery.cancel_scope, reasons)
+        finally:
+            del self._connections[number]
+            self._connection_ended.set()
+            tls.close()
+        reason = reasons[0] if reasons else "closed"
+        self.perform(self.replicator.disconnected(trio.current_time(), number, reason))
+
+    async def _run_part(
+        self,
+        part: Callable[[], Awaitable[str]],
+        connection: PeerConnection,
+        scope: trio.CancelScope,
+        reasons: list[str],
+    ) -> None:
+        try:
+            reasons.append(await part())
+        except StorageError:
+            raise  # an OSError, but the store's: the node has to end
+        except (*CONNECTION_ERRORS, trio.TooSlowError) as error:
+            reasons.append(_reason(error))
+        except Exception:
+            # A defect, reached by what a peer sent: it must not be a way to end the node.
+            self._counters["internal_errors"] += 1
+            logger.exception("internal: connection %d failed and was closed [event=internal]", connection.number)
+            reasons.append("an internal error of this node; its log says more")
+        scope.cancel()
+
+    async def _read(self, connection: PeerConnection) -> str:
+        pause_at = trio.current_time() + TURN_SECONDS
+        while True:
+            data = connection.tls.read_now(READ_BYTES)
+            if data == b"":
+                return "the peer has closed it"
+            if data:
+                self.perform(self.replicator.received(trio.current_time(), connection.number, data))
+                while connection.resume:
+                    connection.resume = False
+                    await connection.room()
+                    pause_at = await self._pause(pause_at)
+                    self.perform(self.replicator.resume(trio.current_time(), connection.number))
+                if self._stopping and self.replicator.drained():
+                    self._drained.set()
+                await connection.room()
+            # Others get their turn; while nothing more has come that is what waiting for it does.
+            if data and connection.tls.buffered:
+                pause_at = await self._pause(pause_at)
+            else:
+                connection.waits = True
+                try:
+                    await connection.tls.readable()
+                finally:
+                    connection.waits = False
+                pause_at = trio.current_time() + TURN_SECONDS
+
+    async def _resume(self, connection: PeerConnection) -> None:
+        # While its outbox is full the rest waits for what comes next from the peer.
+        if connection.resume and not connection.full and self._connections.get(connection.number) is connection:
+            connection.resume = False
+            self.perform(self.replicator.resume(trio.current_time(), connection.number))
+
+    async def _pause(self, at: float) -> float:
+        """Let others run if it is time; when to do so next."""
+        if trio.current_time() < at:
+            return at
+        await trio.lowlevel.checkpoint()
+        return trio.current_time() + TURN_SECONDS
+
+
+def _reason(error: BaseException) -> str:
+    """What to tell people of an error: trio wraps the one that says something."""
+    if isinstance(error, trio.TooSlowError):
+        return "too slow"
+    cause = error.__cause__
+    if isinstance(error, trio.BrokenResourceError) and cause is not None:
+        error = cause
+    if isinstance(error, ssl.SSLError) and error.reason:
+        return f"TLS: {error.reason.lower().replace('_', ' ')}"
+    return str(error) or type(error).__name__

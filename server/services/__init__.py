@@ -1,0 +1,1 @@
+"""Causal sessions, home regions, conflict handling and multi-node commands."""

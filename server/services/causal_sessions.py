@@ -1,0 +1,444 @@
+"""Sessions: requests that see what their client has read and written before, at whatever node that was.
+
+A session is a token (tokens.py) that its requests carry. The node that runs one first waits until it has applied all
+that the token names, and afterwards the token names what the request has seen, too: the contexts of its keys. So a
+session reads its own writes, never goes back behind what it has read, and its writes follow what it has read.
+
+Of Redis connections that have a token, or ask for a level of regions, all commands with keys come here, one at a time.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import msgspec
+import trio
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.tokens import lack_of, positions_in
+from everwrite.errors import (
+    Behind,
+    EverwriteError,
+    ReadTimeout,
+    Stale,
+    TooLargeError,
+    Unavailable,
+    WriteTimeout,
+)
+from everwrite.replica.read_repair import seen_by_writers, write_after
+from everwrite.server.peers.expulsions import is_over
+from everwrite.server.peers.request_kinds import SESSION
+from everwrite.server.placement.ring import Ring
+from everwrite.server.quorum.admission_queue import BUSY
+from everwrite.server.quorum.keyed_calls import ask_for_key, error_reply, no_answer
+from everwrite.server.quorum.remote import request_of
+from everwrite.server.quorum.serial import TIMESTAMP_MAX, refusal_of
+from everwrite.server.redis.commands import TABLE, keys_of
+from everwrite.server.redis.resp import Error, encode
+from everwrite.server.services.fetches import Fetches
+from everwrite.server.services.scatter import failure_of
+from everwrite.server.util.consistency import Level
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.quorum.coordinator import Coordination
+    from everwrite.server.quorum.remote import Remote
+    from everwrite.server.reactor.client import Client
+    from everwrite.server.reactor.frontend import Frontend
+    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.services.homes import Homes
+    from everwrite.server.services.watermarks import Watermarks
+
+__all__ = ["Sessions"]
+
+logger = logging.getLogger("everwrite.sessions")
+
+# Of the time that another node gives, what is waited for: what is missing then has to be told in time.
+WAITED_PART: Final = 0.9
+# After how long a read no longer waits for the logs alone.
+FETCH_AFTER_SECONDS: Final = 0.02
+# What a command that has used up its time waiting for its turn is still given: none at all would mean as long as any.
+SECONDS_MIN: Final = 0.001
+
+T = TypeVar("T")
+# Carries out a command within so many seconds; its reply.
+_Run = Callable[[float], Awaitable[bytes]]
+_BY_NAME: Final = {info.name.encode(): info for info in TABLE}
+
+
+class _Asked(msgspec.Struct, array_like=True, frozen=True):
+    """A command, for the node that answers for its keys; `positions` is its session's token, None without a session."""
+
+    words: list[bytes]
+    level: int
+    protocol: int
+    positions: dict[int, int] | None
+    within_ms: int = 0
+    # Of one at SERIAL that another node has passed on: the timestamp from which on it isn't done; 0: none.
+    until: int = 0
+    # Of one that another region carries out: what that is to tell more of its keys than this covers.
+    question: bytes = b""
+
+
+class _Answer(msgspec.Struct, array_like=True, frozen=True):
+    """Its reply, what the session has seen by then, and the node that has run it, if any."""
+
+    reply: bytes
+    positions: dict[int, int]
+    node: str = ""
+    states: list[bytes] = []
+
+
+class Sessions:
+    """See the module. `take_apart` divides a command about keys of several nodes and puts the replies together.
+
+    `ahead(origin, held)`: whether a peer has more of an origin's log than that. `holders`: see `Fetches`.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        frontend: Frontend,
+        coordination: Coordination,
+        remote: Remote,
+        *,
+        take_apart: Callable[[list[bytes]], tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]],
+        timeout_seconds: float,
+        arrivals: Arrivals,
+        watermarks: Watermarks,
+        regions: Callable[[], Mapping[str, Sequence[str]]] = dict,
+        rings: Callable[[], Mapping[str, Ring]] = dict,
+        ahead: Callable[[int, int], bool] = lambda origin, held: False,
+        holders: Callable[[Mapping[int, int]], Iterable[str]] = lambda positions: (),
+        homes: Homes | None = None,
+    ) -> None:
+        self._homes = homes
+        self._arrivals = arrivals
+        self._watermarks = watermarks
+        self._store = store
+        self._frontend = frontend
+        self._coordination = coordination
+        self._remote = remote
+        self._take_apart = take_apart
+        self._timeout_seconds = timeout_seconds
+        self._nursery: trio.Nursery | None = None
+        self._rings = rings
+        self._ahead = ahead
+        self._fetches = Fetches(
+            store, coordination, remote, regions=regions, holders=holders, timeout_seconds=timeout_seconds
+        )
+        self.held_by = self._fetches.held_by
+        remote.servers[SESSION] = self._serve
+        if homes is not None:
+            homes.carriers[SESSION] = self._serve_region
+
+    async def run(self) -> None:
+        """Carry out what sessions ask, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await self._fetches.run()
+
+    # -- positions --------------------------------------------------------------------------------
+
+    async def reach(self, positions: Mapping[int, int], seconds: float | None = None) -> float:
+        """Wait until this node has applied all of them. Raises `Behind`; else how many seconds are left."""
+        return await self._in_time(partial(self._arrivals.reach, positions), positions, seconds)
+
+    async def reach_for(
+        self, positions: Mapping[int, int], keys: Sequence[bytes], seconds: float | None = None
+    ) -> float:
+        """As `reach`, for a read: what the logs don't bring soon of these keys is fetched from whoever has it."""
+        return await self._in_time(partial(self._bring, positions, keys), positions, seconds)
+
+    async def _bring(self, positions: Mapping[int, int], keys: Sequence[bytes]) -> None:
+        with trio.move_on_after(FETCH_AFTER_SECONDS):
+            await self._arrivals.reach(positions)
+            return
+        await _first(partial(self._arrivals.reach, positions), partial(self._fetches.fetch, keys, positions))
+
+    async def _in_time(
+        self, arrive: Callable[[], Awaitable[None]], positions: Mapping[int, int], seconds: float | None
+    ) -> float:
+        deadline = trio.current_time() + (self._timeout_seconds if seconds is None else seconds)
+        with trio.move_on_at(deadline):
+            await arrive()
+            return max(0.0, deadline - trio.current_time())
+        lack = lack_of(self._store.applied, positions)
+        if lack is None:  # it has come in the same moment
+            return 0.0
+        raise Behind(
+            "this node lacks what the session has seen; nothing was done: try again, or ask another node; if none ever "
+            "has it, it was lost with the node that wrote it, unacknowledged: begin a new session "
+            f"(origin {lack.origin:016x}, wanted {lack.wanted}, held {lack.held})",
+            origin=lack.origin, wanted=lack.wanted, held=lack.held,
+        )  # fmt: skip
+
+    def seen(self, positions: Mapping[int, int], keys: Iterable[bytes]) -> dict[int, int]:
+        """These positions, all that this node's states of some keys include, and what their writers had seen."""
+        keys, applied, rings = list(keys), self._store.applied, self._rings()
+        followed = {
+            origin: timestamp
+            for origin, timestamp in seen_by_writers(self._store, keys).items()
+            if (held := applied.get(origin, 0)) >= timestamp
+            or self._ahead(origin, held)
+            or not is_over(self._store, origin, rings)
+        }
+        return merge(positions, positions_in(self._store.question(keys)), followed)
+
+    def write_after(self, positions: Mapping[int, int], keys: Sequence[bytes], *, creates: bool = True) -> None:
+        """What is written of these keys next comes after these positions, for whoever reads it and wherever.
+
+        `creates`: whether it may write a key that isn't there.
+        """
+        if positions:
+            keys = [key for key in keys if creates or key in self._store]
+            write_after(self._store, keys, positions)
+
+    def home_of(self, words: Sequence[bytes]) -> str | None:
+        """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
+        return self._homes.home_of_all(keys_of(words)) if self._homes is not None and _writes(words) else None
+
+    # -- Redis ------------------------------------------------------------------------------------
+
+    def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
+        """Begin a command of a connection, at its level or another one; it is owed the reply from now on."""
+        # What was said of this command alone is over with it, whatever becomes of it.
+        seconds = client.take_patience(self._timeout_seconds)
+        if args:
+            client.use_bypass()
+        if self._nursery is None:
+            self._frontend.reply(client.id, encode(Error("LOADING this node is starting; nothing was done")))
+            return
+        run: _Run
+        if args:
+            run = partial(self._reply_to, client, args, level, within_ms)
+        else:
+            run = partial(self._tell_ages, client, within_ms)
+        # One that another node has passed on doesn't wait here for those that may wait for it.
+        if args and client.descriptor >= 0:
+            if self._coordination.gate.turns_away(keys_of(args)):
+                self._frontend.reply(client.id, encode(Error(f"OVERLOADED {BUSY}")))
+                return
+            run = partial(self._reply_in_turn, client, keys_of(args), run)
+        self._nursery.start_soon(self._answer, client.id, args[:1], run, seconds)
+
+    async def _answer(self, number: int, name: list[bytes], run: _Run, seconds: float) -> None:
+        try:
+            reply = await run(seconds)
+        except Exception:
+            logger.exception("command %s of a session failed [event=internal]", name)
+            reply = encode(Error("ERR internal error: see the node's log"))
+        self._frontend.reply(number, reply)
+
+    async def _reply_in_turn(self, client: Client, keys: list[bytes], run: _Run, seconds: float) -> bytes:
+        gate, came = self._coordination.gate, trio.current_time()
+        if why := await gate.enter(keys, seconds, lambda: client.closed):
+            return encode(Error(f"OVERLOADED {why}"))
+        try:
+            return await run(max(SECONDS_MIN, seconds - (trio.current_time() - came)))
+        finally:
+            gate.leave()
+
+    async def within(self, milliseconds: int) -> dict[str, float]:
+        """Wait until what is here of other regions isn't older; the ages by region, in seconds. Raises `Stale`."""
+        return await self._watermarks.reach(milliseconds / 1000, self._timeout_seconds)
+
+    async def _tell_ages(self, client: Client, within_ms: int, seconds: float) -> bytes:
+        protocol = client.protocol
+        try:
+            ages = await self._watermarks.reach(within_ms / 1000, seconds)
+        except EverwriteError as error:
+            return error_reply(error)
+        return encode({region: round(age * 1000) for region, age in ages.items()}, protocol)
+
+    async def _reply_to(
+        self, client: Client, args: list[bytes], level: Level | None, within_ms: int, seconds: float
+    ) -> bytes:
+        protocol = client.protocol
+        level = Level(level or client.across or client.level or self._frontend.level_of_keys(keys_of(args)))
+        if level is Level.SERIAL and (refusal := refusal_of(args, keys_of(args))) is not None:
+            return refusal
+        parts, put_together = self._parts(args)
+        answers = await _together(
+            [
+                partial(self._run_part, _Asked(part, level, protocol, client.positions, within_ms), seconds)
+                for part in parts
+            ]
+        )
+        if _writes(args):
+            client.wrote_at |= self._coordination.mask_of(answer.node for answer in answers)
+        failure = failure_of([answer.reply for answer in answers], writes=_writes(args))
+        if client.positions is not None:
+            client.positions = merge(client.positions, *(answer.positions for answer in answers))
+        return put_together([answer.reply for answer in answers]) if failure is None else failure
+
+    def _parts(self, args: list[bytes]) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
+        keys = keys_of(args)
+        homes = {self._homes.home_of(key) for key in keys} if self._homes is not None and _writes(args) else {None}
+        if len(keys) < 2 or (len(set(self._frontend.targets(keys))) < 2 and len(homes) < 2):
+            return [args], lambda replies: replies[0]
+        return self._take_apart(args)
+
+    async def _run_part(self, asked: _Asked, seconds: float) -> _Answer:
+        keys = keys_of(asked.words)
+        try:
+            if all(self._frontend.quorums.serves(key) for key in keys):
+                answer = await self._carry_out(asked, seconds)
+                if answer is not None:
+                    return answer
+            data = await ask_for_key(
+                self._coordination,
+                self._remote,
+                keys[0],
+                SESSION,
+                msgspec.msgpack.encode(self._bounded(asked, seconds)),
+                writes=_writes(asked.words),
+                seconds=seconds,
+            )
+        except EverwriteError as error:
+            return _Answer(error_reply(error), {})
+        finally:
+            # Of the first key `ask_for_key` has told.
+            for key in keys[1:] if _writes(asked.words) else ():
+                self._coordination.wrote(key)
+        return msgspec.msgpack.decode(data, type=_Answer)
+
+    def _bounded(self, asked: _Asked, seconds: float) -> _Asked:
+        """What another node is to carry out: at SERIAL not after this one has given it up."""
+        serial = self._coordination.serial
+        if asked.level != Level.SERIAL or serial is None:
+            return asked
+        return msgspec.structs.replace(asked, until=serial.until(seconds))
+
+    async def _serve(self, payload: bytes, seconds: float) -> bytes:
+        """Carry out a command of another node's client. Raises `Unavailable` when this node doesn't answer for it."""
+        asked = msgspec.msgpack.decode(payload, type=_Asked)
+        try:
+            answer = await self._carry_out(asked, seconds * WAITED_PART)
+        except (Behind, ReadTimeout, Stale, TooLargeError, Unavailable, WriteTimeout) as error:
+            answer = _Answer(error_reply(error), {})
+        if answer is None:
+            raise Unavailable("this node doesn't answer for the key", required=1, alive=0)
+        return msgspec.msgpack.encode(answer)
+
+    async def _carry_out(self, asked: _Asked, seconds: float) -> _Answer | None:
+        """Run a command here, once what its session has seen is here. None: it wasn't run, as it isn't served here."""
+        keys = keys_of(asked.words)
+        if not all(self._frontend.quorums.serves(key) for key in keys):
+            return None
+        if self._homes is not None and self.home_of(asked.words) is not None:
+            return await self._carry_out_at_home(asked, keys, seconds)
+        if asked.positions is None:
+            left = seconds
+        elif _writes(asked.words):
+            left = await self.reach(asked.positions, seconds)
+            self.write_after(asked.positions, keys, creates=_creates(asked.words))
+        else:
+            left = await self.reach_for(asked.positions, keys, seconds)
+        if asked.within_ms:
+            begun = trio.current_time()
+            await self._watermarks.reach(asked.within_ms / 1000, left)
+            left = max(0.0, left - (trio.current_time() - begun))
+        reply = await self._run(asked, keys, left)
+        if reply is None:
+            return None
+        if not reply:
+            raise no_answer(writes=_writes(asked.words))
+        # What failed isn't seen: the session must not wait for what may never become of it.
+        told = asked.positions is not None and not reply.startswith(b"-")
+        seen = self.seen(asked.positions or {}, keys) if told else {}
+        states = self._homes.beyond(asked.question) if self._homes is not None else []
+        return _Answer(reply, seen, self._coordination.node, states)
+
+    async def _carry_out_at_home(self, asked: _Asked, keys: list[bytes], seconds: float) -> _Answer:
+        """Have another region run a command, and show here what it has written there."""
+        assert self._homes is not None, "there is a home"
+        deadline, level = trio.current_time() + seconds, Level(asked.level)
+        asked = msgspec.structs.replace(self._bounded(asked, seconds), question=self._homes.question(keys))
+        data = await self._homes.write(keys, SESSION, msgspec.msgpack.encode(asked), level, seconds)
+        answer = msgspec.msgpack.decode(data, type=_Answer)
+        # What has failed there is told as it is: nothing of it has to show here.
+        level = Level.ONE if answer.reply.startswith(b"-") else level
+        await self._homes.show(keys, answer.states, level, deadline - trio.current_time())
+        return answer
+
+    async def _serve_region(self, payload: bytes, seconds: float) -> bytes:
+        """Carry out another region's command, at whichever nodes of this one answer for its keys."""
+        asked = msgspec.msgpack.decode(payload, type=_Asked)
+        parts, put_together = self._parts(asked.words)
+        answers = await _together(
+            [partial(self._run_part, msgspec.structs.replace(asked, words=part), seconds) for part in parts]
+        )
+        replies = [answer.reply for answer in answers]
+        failure = failure_of(replies, writes=True)
+        return msgspec.msgpack.encode(
+            _Answer(
+                put_together(replies) if failure is None else failure,
+                merge(*(answer.positions for answer in answers)),
+                states=[state for answer in answers for state in answer.states],
+            )
+        )
+
+    async def _run(self, asked: _Asked, keys: list[bytes], seconds: float) -> bytes | None:
+        """Run a command at its level; see `Remote.run_here`."""
+        run = partial(self._remote.run_here, request_of(asked.words))
+        across, level = self._coordination.across, Level(asked.level)
+        if level is Level.SERIAL and self._coordination.serial is not None:
+            until = asked.until or TIMESTAMP_MAX
+            return await self._coordination.serial.operate(asked.words, seconds, asked.protocol, until=until)
+        if not level.of_regions or across is None:
+            return await run(level.within_region, asked.protocol, seconds)
+        return await across.run(
+            keys,
+            seconds,
+            lambda level, seconds: run(level, asked.protocol, seconds),
+            writes=_writes(asked.words),
+            overwrites=_overwrites(asked.words),
+        )
+
+
+def _writes(words: Sequence[bytes]) -> bool:
+    return "write" in _BY_NAME[words[0].lower()].flags
+
+
+def _creates(words: Sequence[bytes]) -> bool:
+    """Whether a write may bring about a key that isn't there: what only takes away needs no memory."""
+    return "denyoom" in _BY_NAME[words[0].lower()].flags
+
+
+def _overwrites(words: Sequence[bytes]) -> dict[bytes, bytes] | None:
+    """What a command writes that does the same, and answers the same, whatever its keys hold; None of any other."""
+    name, options = words[0].lower(), {word.lower() for word in words[3:]}
+    if name == b"mset":
+        return dict(zip(words[1::2], words[2::2], strict=False))
+    return (
+        {words[1]: words[2]} if name == b"set" and not options & {b"nx", b"xx", b"ifeq", b"get", b"keepttl"} else None
+    )
+
+
+async def _first(*waits: Callable[[], Awaitable[None]]) -> None:
+    """Return once one of several waits is over."""
+    async with trio.open_nursery() as nursery:
+
+        async def wait(each: Callable[[], Awaitable[None]]) -> None:
+            await each()
+            nursery.cancel_scope.cancel()
+
+        for each in waits:
+            nursery.start_soon(wait, each)
+
+
+async def _together(calls: Sequence[Callable[[], Awaitable[T]]]) -> list[T]:
+    """The results of several calls, in their order."""
+    results: dict[int, T] = {}
+
+    async def run(number: int, call: Callable[[], Awaitable[T]]) -> None:
+        results[number] = await call()
+
+    async with trio.open_nursery() as nursery:
+        for number, call in enumerate(calls):
+            nursery.start_soon(run, number, call)
+    return [results[number] for number in range(len(calls))]

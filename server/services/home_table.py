@@ -1,0 +1,156 @@
+"""Which region is the home of which keys, as one node knows it: by the configuration, and by moves since then.
+
+A move has an *epoch*, a timestamp above all that were given before, and the higher one counts. It is told twice: first
+without a *cut*, from when on no region takes writes of these keys; then, when every node has heard of it, with how far
+all had come by then. The new home takes writes once it has applied as much. So at no time two regions do, whoever else
+moves the same keys meanwhile, and the new one begins with all that the old one has written.
+
+A region that is drained writes nothing any more: what its clients write goes to another region, whatever the key.
+
+Each node keeps what it was told in its own entries of the log, so that it counts after a restart, and whoever missed it
+gets it that way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from everwrite.crdt.buckets import Buckets
+from everwrite.crdt.tokens import lack_of
+from everwrite.errors import Unavailable
+from everwrite.server.peers.replicated_store import ReplicatedStore
+
+__all__ = ["ARRIVING", "HERE", "HomeTable", "Move"]
+
+_ENTRIES: Final = b"home/"
+_DRAINS: Final = b"drain/"
+# The numbers of homes: this region, or no home at all; this one, but not yet; others follow.
+HERE: Final = 1
+ARRIVING: Final = 2
+
+
+class Move(msgspec.Struct, array_like=True, frozen=True):
+    """The home of the keys that begin with `prefix` is `region`, once `cut` is applied.
+
+    An empty region: they have none; None: that of the next shorter prefix. `by`: the store whose node moves it, since
+    two may do so in the same moment. `drained`: a region; then this is about what its clients write alone, the prefix
+    is empty, and with `region` None it is as others again.
+    """
+
+    prefix: bytes
+    epoch: int
+    by: int
+    region: str | None
+    cut: dict[int, int] | None = None
+    drained: str = ""
+
+    @property
+    def order(self) -> tuple[int, int, bool]:
+        """The highest one counts."""
+        return self.epoch, self.by, self.cut is not None
+
+
+class HomeTable:
+    """See the module. `configured`: region by prefix."""
+
+    def __init__(self, store: ReplicatedStore, region: str, configured: Mapping[bytes, str]) -> None:
+        self._store = store
+        self._region = region
+        self._moves = {prefix: Move(prefix, 0, 0, name, {}) for prefix, name in configured.items()}
+        self._drains: dict[str, Move] = {}
+        self._entries: dict[bytes, bytes] = {}
+        self._names: list[str] = []
+        self._buckets = Buckets({})
+        # By prefix the number of its home; above HERE it isn't for this region to write such keys now.
+        self.numbers: dict[bytes, int] = {}
+        self.refresh()
+
+    def home_of(self, key: bytes) -> str | None:
+        """The region that writes of a key have to wait for, or go to; None: they are for this one to carry out."""
+        number = self._buckets.level_of(key)
+        return self._names[number] if number > HERE else None
+
+    def home_of_all(self, keys: Iterable[bytes]) -> str | None:
+        """The same of keys that are written together."""
+        return next((home for key in keys if (home := self.home_of(key)) is not None), None)
+
+    def has_own(self, key: bytes) -> bool:
+        """Whether a key is in a bucket that says where it is written."""
+        return self._buckets.level_of(key) > 0
+
+    def newest(self, prefix: bytes) -> Move:
+        """The newest move of a prefix."""
+        return self._moves.get(prefix, Move(prefix, 0, 0, None, {}))
+
+    def moves(self) -> list[tuple[Move, bool]]:
+        """The newest move of each prefix, and whether this region may write such keys now."""
+        return [(self._moves[prefix], number == HERE) for prefix, number in sorted(self.numbers.items()) if prefix]
+
+    def drained(self) -> dict[str, str]:
+        """The regions that are drained, each with the one that writes for it."""
+        return {region: move.region for region, move in self._drains.items() if move.region}
+
+    def drain_of(self, region: str) -> Move | None:
+        """The move by which a region is drained, if it is."""
+        move = self._drains.get(region)
+        return move if move is not None and move.region else None
+
+    def has_ended(self, drain: Move) -> bool:
+        """Whether the region of a drain is known to have been restored since, or drained to another one."""
+        newest = self._drains.get(drain.drained, drain)
+        return newest.region != drain.region and newest.order > drain.order
+
+    def awaited(self) -> list[Mapping[int, int]]:
+        """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
+        arriving = (self._moves[prefix] for prefix, number in self.numbers.items() if number == ARRIVING)
+        return [move.cut for move in arriving if move.cut is not None]
+
+    def take(self, move: Move) -> None:
+        """Go by a move that somebody has begun, and write that down, durably with the next commit.
+
+        Raises `Unavailable` when there is a newer one.
+        """
+        newest = self._drains.get(move.drained, move) if move.drained else self.newest(move.prefix)
+        if newest.order[:2] > move.order[:2]:
+            raise Unavailable("the home of these keys has been moved once more since", required=1, alive=0)
+        kind, what = (_DRAINS, move.drained.encode()) if move.drained else (_ENTRIES, move.prefix)
+        name = kind + b"%012x/" % self._store.store_id + what
+        self._store.system_set(name, msgspec.msgpack.encode(move))
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Take in what others have written down, and what has been applied since; whether anything is different."""
+        entries = dict([*self._store.system_items(_ENTRIES), *self._store.system_items(_DRAINS)])
+        if entries != self._entries:
+            self._entries = entries
+            for entry in entries.values():
+                move = msgspec.msgpack.decode(entry, type=Move)
+                if move.drained:
+                    self._drains[move.drained] = max(self._drains.get(move.drained, move), move, key=_order)
+                elif self.newest(move.prefix).order < move.order:
+                    self._moves[move.prefix] = move
+        named = {prefix: move for prefix, move in self._moves.items() if move.region is not None}
+        self._names = ["", self._region, self._region]
+        stand_in = self.drained().get(self._region, "")
+        self._names += sorted({stand_in, *(move.region or "" for move in named.values())} - {"", self._region})
+        numbers = {prefix: self._number(move, stand_in) for prefix, move in named.items()}
+        if stand_in:
+            numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
+        if numbers == self.numbers:
+            return False
+        self.numbers, self._buckets = numbers, Buckets(numbers)
+        return True
+
+    def _number(self, move: Move, stand_in: str) -> int:
+        region = move.region or stand_in
+        if region and region != self._region:
+            return self._names.index(region, ARRIVING + 1)
+        arrived = move.cut is not None and lack_of(self._store.applied, move.cut) is None
+        return HERE if arrived else ARRIVING
+
+
+def _order(move: Move) -> tuple[int, int, bool]:
+    return move.order

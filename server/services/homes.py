@@ -1,0 +1,381 @@
+"""Buckets with a home region: their writes are carried out there, wherever they come from.
+
+So writes of one key never meet as concurrent ones of two regions, and nothing has to be resolved. Reads stay local. The
+node that answers for a key sends a write to a node of the home region (which passes it on within it, if need be), and
+joins what the key holds there afterwards, ahead of the log. Unless asked for at ONE, the write is answered once a
+majority of the key's replicas here has that, too: whoever reads at a quorum here sees it from then on.
+
+A home moves as home_table.py says. Writes wait meanwhile, and then go to the new one. Of a region that is drained all
+writes go to another one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from everwrite.crdt.clock import merge
+from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.replica.store import take_timestamp
+from everwrite.server.peers.request_kinds import HOME, MOVE_HOME
+from everwrite.server.quorum.keyed_calls import ask_in_turn
+from everwrite.server.quorum.remote import Server
+from everwrite.server.services.home_table import HomeTable, Move
+from everwrite.server.util.consistency import Level
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.quorum.coordinator import Coordination
+    from everwrite.server.quorum.remote import Remote
+    from everwrite.server.services.arrivals import Arrivals
+
+__all__ = ["Homes"]
+
+# Of the time that is left, what the home region gets: it can say more than that it hasn't answered.
+THERE_PART: Final = 0.9
+# How often is looked for what others have written down of moves, and while writes wait for one.
+LOOK_SECONDS: Final = 1.0
+LOOK_SOON_SECONDS: Final = 0.05
+# For all nodes of a region to hear of a move.
+MOVE_SECONDS: Final = 10.0
+
+
+class _Asked(msgspec.Struct, array_like=True, frozen=True):
+    """To a node of the region `home`: a request of kind `kind` that writes `keys`."""
+
+    home: str
+    keys: list[bytes]
+    kind: int
+    request: bytes
+
+
+class _Moving(msgspec.Struct, array_like=True, frozen=True):
+    """To a node of each region: go by a move, and have all nodes there do so. `force`: but for those that are away."""
+
+    move: Move
+    force: bool
+    passed_on: bool = False
+
+
+class Homes:
+    """See the module. `configured`: region by prefix.
+
+    `regions` gives the other ones with their nodes that can be reached, `neighbours` all other nodes of this one.
+    `changed` gets the numbers of `HomeTable`, `joined` is called after something was written or joined.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        arrivals: Arrivals,
+        coordination: Coordination,
+        remote: Remote,
+        *,
+        region: str,
+        configured: Mapping[bytes, str],
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        neighbours: Callable[[], Sequence[str]],
+        changed: Callable[[Mapping[bytes, int]], object],
+        joined: Callable[[], object],
+    ) -> None:
+        # By region, how many writes were sent there and how many seconds they took altogether.
+        self.writes: Counter[str] = Counter()
+        self.seconds: defaultdict[str, float] = defaultdict(float)
+        self._store = store
+        self._arrivals = arrivals
+        self._coordination = coordination
+        self._remote = remote
+        self._region = region
+        self._regions = regions
+        self._neighbours = neighbours
+        self._changed = changed
+        self._joined = joined
+        # What carries requests out, by kind, at whichever nodes of this region answer for their keys.
+        self.carriers: dict[int, Server] = {}
+        self._table = HomeTable(store, region, configured)
+        self.home_of = self._table.home_of
+        self.home_of_all = self._table.home_of_all
+        self.has_own = self._table.has_own
+        # How many writes wait for a home to be another one, what tells them, and the pause until `run` looks again.
+        self._waiting = 0
+        self._moved = trio.Event()
+        self._pause = trio.CancelScope()
+        remote.servers.update({HOME: self._serve, MOVE_HOME: self._serve_move})
+        changed(self._table.numbers)
+
+    async def run(self) -> None:
+        """Follow moves, until cancelled."""
+        while True:
+            self._refresh()
+            with trio.move_on_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS) as self._pause:
+                await self._arrivals.reach(*self._table.awaited())
+
+    def _refresh(self) -> None:
+        if self._table.refresh():
+            self._tell_changed()
+
+    def _tell_changed(self) -> None:
+        self._changed(self._table.numbers)
+        self._moved.set()
+        self._moved = trio.Event()
+
+    async def _wait_for_move(self) -> None:
+        """Wait until something has another home, or may be written there now."""
+        self._waiting += 1
+        self._pause.deadline = min(self._pause.deadline, trio.current_time() + LOOK_SOON_SECONDS)
+        try:
+            await self._moved.wait()
+        finally:
+            self._waiting -= 1
+
+    # -- writes -----------------------------------------------------------------------------------
+
+    def question(self, keys: Sequence[bytes]) -> bytes:
+        """What goes with a request to another region: about what is here of the keys that it writes."""
+        return self._store.question(keys)
+
+    def beyond(self, question: bytes) -> list[bytes]:
+        """What goes back with the answer: states that the question doesn't cover, but for large ones."""
+        return self._store.answer_piece(question, 0, {})[0] if question else []
+
+    async def show(self, keys: Sequence[bytes], states: list[bytes], level: Level, seconds: float) -> None:
+        """Show here what was written there: to whoever reads these keys at a quorum, unless the level is ONE.
+
+        Raises `WriteTimeout`: too few replicas here have it in time.
+        """
+        if states:
+            self._store.join_states(states)
+            self._joined()
+        across = self._coordination.across
+        if level is Level.ONE or across is None:
+            return
+        try:
+            # Also when nothing is new: the answer may rest on a write that is still being shown.
+            await across.hold(keys, seconds)
+        except ReadTimeout as error:
+            raise WriteTimeout(
+                "written in the home region of the key, but too few replicas of this one have taken it in time: others "
+                "may read here what was before, until the log brings it "
+                f"(received {error.received}, required {error.required})",
+                received=error.received, required=error.required,
+            ) from None  # fmt: skip
+
+    async def write(self, keys: Sequence[bytes], kind: int, request: bytes, level: Level, seconds: float) -> bytes:
+        """Have a request carried out in the home region of the keys that it writes; the answer.
+
+        Raises `Unavailable` (nothing was done), also when too few replicas here are alive to `show` it at this level,
+        and `WriteTimeout` when it may have been done.
+        """
+        self._coordination.admit(keys, min(level, Level.LOCAL_QUORUM), writes=True)
+        deadline = trio.current_time() + seconds
+        while True:
+            home, left = self.home_of_all(keys), max(0.0, deadline - trio.current_time())
+            if home is None:
+                return await self.carriers[kind](request, left)
+            if home != self._region:
+                try:
+                    return await self._write_there(home, keys, kind, request, left)
+                except Unavailable:
+                    if self.home_of_all(keys) == home:
+                        raise
+            elif not left:
+                raise Unavailable(
+                    f"{home} is to be the home of the key, but hasn't got all that was written elsewhere yet; nothing "
+                    "was done: try again (required 1, alive 0)",
+                    required=1, alive=0,
+                )  # fmt: skip
+            else:
+                with trio.move_on_after(left):
+                    await self._wait_for_move()
+
+    async def _write_there(self, home: str, keys: Sequence[bytes], kind: int, request: bytes, seconds: float) -> bytes:
+        begun = trio.current_time()
+        asked = _Asked(home, list(keys), kind, request)
+
+        def nodes() -> Sequence[str]:
+            if self.home_of_all(keys) != home:
+                return ()
+            return self._remote.choice.in_order(trio.current_time(), self._regions().get(home, ()), keys[0])
+
+        try:
+            return await ask_in_turn(
+                nodes,
+                self._remote,
+                HOME,
+                msgspec.msgpack.encode(asked),
+                writes=True,
+                seconds=seconds,
+                lacking=f"the home region of the key, {home}, can't be reached",
+            )
+        finally:
+            self.writes[home] += 1
+            self.seconds[home] += trio.current_time() - begun
+
+    async def _serve(self, payload: bytes, seconds: float) -> bytes:
+        """Carry out what a node of another region was asked for. Raises `Unavailable`: nothing was done."""
+        asked = msgspec.msgpack.decode(payload, type=_Asked)
+        if self.home_of_all(asked.keys) is not None:
+            self._refresh()
+        if asked.home != self._region or self.home_of_all(asked.keys) is not None:
+            raise Unavailable(
+                f"{self._region} isn't the home of the key, or not yet: all nodes need the same buckets",
+                required=1, alive=0,
+            )  # fmt: skip
+        return await self.carriers[asked.kind](asked.request, seconds * THERE_PART)
+
+    # -- moves ------------------------------------------------------------------------------------
+
+    def shown(self) -> list[dict[str, Any]]:
+        """The home of each bucket that has one, as /v1/homes shows it."""
+        self._refresh()
+        return [
+            {
+                "prefix": move.prefix.decode(errors="backslashreplace"),
+                "region": move.region or None,
+                "moved_ms": move.epoch >> 16 or None,
+                "moving": move.cut is None,
+                "written_here": here,
+            }
+            for move, here in self._table.moves()
+        ]
+
+    async def move(self, prefix: bytes, region: str, *, force: bool = False) -> None:
+        """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
+
+        Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
+        then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
+        """
+        known = sorted({self._region, *self._regions()})
+        self._refresh()
+        if region:
+            self._check_region(region)
+        before = self._table.newest(prefix)
+        move = Move(prefix, take_timestamp(self._store), self._store.store_id, region)
+        cut: dict[int, int] = {}
+        try:
+            await self._tell_all(move, known, cut, force=force)
+        except EverwriteError:
+            # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
+            # old home has written these keys. That isn't known when somebody else's move wasn't finished.
+            if before.cut is not None:
+                with trio.CancelScope(shield=True):
+                    await self._tell_all(replace(move, region=before.region, cut={}), known, {}, force=True)
+            raise
+        await self._tell_all(replace(move, cut=cut), known, {}, force=True)
+        if self._table.newest(prefix).order[:2] != move.order[:2]:
+            raise _refused("somebody else has moved the same home meanwhile")
+
+    async def drain(self, region: str, to: str | None, *, force: bool = False) -> Move:
+        """Have all that clients of a region write carried out in the region `to` from now on; None: in their own again.
+
+        Every node of the region has to take part, with `force` those alone that can be reached. Returns the move by
+        which that is so. Raises `Unavailable`: then nothing is different.
+        """
+        self.check_drain(region, to)
+        before = self._table.drained().get(region)
+        move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
+        try:
+            await self._tell_all(move, [region], {}, force=force)
+            self._refresh()
+            if to is not None and to in self._table.drained():
+                raise _refused(f"somebody else has drained {to} meanwhile")
+        except EverwriteError:
+            with trio.CancelScope(shield=True):
+                undone = replace(move, epoch=take_timestamp(self._store), region=before)
+                await self._tell_all(undone, [region], {}, force=True)
+            raise
+        # Whoever has asked for it sees it from now on, though the log has yet to bring it.
+        with suppress(Unavailable):  # there is a newer one
+            self._table.take(move)
+        self._tell_changed()
+        self._joined()
+        return move
+
+    def check_drain(self, region: str, to: str | None) -> None:
+        """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
+        self._refresh()
+        if region not in (known := {self._region, *self._regions()}):
+            raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
+        if to is not None:
+            self._check_region(to)
+            here = sorted(
+                move.prefix.decode(errors="replace") for move, _ in self._table.moves() if move.region == region
+            )
+            if to == region or region in self._table.drained().values():
+                raise _refused(f"{region} can't be drained to {to}: it is to write for others")
+            if here:
+                raise _refused(f"{region} is the home of {', '.join(here)}: move that first with `everwrite home move`")
+
+    def drained(self) -> dict[str, str]:
+        """The regions that are drained, each with the one that writes for it."""
+        self._refresh()
+        return self._table.drained()
+
+    def drain_of(self, region: str) -> Move | None:
+        """The move by which a region is drained, if it is."""
+        self._refresh()
+        return self._table.drain_of(region)
+
+    def has_ended(self, drain: Move) -> bool:
+        """See `HomeTable.has_ended`."""
+        self._refresh()
+        return self._table.has_ended(drain)
+
+    def _check_region(self, region: str) -> None:
+        """Raise `Unavailable` when a region can't write for others."""
+        if region not in (known := {self._region, *self._regions()}):
+            raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
+        if region in self._table.drained():
+            raise _refused(f"region {region} is drained: it writes nothing until `everwrite region restore {region}`")
+
+    async def _tell_all(self, move: Move, regions: Sequence[str], cut: dict[int, int], *, force: bool) -> None:
+        """Have all nodes of these regions go by a move; `cut` gets how far they have come."""
+        payload = msgspec.msgpack.encode(_Moving(move, force))
+        for region in regions:
+            try:
+                heard = await self.ask_region(region, MOVE_HOME, payload, MOVE_SECONDS)
+            except Unavailable as error:
+                if not force:
+                    raise _refused(f"all nodes have to hear of the move, but {error}") from None
+            else:
+                cut |= merge(cut, msgspec.msgpack.decode(heard, type=dict[int, int]))
+
+    async def ask_region(self, region: str, kind: int, payload: bytes, seconds: float) -> bytes:
+        """What the first node of a region answers that does, each within so many seconds. Raises `Unavailable`."""
+        refused = f"region {region} can't be reached"
+        for node in [self._coordination.node] if region == self._region else self._regions().get(region, ()):
+            outcome = await self._remote.ask(node, kind, payload, seconds)
+            if outcome.data is not None:
+                return outcome.data
+            refused = outcome.refused or f"{node} gives no answer"
+        raise _refused(refused)
+
+    async def _serve_move(self, payload: bytes, seconds: float) -> bytes:
+        """Go by a move, with all nodes of the region; how far they have come. Raises `Unavailable`."""
+        asked = msgspec.msgpack.decode(payload, type=_Moving)
+        # What runs later is refused: commands look at the home right before they write.
+        self._table.take(asked.move)
+        self._tell_changed()
+        # A restart must not forget it.
+        self._store.commit()
+        self._joined()
+        positions = [dict(self._store.applied)]
+        for node in () if asked.passed_on else self._neighbours():
+            passed_on = msgspec.msgpack.encode(replace(asked, passed_on=True))
+            outcome = await self._remote.ask(node, MOVE_HOME, passed_on, seconds / 2)
+            if outcome.data is not None:
+                positions.append(msgspec.msgpack.decode(outcome.data, type=dict[int, int]))
+            elif not asked.force:
+                why = outcome.refused or "can't be reached"
+                raise Unavailable(f"{node} {why}", required=1, alive=0)
+        return msgspec.msgpack.encode(merge(*positions))
+
+
+def _refused(why: str) -> Unavailable:
+    return Unavailable(why, required=1, alive=0)

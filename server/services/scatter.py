@@ -1,0 +1,392 @@
+"""Commands about keys of several nodes: taken apart, run where the keys are, put together again.
+
+MSET, and DEL of several keys, are atomic on each node and not across them. A scan goes from node to node: each lists
+the partitions that it was asked for, so that replicas don't repeat each other's keys.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from everwrite.server.peers.request_kinds import COMMANDS, WAIT
+from everwrite.server.placement.ring import bitmap_of, partitions_in
+from everwrite.server.quorum.remote import Outcome, request_of
+from everwrite.server.redis.resp import Error, encode, reply_elements
+
+if TYPE_CHECKING:
+    from everwrite.server.quorum.coordinator import Coordination
+    from everwrite.server.quorum.remote import Remote
+    from everwrite.server.reactor.client import Client
+    from everwrite.server.reactor.frontend import Frontend
+
+__all__ = ["Scatter", "failure_of"]
+
+CURSORS_MAX: Final = 4096
+# Numbers that clients hold in a double come back as they were.
+CURSOR_BITS: Final = 53
+# Of a count: what a node walks over at a time, how many counts are under way, and how often one begins anew with
+# partitions that have moved.
+SCAN_KEYS_MAX: Final = 10_000
+COUNTS_MAX: Final = 4
+COUNT_ANEW_MAX: Final = 100
+UNSERVED: Final = b"-UNSERVED "
+# Of the time that it is given, what a wait takes: the answer has to be there in time.
+WAITED_PART: Final = 0.95
+UNKNOWN_CURSOR: Final = Error(
+    "ERR unknown cursor: it was not used for too long, or is of another node; start the scan again with cursor 0"
+)
+GONE: Final = Error("UNAVAILABLE some keys are on nodes none of which can be reached; try again (required 1, alive 0)")
+
+
+@dataclass(frozen=True, slots=True)
+class _Scan:
+    """What is left of a scan: nodes with the partitions (a bitmap) to list there; the first one's cursor."""
+
+    nodes: tuple[tuple[str, bytes], ...]
+    cursor: bytes = b"0"
+    refused: frozenset[str] = frozenset()  # who has listed nothing since the last keys came
+
+
+@dataclass(slots=True)
+class _Count:
+    """A count of all keys: how many parts of it are under way, and what those that are done have found."""
+
+    client: Client
+    number: int
+    parts: int = 0
+    total: int = 0
+    anew: int = 0
+    refused: set[str] = field(default_factory=set)
+    failed: bool = False
+
+
+class Scatter:
+    """See the module. Its commands answer later, by `frontend.reply`.
+
+    `wait(regions, seconds, done)` calls `done` with how many other regions hold all that this node has written by now,
+    once so many do, or later.
+    """
+
+    def __init__(
+        self,
+        frontend: Frontend,
+        coordination: Coordination,
+        remote: Remote,
+        *,
+        timeout_seconds: float,
+        wait: Callable[[int, float, Callable[[int], object]], object],
+    ) -> None:
+        self._frontend = frontend
+        self._coordination = coordination
+        self._remote = remote
+        self._timeout_seconds = timeout_seconds
+        self._scans: OrderedDict[int, _Scan] = OrderedDict()
+        self._newest = secrets.randbits(CURSOR_BITS - 1)
+        self._counting = 0
+        self._counts_waiting: deque[Client] = deque()
+        self._wait_here = wait
+        # Where a key is written, if not here: see homes.py.
+        self.home_of: Callable[[bytes], str | None] = lambda _key: None
+        remote.servers[WAIT] = self.wait
+        self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
+            **dict.fromkeys(_PUT_TOGETHER, self._keyed),
+            b"dbsize": self._dbsize,
+            b"scan": self._scan,
+            b"wait": self._wait,
+        }
+
+    def __call__(self, client: Client, args: list[bytes]) -> None:
+        """Begin a command of a client; it is owed the reply from now on."""
+        self._commands[args[0].lower()](client, args)
+
+    # -- keys -------------------------------------------------------------------------------------
+
+    def take_apart(self, args: list[bytes]) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
+        """A command of several keys as one for each node that answers for some; and what makes one reply of theirs."""
+        step = _step_of(args)
+        groups = self._groups(args[1:], step, writes=args[0].lower() in _WRITES)
+        parts = [
+            [args[0], *(word for at in group for word in args[1 + at * step : 1 + (at + 1) * step])] for group in groups
+        ]
+        return parts, partial(_PUT_TOGETHER[args[0].lower()], groups)
+
+    def _groups(self, arguments: Sequence[bytes], step: int, *, writes: bool) -> list[list[int]]:
+        """The places of the keys among them, by where each goes; of whom nobody can be reached, each by itself."""
+        keys = list(arguments[::step])
+        groups: dict[tuple[int, int, str | None], list[int]] = {}
+        for place, (key, target) in enumerate(zip(keys, self._frontend.targets(keys), strict=True)):
+            home = self.home_of(key) if writes else None
+            groups.setdefault((target, place if target < 0 else -1, home), []).append(place)
+        return list(groups.values())
+
+    def _keyed(self, client: Client, args: list[bytes]) -> None:
+        parts, put_together = self.take_apart(args)
+        replies: list[bytes | None] = [None] * len(parts)
+        number = client.id
+        seconds = client.take_patience(self._timeout_seconds)
+        client.use_bypass()
+        writes = args[0].lower() in _WRITES
+        # One level for all parts: the strongest that a key asks for.
+        level = client.level or self._frontend.level_of_keys(args[1 :: _step_of(args)])
+
+        def done(index: int, reply: bytes, wrote_at: int) -> None:
+            replies[index] = reply
+            client.wrote_at |= wrote_at
+            found = [each for each in replies if each is not None]
+            if len(found) == len(parts):
+                failure = failure_of(found, writes=writes)
+                self._frontend.reply(number, put_together(found) if failure is None else failure)
+
+        for index, words in enumerate(parts):
+            self._remote.run_commands(request_of(words), level, client.protocol, seconds, partial(done, index))
+
+    # -- other regions ----------------------------------------------------------------------------
+
+    def _wait(self, client: Client, args: list[bytes]) -> None:
+        """Wait for all nodes that ran writes of the client; each waits for all that it has written by now."""
+        regions, seconds = int(args[1]), int(args[2]) / 1000
+        number = client.id
+        nodes = self._coordination.members_in(client.wrote_at | 1)
+        counts: list[int] = []
+
+        def done(count: int) -> None:
+            counts.append(count)
+            if len(counts) == len(nodes):
+                self._frontend.reply(number, encode(min(counts)))
+
+        for node in nodes:
+            if node == self._coordination.node:
+                self._wait_here(regions, seconds, done)
+            else:
+                self._remote.call(node, WAIT, b"%d" % regions, seconds, lambda outcome: done(int(outcome.data or b"0")))
+
+    async def wait(self, payload: bytes, seconds: float) -> bytes:
+        """How many other regions hold what this node has written by now, as digits."""
+        over = trio.Event()
+        counts: list[int] = []
+
+        def done(count: int) -> None:
+            counts.append(count)
+            over.set()
+
+        self._wait_here(int(payload), seconds * WAITED_PART, done)
+        await over.wait()
+        return b"%d" % counts[0]
+
+    # -- all keys ---------------------------------------------------------------------------------
+
+    def _dbsize(self, client: Client, _args: list[bytes]) -> None:
+        self._counts_waiting.append(client)
+        self._count_next()
+
+    def _count_next(self) -> None:
+        while self._counts_waiting and self._counting < COUNTS_MAX:
+            client = self._counts_waiting.popleft()
+            if not client.closed:
+                self._counting += 1
+                count = _Count(client, client.id)
+                self._count_parts(count, range(self._coordination.partitions))
+
+    def _count_parts(self, count: _Count, partitions: Iterable[int], *, without: str = "") -> None:
+        """Count the keys of these partitions, each at a node that answers for it."""
+        wanted = frozenset(partitions)
+        if without:
+            count.anew += 1
+            count.refused.add(without)
+        shares = self._coordination.shares(wanted, without=count.refused)
+        if shares is None and count.refused:
+            # They may serve it by now.
+            count.refused.clear()
+            shares = self._coordination.shares(wanted, without={without})
+        if shares is None or count.anew > COUNT_ANEW_MAX:
+            count.failed = True
+            shares = {}
+        # Before the first one begins: it may be over at once.
+        count.parts += len(shares) + 1
+        for node, share in shares.items():
+            self._count_on(count, node, self._bitmap(share), b"0", 0)
+        self._part_counted(count, 0)
+
+    def _count_on(self, count: _Count, node: str, bitmap: bytes, cursor: bytes, found: int) -> None:
+        """Go on with a part of a count, of which so much was found."""
+
+        def done(outcome: Outcome) -> None:
+            moved = outcome.data is None or outcome.data.startswith(UNSERVED)
+            if count.failed or count.client.closed or not (moved or (outcome.data or b"").startswith(b"*")):
+                count.failed = True
+                self._part_counted(count, 0)
+            elif outcome.data is None or moved:
+                # What was found of partitions that others count again must not count twice.
+                rest = _unserved(outcome.data) if outcome.data else bitmap
+                kept = bytes(each & ~other for each, other in zip(bitmap, rest, strict=True))
+                self._count_parts(count, partitions_in(rest), without=node)
+                if any(kept):
+                    self._count_on(count, node, kept, b"0", 0)
+                else:
+                    self._part_counted(count, 0)
+            else:
+                after, number = _scanned(outcome.data)
+                total = found + int(number[1:])
+                if after == b"0":
+                    self._part_counted(count, total)
+                else:
+                    self._count_on(count, node, bitmap, after, total)
+
+        command = [b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS_MAX, b"PARTITIONS", bitmap, b"TALLY"]
+        self._remote.call(node, COMMANDS, request_of(command), self._timeout_seconds, done)
+
+    def _part_counted(self, count: _Count, found: int) -> None:
+        count.parts -= 1
+        count.total += found
+        if count.parts == 0:
+            self._counting -= 1
+            self._frontend.reply(count.number, encode(GONE if count.failed else count.total))
+            self._count_next()
+
+    def _scan(self, client: Client, args: list[bytes]) -> None:
+        if args[1] == b"0":
+            shares = self._coordination.shares()
+            if shares is None:
+                self._frontend.reply(client.id, encode(GONE))
+                return
+            scan = _Scan(tuple((node, self._bitmap(partitions)) for node, partitions in shares.items()))
+        else:
+            found = self._scans.get(int(args[1])) if args[1].isdigit() and len(args[1]) <= 20 else None
+            if found is None:
+                text = UNKNOWN_CURSOR if args[1].isdigit() and len(args[1]) <= 20 else Error("ERR invalid cursor")
+                self._frontend.reply(client.id, encode(text))
+                return
+            scan = found
+        self._list(client.id, client.protocol, client.take_patience(self._timeout_seconds), args, scan)
+
+    def _list(self, number: int, protocol: int, seconds: float, args: list[bytes], scan: _Scan) -> None:
+        """Have the next keys listed by the node whose turn it is."""
+        node, bitmap = scan.nodes[0]
+        command = request_of([b"SCAN", scan.cursor, *args[2:], b"PARTITIONS", bitmap])
+
+        def done(outcome: Outcome) -> None:
+            if outcome.data is None:
+                # Others take its partitions over, from their beginning: keys may come twice.
+                rest = self._shared_anew(scan, node)
+                self._frontend.reply(number, encode(GONE) if rest is None else self._listed(rest, b"*0\r\n"))
+            elif outcome.data.startswith(UNSERVED):
+                rest = self._without_unserved(scan, _unserved(outcome.data))
+                self._frontend.reply(number, encode(GONE) if rest is None else self._listed(rest, b"*0\r\n"))
+            elif outcome.data.startswith(b"-"):
+                self._frontend.reply(number, outcome.data)
+            else:
+                cursor, keys = _scanned(outcome.data)
+                rest = _Scan(scan.nodes, cursor) if cursor != b"0" else _Scan(scan.nodes[1:])
+                self._frontend.reply(number, self._listed(rest, keys))
+
+        self._remote.call(node, COMMANDS, command, seconds, done, protocol=protocol)
+
+    def _shared_anew(self, scan: _Scan, lost: str) -> _Scan | None:
+        refused = scan.refused | {lost}
+        later = self._later(scan, scan.nodes[0][1], refused)
+        return None if later is None else _Scan(later, refused=refused)
+
+    def _without_unserved(self, scan: _Scan, moved: bytes) -> _Scan | None:
+        """The first node goes on where it is, but without partitions that have moved: these begin anew elsewhere."""
+        node, bitmap = scan.nodes[0]
+        refused = scan.refused | {node}
+        later = self._later(scan, moved, refused)
+        kept = bytes(each & ~other for each, other in zip(bitmap, moved, strict=True))
+        if later is None or not any(kept):
+            return None if later is None else _Scan(later, refused=refused)
+        return _Scan(((node, kept), *later), scan.cursor, refused)
+
+    def _later(self, scan: _Scan, partitions: bytes, without: Collection[str]) -> tuple[tuple[str, bytes], ...] | None:
+        """What comes behind the first node of a scan, with partitions that it leaves to others."""
+        shares = self._coordination.shares(partitions_in(partitions), without=without)
+        if shares is None:
+            return None
+        later = {node: set(partitions_in(bitmap)) for node, bitmap in scan.nodes[1:]}
+        for node, share in shares.items():
+            later.setdefault(node, set()).update(share)
+        return tuple((node, self._bitmap(frozenset(share))) for node, share in later.items())
+
+    def _listed(self, rest: _Scan, keys: bytes) -> bytes:
+        number = 0
+        if rest.nodes:
+            self._newest = (self._newest + 1) % (1 << CURSOR_BITS) or 1
+            number = self._newest
+            self._scans[number] = rest
+            while len(self._scans) > CURSORS_MAX:
+                self._scans.popitem(last=False)
+        return b"*2\r\n%s%s" % (encode(b"%d" % number), keys)
+
+    def _bitmap(self, partitions: frozenset[int]) -> bytes:
+        return bitmap_of(partitions, self._coordination.partitions)
+
+
+def _scanned(reply: bytes) -> tuple[bytes, bytes]:
+    """The cursor in a reply to SCAN, and its keys, encoded."""
+    cursor, keys = reply_elements(reply)
+    return cursor.split(b"\r\n")[1], keys
+
+
+def _unserved(reply: bytes) -> bytes:
+    """The bitmap of the partitions that a node has refused to list."""
+    return bytes.fromhex(reply.split()[-1].decode())
+
+
+def failure_of(replies: Sequence[bytes], *, writes: bool) -> bytes | None:
+    """The error of a command whose parts were answered so; None when all were carried out.
+
+    A write that was done in part is neither done nor undone, whatever its parts say of themselves.
+    """
+    failures = [reply for reply in replies if reply.startswith(b"-") or not reply]
+    if not failures:
+        return None
+    unknown = next((reply for reply in failures if reply.startswith(b"-WRITETIMEOUT ")), None)
+    if unknown is not None:
+        return unknown
+    if writes and (len(failures) < len(replies) or b"" in failures):
+        done = len(replies) - len(failures)
+        reason = next((reply[1:].decode("utf-8", "replace").strip() for reply in failures if reply), "no answer")
+        return encode(
+            Error(
+                "WRITETIMEOUT the command's keys are on several nodes, and not all of them have done their part: try "
+                f"again (received {done}, required {len(replies)}); {reason[:200]}"
+            )
+        )
+    return failures[0] or encode(GONE)
+
+
+def _step_of(args: Sequence[bytes]) -> int:
+    return 2 if args[0].lower() == b"mset" else 1
+
+
+Groups = Sequence[Sequence[int]]
+
+
+def _all_ok(_groups: Groups, _replies: Sequence[bytes]) -> bytes:
+    return b"+OK\r\n"
+
+
+def _sum(_groups: Groups, replies: Sequence[bytes]) -> bytes:
+    return encode(sum(int(reply[1:]) for reply in replies))
+
+
+def _in_order(groups: Groups, replies: Sequence[bytes]) -> bytes:
+    values: dict[int, bytes] = {}
+    for group, reply in zip(groups, replies, strict=True):
+        values.update(zip(group, reply_elements(reply), strict=True))
+    return b"*%d\r\n%s" % (len(values), b"".join(values[place] for place in range(len(values))))
+
+
+_WRITES: Final = (b"mset", b"del")
+_PUT_TOGETHER: Final[dict[bytes, Callable[[Groups, Sequence[bytes]], bytes]]] = {
+    b"mget": _in_order,
+    b"mset": _all_ok,
+    b"del": _sum,
+    b"exists": _sum,
+}

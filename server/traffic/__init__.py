@@ -1,0 +1,1 @@
+"""Steering clients to healthy regions by DNS and anycast."""

@@ -1,0 +1,1 @@
+"""Sockets, deadlines, the failure detector, the HTTP client and other shared helpers."""

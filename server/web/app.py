@@ -1,0 +1,602 @@
+"""The HTTP interface of a node: health, metrics, status, and values by key.
+
+`docs/protocols/http.md` is the page for its users. Routes are matched on the path as it was
+sent, still percent-encoded: a key is one path segment whatever bytes it holds, so that
+`/v1/keys/a%2Fwhy` is the key `a/why` and never the route `why` of the key `a`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from typing import Any, Protocol
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+import trio
+from starlette.applications import Starlette
+from starlette.convertors import Convertor, register_url_convertor
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from everwrite.bindings.siblings import Siblings
+from everwrite.errors import (
+    Behind,
+    ClosedError,
+    ConfigError,
+    EverwriteError,
+    ProtocolError,
+    ReadOnlyError,
+    ReadTimeout,
+    Recovering,
+    SiblingsError,
+    Stale,
+    StorageError,
+    TokenError,
+    TooLargeError,
+    Unavailable,
+    WriteTimeout,
+    WrongTypeError,
+)
+from everwrite.server.admin.control import WITHIN_MS_MAX
+from everwrite.server.admin.ring_changes import RingHost
+from everwrite.server.conf.token_keys import tokens_of
+from everwrite.server.util.consistency import Level
+from everwrite.server.util.json_bytes import shown_bytes
+from everwrite.server.web import metrics
+from everwrite.server.web.bodies import error_response, json_response
+from everwrite.server.web.config_routes import ConfigurationHost, config_routes
+from everwrite.server.web.conflict_routes import JournalHost, PoliciesHost, conflict_routes, content_of
+from everwrite.server.web.home_routes import HomesHost, home_routes
+from everwrite.server.web.region_routes import HealthHost, RegionsHost, region_routes
+from everwrite.server.web.relay import TOKEN_HEADER, RelayedRequest, RelayedResponse
+from everwrite.server.web.repair_routes import RepairHost, repair_routes
+from everwrite.server.web.ring_routes import ring_routes
+from everwrite.server.web.serial import CONDITIONS, SerialValues, etag_of, refuse_conditions
+
+__all__ = ["KEY_BYTES_MAX", "TTL_SECONDS_MAX", "VALUE_BYTES_MAX", "HttpNode", "HttpStore", "make_app"]
+
+KEY_BYTES_MAX = 64 << 10
+VALUE_BYTES_MAX = 64 << 20
+TTL_SECONDS_MAX = 100 * 365 * 86400
+# What all request bodies under way may hold together; a client over it is told to try again.
+BODIES_BYTES_MAX = 256 << 20
+
+_BAD_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
+
+
+class HttpStore(metrics.MeasuredStore, Protocol):
+    """The part of `everwrite.Store` that HTTP serves."""
+
+    def __getitem__(self, key: bytes) -> bytes: ...
+    def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None: ...
+    def delete(self, key: bytes) -> bool: ...
+    def kind(self, key: bytes) -> str: ...
+    def why(self, key: bytes) -> dict[str, Any]: ...
+    def siblings(self, key: bytes) -> Siblings: ...
+    def resolve(self, key: bytes, value: bytes, context: Mapping[int, int]) -> None: ...
+    def reinstate(self, key: bytes, kind: str, content: Iterable[tuple[bytes, bytes]] = ()) -> bool: ...
+    @property
+    def last_timestamp(self) -> int: ...
+
+
+class HttpCoordination(Protocol):
+    """The part of `coordinator.Coordination` that HTTP uses; `level` None: the configured one."""
+
+    @property
+    def recovering(self) -> bool: ...
+    @property
+    def refusals(self) -> Mapping[str, int]: ...
+    def level_of(self, keys: Iterable[bytes]) -> Level: ...
+    def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None: ...
+    async def before(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> float: ...
+    async def read(self, keys: Sequence[bytes], action: Callable[[], Awaitable[Any]], level: Level | None) -> Any: ...
+    async def after(
+        self, keys: Sequence[bytes], timestamp: int, level: Level | None = None, seconds: float | None = None
+    ) -> None: ...
+    async def operate(self, words: Sequence[bytes]) -> bytes: ...
+
+
+class HttpRelaying(Protocol):
+    """The part of `relay.HttpRelay` that HTTP uses."""
+
+    def needed(self, key: bytes) -> bool: ...
+    def home_of(self, method: str, key: bytes) -> str | None: ...
+    async def fetch(self, request: RelayedRequest, *, home: Level | None = None) -> RelayedResponse: ...
+
+
+class HttpHomes(metrics.MeasuredHomes, HomesHost, Protocol):
+    """The part of `homes.Homes` that HTTP uses."""
+
+
+class HttpHealth(metrics.MeasuredHealth, HealthHost, Protocol):
+    """The part of `health_agent.HealthAgent` that HTTP uses."""
+
+
+class HttpJournal(metrics.MeasuredJournal, JournalHost, Protocol):
+    """The part of `journal.Journal` that HTTP uses."""
+
+
+class HttpResolvers(Protocol):
+    """The part of `resolvers.Resolvers` that HTTP uses."""
+
+    async def value(self, key: bytes) -> bytes | None: ...
+
+
+class HttpSessions(Protocol):
+    """The part of `causal_sessions.Sessions` that HTTP uses."""
+
+    async def reach(self, positions: Mapping[int, int]) -> float: ...
+    async def reach_for(self, positions: Mapping[int, int], keys: Sequence[bytes]) -> float: ...
+    async def within(self, milliseconds: int) -> Mapping[str, float]: ...
+    def seen(self, positions: Mapping[int, int], keys: Iterable[bytes]) -> dict[int, int]: ...
+    async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]: ...
+    def write_after(self, positions: Mapping[int, int], keys: Sequence[bytes], *, creates: bool = True) -> None: ...
+
+
+class HttpNode(metrics.MeasuredNode, Protocol):
+    """The part of a node that HTTP serves."""
+
+    @property
+    def sessions(self) -> HttpSessions: ...
+
+    @property
+    def relay(self) -> HttpRelaying: ...
+    @property
+    def store(self) -> HttpStore: ...
+    @property
+    def coordination(self) -> HttpCoordination: ...
+    @property
+    def repairs(self) -> RepairHost: ...
+    @property
+    def ring(self) -> RingHost: ...
+    @property
+    def regions(self) -> RegionsHost: ...
+    @property
+    def health(self) -> HttpHealth: ...
+    @property
+    def homes(self) -> HttpHomes: ...
+    @property
+    def policies(self) -> PoliciesHost: ...
+    @property
+    def configuration(self) -> ConfigurationHost: ...
+    @property
+    def journal(self) -> HttpJournal: ...
+    @property
+    def resolvers(self) -> HttpResolvers: ...
+    def ready_reasons(self) -> list[str]:
+        """Why the node can't serve now; empty when it can."""
+        ...
+
+    def notify_write(self) -> None:
+        """Tell replication that the store has local changes that are committed."""
+        ...
+
+    def origin_names(self) -> Mapping[int, tuple[str, str]]:
+        """Region and node id by origin, as far as they are known."""
+        ...
+
+
+CONTEXT_HEADER = "x-everwrite-context"
+
+
+class _SegmentConvertor(Convertor[str]):
+    """One path segment, still encoded; the empty one is the empty key."""
+
+    regex = "[^/]*"
+
+    def convert(self, value: str) -> str:
+        return value
+
+    def to_string(self, value: str) -> str:
+        return value
+
+
+register_url_convertor("segment", _SegmentConvertor())
+
+
+def make_app(node: HttpNode) -> ASGIApp:
+    """The ASGI application of a node. The server below it must give `raw_path`."""
+    routes = _Routes(node)
+    app = Starlette(
+        routes=[
+            Route("/livez", routes.livez),
+            Route("/readyz", routes.readyz),
+            Route("/metrics", routes.metrics),
+            Route("/v1/status", routes.status),
+            Route("/v1/keys/{key:segment}", routes.key, methods=["GET", "PUT", "DELETE"]),
+            Route("/v1/keys/{key:segment}/why", routes.why),
+            *repair_routes(node.repairs),
+            *ring_routes(node.ring),
+            *region_routes(node.regions, node.health),
+            *home_routes(node.homes),
+            *conflict_routes(node.policies, node.journal, node.configuration),
+            *config_routes(node.configuration),
+        ],
+        exception_handlers={HTTPException: _http_error, EverwriteError: _store_error, Exception: _unexpected_error},
+    )
+    app.router.redirect_slashes = False
+
+    async def on_raw_path(scope: Scope, receive: Receive, send: Send) -> None:
+        await app({**scope, "path": scope["raw_path"].decode("latin-1")}, receive, send)
+
+    return on_raw_path
+
+
+class _Routes:
+    """The handlers. Invariant: `bodies_bytes` is what the request bodies being read hold together."""
+
+    def __init__(self, node: HttpNode) -> None:
+        self.node = node
+        self.store = node.store
+        self.tokens = tokens_of(node.store)
+        self.bodies_bytes = 0
+        self.serial = SerialValues(node.coordination.operate)
+
+    async def livez(self, _request: Request) -> Response:
+        return json_response({"live": True})
+
+    async def readyz(self, _request: Request) -> Response:
+        reasons = self.node.ready_reasons()
+        # Ready all the same: a new region's nodes may be started one after the other, each when the last is ready.
+        shown = {"ready": not reasons, "reasons": reasons, "recovering": self.node.coordination.recovering}
+        return json_response(shown, 503 if reasons else 200)
+
+    async def metrics(self, _request: Request) -> Response:
+        return Response(metrics.render(self.node), media_type=metrics.CONTENT_TYPE)
+
+    async def status(self, _request: Request) -> Response:
+        return json_response(self.node.status())
+
+    async def why(self, request: Request) -> Response:
+        key = _key(request)
+        if self.node.relay.needed(key):
+            return await self._relayed(request, key)
+        found = self.store.why(key)
+        dot = found["visible"]
+        held_by = {} if dot is None else await self.node.sessions.held_by(key, {dot["origin"]: dot["timestamp"]})
+        shown = _presentable(found, self.node.origin_names())
+        assert isinstance(shown, dict)
+        return json_response(shown | {"policy": self.node.policies.policy_of(key).name, "held_by": held_by})
+
+    async def key(self, request: Request) -> Response:
+        methods: dict[str, Callable[[Request, bytes], Awaitable[Response]]] = {
+            "GET": self._get,
+            "HEAD": self._get,
+            "PUT": self._put,
+            "DELETE": self._delete,
+        }
+        key = _key(request)
+        elsewhere, home = self.node.relay.needed(key), self.node.relay.home_of(request.method, key)
+        if elsewhere or home is not None:
+            # The level is this node's to say, whatever another one is configured with.
+            level = _level(request.query_params) or self.node.coordination.level_of([key])
+            return await self._relayed(request, key, level, "" if elsewhere else home or "")
+        return await self._in_session(request, key, methods[request.method])
+
+    async def _in_session(
+        self, request: Request, key: bytes, method: Callable[[Request, bytes], Awaitable[Response]]
+    ) -> Response:
+        """Answer a request, if it has a session's token once what that names is here, and tell what it has seen."""
+        token = _token(request)
+        if token is None:
+            return await method(request, key)
+        sessions = self.node.sessions
+        positions = self.tokens.decode(token)
+        if request.method not in ("PUT", "DELETE"):
+            await sessions.reach_for(positions, [key])
+        else:
+            await sessions.reach(positions)
+            sessions.write_after(positions, [key], creates=request.method == "PUT")
+        try:
+            response = await method(request, key)
+        except HTTPException as error:
+            # That there is nothing is seen, too.
+            response = await _http_error(request, error)
+        if response.status_code < 500:
+            positions = sessions.seen(positions, [key])
+        response.headers[TOKEN_HEADER.decode()] = self.tokens.encode(positions).decode()
+        return response
+
+    async def _relayed(self, request: Request, key: bytes, level: Level | None = None, home: str = "") -> Response:
+        """Have another node answer: this one doesn't hold the key, or it is written in another region."""
+        path, query = request.scope["raw_path"], request.scope["query_string"]
+        if level and "consistency" not in request.query_params:
+            query += b"%sconsistency=%s" % (b"&" if query else b"", level.name.encode())
+        body = await self._body(request) if request.method == "PUT" else b""
+        passed_on = (*CONDITIONS, CONTEXT_HEADER)
+        conditions = {name: request.headers[name] for name in passed_on if name in request.headers}
+        answer = await self.node.relay.fetch(
+            RelayedRequest(key, request.method, path, query, body, _token(request), conditions),
+            home=level if home else None,
+        )
+        response = Response(answer.body, answer.status)
+        response.raw_headers = answer.headers
+        if home:
+            response.headers["x-everwrite-home"] = home
+        return response
+
+    async def _get(self, request: Request, key: bytes) -> Response:
+        parameters = _parameters(request, known=("consistency", "max_staleness"))
+        level, headers = _level(parameters), dict[str, str]()
+        if "max_staleness" in parameters:
+            ages = await self.node.sessions.within(_milliseconds(parameters["max_staleness"].removesuffix("ms")))
+            headers["x-everwrite-age"] = ", ".join(f"{region}={age * 1000:.0f}" for region, age in sorted(ages.items()))
+        if self._is_serial(key, level):
+            found = await self._shown(key, self.serial.get)
+            headers |= {"etag": etag_of(found)} if isinstance(found, bytes) else {}
+        else:
+            found = await self.node.coordination.read([key], lambda: self._shown(key, self.node.resolvers.value), level)
+        if found is None:
+            raise HTTPException(404, "there is no such key")
+        if isinstance(found, Response):
+            return found
+        return Response(found, headers=headers, media_type="application/octet-stream")
+
+    async def _shown(self, key: bytes, read: Callable[[bytes], Awaitable[bytes | None]]) -> bytes | Response | None:
+        """What a key shows: a value, nothing, or the answer that tells why it has no value of its own."""
+        try:
+            return await read(key)
+        except SiblingsError:
+            return self._siblings(key)
+        except WrongTypeError:
+            kind = self.store.kind(key)
+            message = f"the key holds a {kind}, which has no value of its own: use the Redis protocol to read it"
+            return error_response(409, "wrong_type", message, type=kind)
+
+    async def _put(self, request: Request, key: bytes) -> Response:
+        parameters = _parameters(request, known=("consistency", "ttl", "type"))
+        level = _level(parameters)
+        if "type" in parameters:
+            return await self._reinstate(request, key, parameters, level)
+        ttl = parameters.get("ttl")
+        seconds = None if ttl is None else _ttl_seconds(ttl)
+        if self._is_serial(key, level):
+            body = await self._body(request)
+            await self.serial.put(key, body, seconds, request.headers)
+            return Response(status_code=204, headers={"etag": etag_of(body)})
+        refuse_conditions(request.headers)
+        seen = request.headers.get(CONTEXT_HEADER)
+        context = None if seen is None else self.tokens.decode(seen.encode())
+        if context is not None and seconds is not None:
+            raise HTTPException(400, f"ttl and {CONTEXT_HEADER} don't go together: the key keeps its deadline")
+        # A value that can't be stored isn't taken in. Once it is, much may have happened: replicas are asked then.
+        self.node.coordination.admit([key], level, writes=True)
+        body = await self._body(request)
+        left = await self.node.coordination.before([key], level, writes=True)
+        self._check_home(request.method, key)
+        if context is not None:
+            left = min(left, await self.node.sessions.reach_for(context, [key]))
+            self._check_home(request.method, key)
+        if context is None:
+            self.store.put(key, body, ttl=seconds)
+        else:
+            self.store.resolve(key, body, context)
+        self.node.notify_write()
+        await self.node.coordination.after([key], self.store.last_timestamp, level, left)
+        return Response(status_code=204)
+
+    async def _reinstate(
+        self, request: Request, key: bytes, parameters: Mapping[str, str], level: Level | None
+    ) -> Response:
+        """Have a key show what it holds, or held, of another type than strings."""
+        if self._is_serial(key, level) or "ttl" in parameters:
+            raise HTTPException(400, "type goes with neither ttl nor the consistency SERIAL")
+        refuse_conditions(request.headers)
+        if CONTEXT_HEADER in request.headers:
+            raise HTTPException(400, f"type and {CONTEXT_HEADER} don't go together")
+        kind = parameters["type"]
+        self.node.coordination.admit([key], level, writes=True)
+        # There may be much of it, and others want answers meanwhile.
+        content = await trio.to_thread.run_sync(content_of, kind, await self._body(request))
+        left = await self.node.coordination.before([key], level, writes=True)
+        self._check_home(request.method, key)
+        if not await trio.to_thread.run_sync(self.store.reinstate, key, kind, content):
+            return error_response(409, "nothing_left", f"the key has no {kind} any more, and the body has none")
+        self.node.notify_write()
+        await self.node.coordination.after([key], self.store.last_timestamp, level, left)
+        return Response(status_code=204)
+
+    def _siblings(self, key: bytes) -> Response:
+        """All values of a key, each to choose from, and the context for a PUT that has seen them."""
+        found, names = self.store.siblings(key), self.node.origin_names()
+        values = [
+            _origin(each.origin, names)
+            | {
+                "at_ms": each.timestamp >> 16,
+                "timestamp": str(each.timestamp),
+                "value": shown_bytes(each.value, whole=True),
+            }
+            for each in found.values
+        ]
+        context = self.tokens.encode(found.context).decode()
+        response = json_response({"context": context, "values": values}, 300)
+        response.headers[CONTEXT_HEADER] = context
+        return response
+
+    async def _delete(self, request: Request, key: bytes) -> Response:
+        level = _level(_parameters(request, known=("consistency",)))
+        if self._is_serial(key, level):
+            await self.serial.delete(key, request.headers)
+            return Response(status_code=204)
+        refuse_conditions(request.headers)
+        left = await self.node.coordination.before([key], level, writes=True)
+        self._check_home(request.method, key)
+        if self.store.delete(key):
+            self.node.notify_write()
+        # That nothing is there may be due to a delete that isn't acknowledged yet: it is waited for, too.
+        await self.node.coordination.after([key], self.store.last_timestamp, level, left)
+        return Response(status_code=204)
+
+    def _check_home(self, method: str, key: bytes) -> None:
+        """Raise `Unavailable` when the key isn't written here any more, right before it is."""
+        if self.node.relay.home_of(method, key) is not None:
+            raise Unavailable("the home of the key has moved; nothing was done: try again", required=1, alive=0)
+
+    def _is_serial(self, key: bytes, level: Level | None) -> bool:
+        return (self.node.coordination.level_of([key]) if level is None else level) is Level.SERIAL
+
+    async def _body(self, request: Request) -> bytes:
+        pieces: list[bytes] = []
+        size = 0
+        try:
+            # Left to the collector, the generator would outlive the request that it reads.
+            async with aclosing(request.stream()) as stream:
+                async for piece in stream:
+                    size += len(piece)
+                    self.bodies_bytes += len(piece)
+                    if size > VALUE_BYTES_MAX:
+                        raise HTTPException(413, f"a value has at most {VALUE_BYTES_MAX} bytes")
+                    if self.bodies_bytes > BODIES_BYTES_MAX:
+                        message = f"the values being received hold more than {BODIES_BYTES_MAX} bytes; try again"
+                        raise HTTPException(503, message, {"retry-after": "1"})
+                    pieces.append(piece)
+            return b"".join(pieces)
+        finally:
+            self.bodies_bytes -= size
+
+
+def _key(request: Request) -> bytes:
+    segment: str = request.path_params["key"]
+    if _BAD_PERCENT.search(segment):
+        raise HTTPException(400, "a % in a key must be followed by two hexadecimal digits; write a % itself as %25")
+    key = unquote_to_bytes(segment)
+    if len(key) > KEY_BYTES_MAX:
+        raise HTTPException(414, f"a key has at most {KEY_BYTES_MAX} bytes, this one has {len(key)}")
+    return key
+
+
+def _parameters(request: Request, known: tuple[str, ...]) -> dict[str, str]:
+    """The query's parameters; a misspelt one is an error, for a lost `ttl` would keep data for ever."""
+    parameters: dict[str, str] = {}
+    for name, value in parse_qsl(request.url.query, keep_blank_values=True):
+        if name not in known:
+            allowed = f"known here: {', '.join(known)}" if known else f"{request.method} of a key takes none"
+            raise HTTPException(400, f"unknown query parameter {name[:40]!r}; {allowed}")
+        if name in parameters:
+            raise HTTPException(400, f"the query parameter {name!r} is given twice")
+        parameters[name] = value
+    return parameters
+
+
+def _token(request: Request) -> bytes | None:
+    """The session's token that a request has; b"" when it begins one."""
+    tokens = request.headers.getlist(TOKEN_HEADER.decode())
+    return ",".join(tokens).encode("latin-1") if tokens else None
+
+
+def _level(parameters: Mapping[str, str]) -> Level | None:
+    if "consistency" not in parameters:
+        return None
+    try:
+        return Level.parse(parameters["consistency"])
+    except ValueError as error:
+        raise HTTPException(400, str(error)) from None
+
+
+def _milliseconds(text: str) -> int:
+    if not re.fullmatch("[0-9]{1,7}", text) or not 1 <= int(text) <= WITHIN_MS_MAX:
+        raise HTTPException(400, f"max_staleness must be 1 to {WITHIN_MS_MAX} milliseconds, not {text[:40]!r}")
+    return int(text)
+
+
+def _ttl_seconds(text: str) -> int:
+    if not re.fullmatch("[0-9]{1,10}", text) or not 1 <= int(text) <= TTL_SECONDS_MAX:
+        raise HTTPException(
+            400, f"ttl must be a whole number of seconds from 1 to {TTL_SECONDS_MAX}, not {text[:40]!r}"
+        )
+    return int(text)
+
+
+def _presentable(value: object, names: Mapping[int, tuple[str, str]]) -> object:
+    """What `why` says, for JSON: origins named, and 64-bit numbers as text, since many parsers round these."""
+    if isinstance(value, bytes):
+        return shown_bytes(value)
+    if isinstance(value, Mapping):
+        if value and all(isinstance(key, int) for key in value):
+            return [_origin(origin, names) | {"timestamp": str(timestamp)} for origin, timestamp in value.items()]
+        shown: dict[str, object] = {}
+        for key, item in value.items():
+            if key == "origin":
+                shown |= _origin(item, names)
+            elif key == "timestamp" or (key == "value" and isinstance(item, int)):
+                shown[key] = str(item)
+            else:
+                shown[key if isinstance(key, str) else str(shown_bytes(key))] = _presentable(item, names)
+        return shown
+    if isinstance(value, list | tuple):
+        return [_presentable(item, names) for item in value]
+    return value
+
+
+def _origin(origin: int, names: Mapping[int, tuple[str, str]]) -> dict[str, object]:
+    shown: dict[str, object] = {"origin": f"{origin:016x}"}
+    if origin in names:
+        shown["region"], shown["node"] = names[origin]
+    return shown
+
+
+_CODES = {
+    400: "bad_request",
+    404: "not_found",
+    405: "method_not_allowed",
+    412: "precondition_failed",
+    413: "value_too_large",
+    414: "key_too_long",
+    503: "overloaded",
+}
+
+
+async def _http_error(request: Request, error: Exception) -> Response:
+    assert isinstance(error, HTTPException)
+    message = error.detail
+    path = request.scope["path"]
+    if error.status_code == 404 and "endpoint" not in request.scope:
+        message = f"there is nothing at {path[:200]}"
+        if path.startswith("/v1/keys/"):
+            message += "; a slash in a key is written %2F"
+    elif error.status_code == 405:
+        message = f"{request.method} isn't possible at {path[:200]}; see the Allow header"
+    return error_response(error.status_code, _CODES.get(error.status_code, "error"), message, error.headers)
+
+
+async def _store_error(_request: Request, error: Exception) -> Response:
+    details: dict[str, Any]
+    if isinstance(error, ConfigError | ProtocolError):
+        return error_response(400, "bad_request", str(error))
+    if isinstance(error, TokenError):
+        return error_response(400, "bad_token", str(error))
+    if isinstance(error, Behind):
+        details = {"outcome": "not applied", "origin": f"{error.origin:016x}"}
+        return error_response(504, "behind", str(error), {"retry-after": "1"}, **details)
+    if isinstance(error, Stale):
+        ages = {region: None if age == math.inf else round(age * 1000) for region, age in error.ages.items()}
+        return error_response(504, "stale", str(error), {"retry-after": "1"}, outcome="not applied", ages=ages)
+    if isinstance(error, TooLargeError):
+        return error_response(413, "value_too_large", str(error))
+    if isinstance(error, Recovering):
+        details = {"outcome": "not applied", "required": error.required, "alive": error.alive}
+        return error_response(503, "recovering", str(error), {"retry-after": "1"}, **details)
+    if isinstance(error, Unavailable):
+        details = {"outcome": "not applied", "required": error.required, "alive": error.alive}
+        return error_response(503, "too_few_replicas", str(error), {"retry-after": "1"}, **details)
+    if isinstance(error, ReadTimeout):
+        details = {"outcome": "not applied", "received": error.received, "required": error.required}
+        return error_response(504, "read_timeout", str(error), **details)
+    if isinstance(error, WriteTimeout):
+        details = {"outcome": "unknown", "received": error.received, "required": error.required}
+        return error_response(504, "write_timeout", str(error), **details)
+    if isinstance(error, ReadOnlyError):
+        # Not 503: it says that another node should be asked, for reads, too.
+        return error_response(507, "disk_full", str(error))
+    if isinstance(error, StorageError | ClosedError):
+        return error_response(503, "unavailable", str(error))
+    raise error
+
+
+async def _unexpected_error(_request: Request, _error_raised: Exception) -> Response:
+    return error_response(500, "internal_error", "the server failed to answer this request; its log says why")

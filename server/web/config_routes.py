@@ -1,0 +1,104 @@
+"""The configuration of all regions over HTTP: see it and its versions, change it, and have another region lead."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.errors import VersionError
+from everwrite.server.admin.config_agent import Wish
+from everwrite.server.conf.global_config import Document
+from everwrite.server.conf.global_settings import Value, flat, nested, taken
+from everwrite.server.web.bodies import error_response, json_response, small_body
+
+__all__ = ["ConfigurationHost", "config_routes"]
+
+
+class ConfigurationHost(Protocol):
+    """What a node gives of the configuration; see `config_agent.ConfigAgent`."""
+
+    @property
+    def document(self) -> Document:
+        """What the node goes by."""
+        ...
+
+    async def change(self, wish: Wish) -> Document:
+        """Have something else hold."""
+        ...
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    """What shall hold: all `settings`, or those of a `version`, and then `changes` by path; null takes one out."""
+
+    changes: dict[str, Value | None] = {}
+    settings: dict[str, Any] | None = None
+    version: int | None = None
+    expect: int | None = None
+
+
+class _Lead(msgspec.Struct, forbid_unknown_fields=True):
+    region: str
+    force: bool = False
+
+
+def config_routes(host: ConfigurationHost) -> list[Route]:
+    """The routes of /v1/config."""
+
+    async def show(_request: Request) -> Response:
+        return json_response(_shown(host.document))
+
+    async def history(_request: Request) -> Response:
+        return json_response(
+            [
+                {"version": each.version, "at_ms": each.at_ms, "by": each.by, "settings": nested(each.settings)}
+                for each in host.document.history
+            ]
+        )
+
+    async def change(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Body)
+        except msgspec.DecodeError as error:
+            text = f'the body must be like {{"changes": {{"regions.apac.weight": 0.5}}, "expect": 3}}: {error}'
+            raise HTTPException(400, text) from None
+        if body.settings is not None and body.version is not None:
+            raise HTTPException(400, "settings and version don't go together: each says all that shall hold")
+        settings = None if body.settings is None else flat(body.settings)
+        changes = {path: None if value is None else taken(path, value) for path, value in body.changes.items()}
+        return await _answer(Wish(changes, settings, body.version, "", body.expect))
+
+    async def lead(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Lead)
+        except msgspec.DecodeError as error:
+            raise HTTPException(400, f'the body must be like {{"region": "apac"}}: {error}') from None
+        if not body.region:
+            raise HTTPException(400, "region is empty: it must name the region that shall lead")
+        return await _answer(Wish(leader=body.region, forced=body.force))
+
+    async def _answer(wish: Wish) -> Response:
+        try:
+            return json_response(_shown(await host.change(wish)))
+        except VersionError as error:
+            return error_response(409, "other_version", str(error), version=host.document.version)
+
+    return [
+        Route("/v1/config", show),
+        Route("/v1/config", change, methods=["POST"]),
+        Route("/v1/config/history", history),
+        Route("/v1/config/lead", lead, methods=["POST"]),
+    ]
+
+
+def _shown(document: Document) -> dict[str, Any]:
+    return {
+        "version": document.version,
+        "leader": document.leader or None,
+        "term": document.term,
+        "settings": nested(document.settings),
+    }

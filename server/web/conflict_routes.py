@@ -1,0 +1,163 @@
+"""Policies of buckets and the conflict journal over HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Annotated, Any, Protocol
+
+import msgspec
+import trio
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.bindings.contents import RESTORABLE_KINDS
+from everwrite.bindings.discarded import RULE_NAMES
+from everwrite.server.admin.config_agent import Wish
+from everwrite.server.conf.global_settings import NO_POLICY
+from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
+from everwrite.server.conf.policies import Policy
+from everwrite.server.services.journal import Conflict
+from everwrite.server.util.json_bytes import shown_bytes
+from everwrite.server.web.bodies import error_response, json_response, small_body
+from everwrite.server.web.config_routes import ConfigurationHost
+
+__all__ = ["JournalHost", "PoliciesHost", "conflict_routes", "content_of"]
+
+LIMIT_MAX = 10_000
+RULES = tuple(RULE_NAMES.values())
+
+
+class PoliciesHost(Protocol):
+    """What a node gives of its buckets."""
+
+    def shown(self) -> list[dict[str, Any]]:
+        """Every bucket with a policy, see docs/protocols/http.md."""
+        ...
+
+    def policy_of(self, key: bytes) -> Policy:
+        """The policy that holds for a key."""
+        ...
+
+
+class JournalHost(Protocol):
+    """What a node gives of its journal; see `journal.Journal`."""
+
+    def find(
+        self,
+        *,
+        prefix: bytes = ...,
+        region: str | None = ...,
+        rule: str | None = ...,
+        since_ms: int = ...,
+        until_ms: int | None = ...,
+        limit: int = ...,
+    ) -> list[Conflict]: ...
+    def get(self, name: str) -> Conflict | None: ...
+    def shown(self, conflict: Conflict, *, whole: bool = ...) -> dict[str, Any]: ...
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    """Without a `policy` the bucket has none of its own any more."""
+
+    prefix: Annotated[str, msgspec.Meta(min_length=1, max_length=PREFIX_CHARACTERS_MAX)]
+    policy: str = ""
+    resolver: str = ""
+
+
+def conflict_routes(policies: PoliciesHost, journal: JournalHost, configuration: ConfigurationHost) -> list[Route]:
+    """The routes of /v1/buckets and /v1/conflicts."""
+
+    async def buckets(_request: Request) -> Response:
+        return json_response(policies.shown())
+
+    async def set_bucket(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Body)
+        except msgspec.DecodeError as error:
+            text = f'the body must be like {{"prefix": "orders:", "policy": "siblings"}}: {error}'
+            raise HTTPException(400, text) from None
+        bucket = f"buckets.{body.prefix}"
+        # Taken out, what some nodes' own configurations say would come back.
+        await configuration.change(
+            Wish({f"{bucket}.policy": body.policy or NO_POLICY, f"{bucket}.resolver": body.resolver or None})
+        )
+        return json_response(policies.shown())
+
+    async def conflicts(request: Request) -> Response:
+        # It may take a while to find none.
+        found = await trio.to_thread.run_sync(partial(journal.find, **_filters(request)))
+        return json_response([_presentable(journal.shown(each)) for each in found])
+
+    async def conflict(request: Request) -> Response:
+        found = journal.get(request.path_params["id"])
+        if found is None:
+            return error_response(404, "not_found", "no conflict with this id is in the journal of this node")
+        return json_response(_presentable(journal.shown(found, whole=True), whole=True))
+
+    return [
+        Route("/v1/buckets", buckets),
+        Route("/v1/buckets", set_bucket, methods=["POST"]),
+        Route("/v1/conflicts", conflicts),
+        Route("/v1/conflicts/{id}", conflict),
+    ]
+
+
+def _filters(request: Request) -> dict[str, Any]:
+    """What is asked for, as `Journal.find` takes it. Raises HTTPException for anything else."""
+    given = dict(request.query_params)
+    filters: dict[str, Any] = {}
+    if "prefix" in given:
+        filters["prefix"] = given.pop("prefix").encode()
+    if "region" in given:
+        filters["region"] = given.pop("region")
+    if "rule" in given:
+        filters["rule"] = given.pop("rule")
+        if filters["rule"] not in RULES:
+            raise HTTPException(400, f"rule must be one of {', '.join(RULES)}")
+    for name in ("since_ms", "until_ms", "limit"):
+        if name in given:
+            text = given.pop(name)
+            if not text.isascii() or not text.isdigit() or len(text) > 15:
+                raise HTTPException(400, f"{name} must be a whole number, not {text[:40]!r}")
+            filters[name] = int(text)
+    if given:
+        raise HTTPException(400, f"unknown query parameter {next(iter(given))[:40]!r}")
+    if not 1 <= filters.get("limit", 1) <= LIMIT_MAX:
+        raise HTTPException(400, f"limit must be from 1 to {LIMIT_MAX}")
+    return filters
+
+
+def _presentable(value: Any, *, whole: bool = False) -> Any:
+    if isinstance(value, bytes):
+        return shown_bytes(value, whole=whole)
+    if isinstance(value, Mapping):
+        return {name: _presentable(item, whole=whole) for name, item in value.items()}
+    if isinstance(value, tuple):
+        return [_presentable(item, whole=whole) for item in value]
+    return value
+
+
+class _Shown(msgspec.Struct, forbid_unknown_fields=True):
+    """Bytes as `shown_bytes` has them."""
+
+    text: str | None = None
+    base64: bytes | None = None
+
+    def value(self) -> bytes:
+        if (self.text is None) == (self.base64 is None):
+            raise msgspec.ValidationError("either text or base64 must say what the bytes are")
+        return (self.text or "").encode() if self.base64 is None else self.base64
+
+
+def content_of(kind: str, body: bytes) -> list[tuple[bytes, bytes]]:
+    """What is to be written as a `kind`: a body like the `content` of a conflict. Raises HTTPException for others."""
+    if kind not in RESTORABLE_KINDS:
+        raise HTTPException(400, f"type must be one of {', '.join(RESTORABLE_KINDS)}, not {kind[:40]!r}")
+    try:
+        found = msgspec.json.decode(body or b"[]", type=list[tuple[_Shown, _Shown]])
+        return [(name.value(), value.value()) for name, value in found]
+    except msgspec.DecodeError as error:
+        raise HTTPException(400, f"the body must be the content that a conflict shows: {error}") from None

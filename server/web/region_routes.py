@@ -1,0 +1,151 @@
+"""The regions over HTTP: who is there, how to take one out of service, and how to give one up that is gone for good."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Protocol
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.web.bodies import error_response, json_response, small_body
+from everwrite.server.web.failover_routes import FailingHost, failing_routes
+
+__all__ = ["HealthHost", "RegionsHost", "region_routes"]
+
+
+class RegionsHost(Protocol):
+    """What a node gives of the regions."""
+
+    def shown(self) -> list[dict[str, Any]]:
+        """Every region that is known, see docs/protocols/http.md."""
+        ...
+
+    def expel(self, region: str, *, force: bool) -> str | None:
+        """Expel a region; why that isn't done, or None."""
+        ...
+
+    def drain(self, region: str, to: str, *, force: bool) -> None:
+        """Begin to have another region write for one; see `drains.Drains.start`."""
+        ...
+
+    def draining(self) -> dict[str, Any]:
+        """See `drains.Drains.status`."""
+        ...
+
+    def prove(self) -> None:
+        """Begin to prove that all regions are equal, unless that is under way."""
+        ...
+
+    def proof(self) -> dict[str, Any]:
+        """See `convergence.Convergence.status`."""
+        ...
+
+
+class HealthHost(Protocol):
+    """What a node gives of the regions' health."""
+
+    @property
+    def failing(self) -> FailingHost: ...
+
+    def status(self) -> dict[str, Any]:
+        """See docs/protocols/http.md."""
+        ...
+
+    def listeners(self) -> list[dict[str, str]]:
+        """Where each node takes clients, as far as it is known."""
+        ...
+
+    @property
+    def share(self) -> float:
+        """What part of its clients the node is to get, as its operator says."""
+        ...
+
+    def set_share(self, share: float) -> bool:
+        """Change that. False: nobody would hear of it."""
+        ...
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    region: str
+    force: bool = False
+
+
+class _Drained(msgspec.Struct, forbid_unknown_fields=True):
+    region: str
+    to: Annotated[str, msgspec.Meta(min_length=1)]
+    force: bool = False
+
+
+class _Share(msgspec.Struct, forbid_unknown_fields=True):
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
+def region_routes(host: RegionsHost, health: HealthHost) -> list[Route]:
+    """The routes below /v1/regions, /v1/health, /v1/listeners and /v1/share."""
+
+    async def show(_request: Request) -> Response:
+        return json_response(host.shown())
+
+    async def expel(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Body)
+        except msgspec.DecodeError as error:
+            raise HTTPException(400, f'the body must be like {{"region": "apac"}}: {error}') from None
+        refusal = host.expel(body.region, force=body.force)
+        if refusal is not None:
+            return error_response(409, "region_refused", refusal)
+        return json_response(host.shown())
+
+    async def drain(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Drained)
+        except msgspec.DecodeError as error:
+            raise HTTPException(400, f'the body must be like {{"region": "apac", "to": "eu-west"}}: {error}') from None
+        host.drain(body.region, body.to, force=body.force)
+        return json_response(host.draining())
+
+    async def draining(_request: Request) -> Response:
+        return json_response(host.draining())
+
+    async def show_health(_request: Request) -> Response:
+        return json_response(health.status())
+
+    async def show_listeners(_request: Request) -> Response:
+        return json_response(health.listeners())
+
+    async def show_share(_request: Request) -> Response:
+        return json_response({"share": health.share})
+
+    async def set_share(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Share)
+        except msgspec.DecodeError as error:
+            raise HTTPException(400, f'the body must be like {{"share": 0.5}}: {error}') from None
+        if not health.set_share(body.share):
+            message = "the node has no agent_check, where load balancers would hear of its share: nothing was changed"
+            return error_response(409, "no_agent_check", message)
+        return json_response({"share": health.share})
+
+    async def proof(_request: Request) -> Response:
+        return json_response(host.proof())
+
+    async def prove(_request: Request) -> Response:
+        host.prove()
+        return json_response(host.proof())
+
+    return [
+        Route("/v1/health", show_health),
+        Route("/v1/listeners", show_listeners),
+        Route("/v1/share", show_share),
+        Route("/v1/share", set_share, methods=["POST"]),
+        Route("/v1/regions", show),
+        *failing_routes(health.failing, host.shown),
+        Route("/v1/regions/expel", expel, methods=["POST"]),
+        Route("/v1/regions/drain", draining),
+        Route("/v1/regions/drain", drain, methods=["POST"]),
+        Route("/v1/regions/converged", proof),
+        Route("/v1/regions/converged", prove, methods=["POST"]),
+    ]

@@ -1,0 +1,53 @@
+"""A repair over HTTP: begin one, and see what it has found."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.web.bodies import error_response, json_response, small_body
+
+__all__ = ["RepairHost", "repair_routes"]
+
+
+class RepairHost(Protocol):
+    """What a node gives of its repairs."""
+
+    def start(self, *, dry_run: bool, thorough: bool) -> bool:
+        """Begin one; False when one is under way."""
+        ...
+
+    def status(self) -> dict[str, Any]:
+        """See `repairs.Repairs.status`."""
+        ...
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    """What a repair shall be."""
+
+    dry_run: bool = False
+    thorough: bool = False
+
+
+def repair_routes(host: RepairHost) -> list[Route]:
+    """The routes of /v1/repair."""
+
+    async def show(_request: Request) -> Response:
+        return json_response(host.status())
+
+    async def start(request: Request) -> Response:
+        try:
+            body = msgspec.json.decode(await small_body(request) or b"{}", type=_Body)
+        except msgspec.DecodeError as error:
+            raise HTTPException(400, f'the body must be like {{"dry_run": true}}: {error}') from None
+        if not host.start(dry_run=body.dry_run, thorough=body.thorough):
+            message = "a repair is under way already: GET /v1/repair says how far it is"
+            return error_response(409, "repair_running", message)
+        return json_response(host.status())
+
+    return [Route("/v1/repair", show), Route("/v1/repair", start, methods=["POST"])]

@@ -1,0 +1,75 @@
+"""The ring over HTTP: look at it, ask what a change would move, and make it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.admin.ring_changes import APPLY_SECONDS_MAX, RingHost, carry_out
+from everwrite.server.placement.plan import Change
+from everwrite.server.placement.ring import Ring
+from everwrite.server.placement.view import change_in, plan_shown, ring_shown
+from everwrite.server.web.bodies import error_response, json_response, small_body
+
+__all__ = ["ring_routes"]
+
+
+def ring_routes(host: RingHost) -> list[Route]:
+    """The routes below /v1/ring."""
+    handlers = _Handlers(host)
+    return [
+        Route("/v1/ring", handlers.show),
+        Route("/v1/ring/plan", handlers.plan, methods=["POST"]),
+        Route("/v1/ring/apply", handlers.apply, methods=["POST"]),
+    ]
+
+
+class _Handlers:
+    def __init__(self, host: RingHost) -> None:
+        self._host = host
+
+    def _shown(self, ring: Ring) -> dict[str, Any]:
+        return {**ring_shown(ring, *self._host.states()), "fills": self._host.fills()}
+
+    async def show(self, _request: Request) -> Response:
+        ring = self._host.ring
+        return _no_ring() if ring is None else json_response(self._shown(ring))
+
+    async def plan(self, request: Request) -> Response:
+        change, ring = await _change(request), self._host.ring
+        if ring is None:
+            return _no_ring()
+        try:
+            return json_response(plan_shown(ring, change, self._host.partition_bytes()))
+        except ValueError as error:
+            return error_response(409, "ring_refused", str(error))
+
+    async def apply(self, request: Request) -> Response:
+        change, ring = await _change(request), self._host.ring
+        if ring is None:
+            return _no_ring()
+        wanted = await carry_out(self._host, change)
+        if wanted.error is not None:
+            return error_response(409, "ring_refused", wanted.error)
+        if wanted.ring is None:
+            message = (
+                f"no majority of {', '.join(ring.voters())} has agreed within {APPLY_SECONDS_MAX:g} s; the change may "
+                "be made all the same: look at /v1/ring, and try again"
+            )
+            return error_response(504, "ring_undecided", message, outcome="unknown")
+        return json_response(self._shown(wanted.ring))
+
+
+async def _change(request: Request) -> Change:
+    try:
+        return change_in(await small_body(request))
+    except ValueError as error:
+        raise HTTPException(400, str(error)) from None
+
+
+def _no_ring() -> Response:
+    return error_response(503, "no_ring", "this node has no ring yet: it waits for a node of its region to tell it one")

@@ -1,0 +1,73 @@
+"""Writers that outrun the flush of memory tables."""
+
+from __future__ import annotations
+
+import errno
+import threading
+from pathlib import Path
+
+import pytest
+
+import everwrite
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.watched_files import WatchedFiles
+from tests.support import eventually
+
+VALUE = b"x" * 1000
+
+
+def test_a_writer_that_looks_is_told_before_its_commits_wait(tmp_path: Path) -> None:
+    flushed, done = threading.Event(), threading.Event()
+    with everwrite.open(tmp_path, "os", memtable_bytes=1 << 17) as store:
+        store.writers_look = True
+        store.before_flush = flushed.wait
+        written = 0
+        while not store.crowded:
+            store[b"%08d" % written] = VALUE
+            written += 1
+        assert written * len(VALUE) > 1 << 17
+
+        # Commits don't wait yet, though nothing is flushed; they do when there is twice as much.
+        def write_on() -> None:
+            for number in range(written * 3 // 2, written * 4):
+                store[b"%08d" % number] = VALUE
+            done.set()
+
+        for number in range(written, written * 3 // 2):
+            store[b"%08d" % number] = VALUE
+        writer = threading.Thread(target=write_on)
+        writer.start()
+        assert not done.wait(0.2)
+        flushed.set()
+        writer.join()
+        eventually(lambda: not store.crowded, what="the tables are flushed")
+        assert len(store) == written * 4
+
+
+def test_on_a_full_disk_nobody_waits_for_a_flush() -> None:
+    """Writes are refused there, and everything else goes on."""
+    full = threading.Event()
+
+    def fault(operation: str, _path: bytes, _size: int) -> int | None:
+        return errno.ENOSPC if full.is_set() and operation in {"create", "write", "allocate"} else None
+
+    stands = threading.Event()
+    files = WatchedFiles(MemoryFiles(), fault)
+    with everwrite.open("/db", "os", memtable_bytes=1 << 17, segment_bytes=1 << 20, files=files) as store:
+        store.writers_look = True
+        store.before_flush = stands.wait
+        written = 0
+        while not store.crowded:
+            store[b"%08d" % written] = VALUE
+            written += 1
+        full.set()
+        stands.set()
+
+        def write_on() -> None:
+            for number in range(written, written + 1000):
+                store[b"%08d" % number] = VALUE * 100
+
+        with pytest.raises(everwrite.ReadOnlyError):
+            write_on()
+        assert not store.crowded
+        assert store[b"%08d" % 0] == VALUE

@@ -1,0 +1,1 @@
+"""Checks of the repository: lint, layers and documentation examples."""

@@ -1,0 +1,338 @@
+"""The coordinator of single requests: whom it asks, whom it waits for, and what it makes of a ring that changes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import trio
+import trio.testing
+
+from everwrite.crdt.digest import partition_of
+from everwrite.errors import ReadTimeout, Recovering, Unavailable, WriteTimeout
+from everwrite.replica.read_repair import question
+from everwrite.server.peers.effects import RegionChanged, RingChanged
+from everwrite.server.placement.ring import NODES_MAX, Assignment, Phase, Ring, RingNode
+from everwrite.server.quorum.coordinator import Coordination
+from everwrite.server.reactor.hot_cache import HotCache
+from everwrite.server.util.consistency import Level
+from tests.support.serving import Serving, ticking
+
+HELD = (1 << 64) - 1
+NAMES = "abcde"
+BITS = 4
+EVERYTHING = frozenset(range(1 << BITS))
+
+
+class Asked(NamedTuple):
+    """A question, as the transport gets it."""
+
+    question: bytes
+    answers: int
+    seconds: float
+    replicas: tuple[str, ...] | None
+
+
+@dataclass
+class Replicas:
+    """Notes the questions by their token."""
+
+    asked: list[Asked] = field(default_factory=list)
+
+    def ask(self, question: bytes, answers: int, seconds: float, replicas: tuple[str, ...] | None = None) -> int:
+        self.asked.append(Asked(question, answers, seconds, replicas))
+        return len(self.asked) - 1
+
+
+def make_ring(epoch: int, assignments: Callable[[int], Assignment], names: Iterable[str] = NAMES) -> Ring:
+    """A ring of 16 partitions."""
+    nodes = {name: RingNode(name, f"{name}:1") for name in names}
+    return Ring("region", epoch, 1 << BITS, 3, nodes, tuple(assignments(p) for p in range(1 << BITS)))
+
+
+def spread(partition: int) -> Assignment:
+    """Three of five nodes: a, b and c hold the partitions 0, 5, 10 and 15."""
+    return Assignment(tuple(sorted(NAMES[(partition + i) % 5] for i in range(3))))
+
+
+def key_in(partition: int) -> bytes:
+    """A key of this partition."""
+    return next(key for i in range(100_000) if partition_of(key := b"%d" % i, BITS) == partition)
+
+
+ABC, ABE, BCD = key_in(0), key_in(4), key_in(1)
+
+
+class Node:
+    """Node `a` of the region."""
+
+    def __init__(self, host: Serving) -> None:
+        self.store = host.store
+        self.frontend = host.frontend
+        self.replicas = Replicas()
+        self.coordination = Coordination(
+            host.store,
+            host.frontend,
+            self.replicas,
+            consistency=Level.LOCAL_QUORUM,
+            buckets={b"one:": Level.ONE, b"all:": Level.ALL},
+            timeout_seconds=2.0,
+            on_write=lambda: None,
+        )
+
+    def region(self, acked: dict[str, int] | None = None, *, dead: str = "", names: str = NAMES, **more: bool) -> None:
+        """Tell who is there."""
+        told = {"a": HELD, **(acked or {})}
+        alive = tuple(name not in dead for name in names)
+        self.coordination.region_changed(
+            RegionChanged(tuple(names), alive, tuple(told.get(name, 0) for name in names), **more)
+        )
+
+    def ring(self, ring: Ring, filled: frozenset[int] = EVERYTHING) -> None:
+        """Tell the ring."""
+        self.coordination.ring_changed(RingChanged(ring, filled))
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with ticking(tmp_path) as host:
+        node = Node(host)
+        node.region()
+        node.ring(make_ring(1, spread))
+        yield node
+
+
+def during(operation: Callable[[], Awaitable[object]], *steps: Callable[[], object]) -> object:
+    """Run an operation; whenever it waits, do the next step, and let a tenth of a second pass."""
+    outcome: list[object] = []
+
+    async def run() -> None:
+        async with trio.open_nursery() as nursery:
+
+            async def operate() -> None:
+                try:
+                    outcome.append(await operation())
+                except (ReadTimeout, Recovering, Unavailable, WriteTimeout) as error:
+                    outcome.append(error)
+
+            nursery.start_soon(operate)
+            for step in steps:
+                await trio.testing.wait_all_tasks_blocked()
+                assert not outcome, f"it was over before {step}: {outcome}"
+                await trio.sleep(0.1)
+                step()
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+    return outcome[0]
+
+
+def test_the_replicas_of_each_key_are_asked(node: Node) -> None:
+    def answer() -> None:
+        assert node.replicas.asked == [
+            (question(node.store, [ABC]), 1, 2.0, ("a", "b", "c")),
+            (question(node.store, [ABE]), 2 - 1, 2.0, ("a", "b", "e")),
+        ]
+        node.coordination.answered(1, 1)
+
+    left = during(lambda: node.coordination.before([ABC, ABE]), answer, lambda: node.coordination.answered(0, 1))
+    # The second phase gets what the first one has left.
+    assert left == pytest.approx(1.8)
+    assert during(lambda: node.coordination.before([ABC], Level.ONE)) == 2.0
+
+
+def test_the_part_that_lacks_most_is_told(node: Node) -> None:
+    error = during(
+        lambda: node.coordination.before([ABC, ABE], Level.ALL),
+        lambda: node.coordination.answered(0, 2),
+        lambda: node.coordination.answered(1, 0),
+    )
+    assert isinstance(error, ReadTimeout)
+    assert (error.received, error.required) == (1, 3)
+    assert node.coordination.refusals == {"read_timeout": 1}
+
+
+def test_another_ring_is_asked_anew(node: Node) -> None:
+    moved = make_ring(
+        2, lambda p: Assignment(("a", "b", "c"), ("a", "d", "e"), Phase.SWITCHING) if p == 0 else spread(p)
+    )
+
+    def change() -> None:
+        node.ring(moved)
+        node.coordination.answered(0, 1)
+
+    def answer() -> None:
+        assert len(node.replicas.asked) == 2
+        assert node.replicas.asked[1].replicas == ("a", "d", "e")
+        assert node.replicas.asked[1].seconds == pytest.approx(1.9)
+        node.coordination.answered(1, 1)
+
+    assert during(lambda: node.coordination.before([ABC], writes=True), change, answer) == pytest.approx(1.8)
+
+
+def test_another_ring_may_take_a_key_away(node: Node) -> None:
+    def lose() -> None:
+        node.ring(make_ring(1, spread), EVERYTHING - {0})
+        node.coordination.answered(0, 1)
+
+    assert isinstance(during(lambda: node.coordination.before([ABC]), lose), Recovering)
+
+
+def test_what_is_not_filled_is_not_served(node: Node) -> None:
+    node.ring(make_ring(2, spread), frozenset({4}))
+    node.region(recovering=True)  # of some partitions, so that what it has of others can be served
+    node.coordination.admit([ABE])
+    for key in (ABC, BCD):
+        with pytest.raises(Recovering):
+            node.coordination.admit([ABE, key], Level.ONE)
+    # Where every node holds everything one that is catching up serves ONE.
+    node.ring(make_ring(3, lambda p: Assignment(tuple("abcde"))), frozenset())
+    node.region(recovering=True)
+    node.coordination.admit([ABC, BCD], Level.ONE)
+    with pytest.raises(Recovering) as raised:
+        node.coordination.admit([ABC])
+    assert (raised.value.required, raised.value.alive) == (3, 5)
+
+
+def test_a_node_beside_the_largest_ring_knows_all_its_nodes(node: Node) -> None:
+    names = [f"n{number:02}" for number in range(NODES_MAX)]
+    strangers = [f"m{number:02}" for number in range(9)]
+    holders = ("n00", "n61", "n62")
+    node.coordination.region_changed(
+        RegionChanged(
+            ("a", *strangers, *names), (True, *[False] * 9, *[name == "n62" for name in names]), (HELD, *[0] * 72)
+        )
+    )
+    node.ring(make_ring(2, lambda p: Assignment(holders), names), frozenset())
+    [target] = node.frontend.targets([ABC])
+    assert node.coordination.name_of(target) == "n62"
+    assert node.coordination.coordinators_of(ABC) == ["n62"]
+    assert node.frontend.quorums.members == NODES_MAX + 1
+
+
+def test_a_request_has_the_strongest_level_of_its_keys(node: Node) -> None:
+    assert node.coordination.level_of([b"one:k"]) is Level.ONE
+    assert node.coordination.level_of([b"one:k", b"k"]) is Level.LOCAL_QUORUM
+    assert node.coordination.level_of([b"one:k", b"all:k", b"k"]) is Level.ALL
+    key = next(b"all:%d" % i for i in range(1000) if partition_of(b"all:%d" % i, BITS) == 0)
+    node.region(dead="b")
+    node.coordination.admit([ABC])
+    with pytest.raises(Unavailable) as raised:
+        node.coordination.admit([ABC, key])
+    assert (raised.value.required, raised.value.alive) == (3, 2)
+
+
+def test_a_key_without_enough_replicas_is_refused(node: Node) -> None:
+    node.region(dead="bc")
+    node.coordination.admit([ABE])
+    with pytest.raises(Unavailable) as raised:
+        node.coordination.admit([ABE, ABC])
+    assert (raised.value.required, raised.value.alive) == (2, 1)
+    # While b, c and e are taking over, writes need two of them as well.
+    joining = Assignment(("a", "d", "e"), ("b", "c", "e"), Phase.JOINING)
+    node.ring(make_ring(2, lambda p: joining if p == 0 else spread(p)))
+    node.coordination.admit([ABC])
+    with pytest.raises(Unavailable) as raised:
+        node.coordination.admit([ABC], writes=True)
+    assert (raised.value.required, raised.value.alive) == (2, 1)
+
+
+def test_whom_the_region_does_not_know_yet_counts_as_down(node: Node) -> None:
+    node.region(names="abc")
+    with pytest.raises(Unavailable) as raised:
+        node.coordination.admit([key_in(3)])
+    assert (raised.value.required, raised.value.alive) == (2, 1)
+    node.coordination.admit([ABC, ABE])
+
+
+def test_writes_wait_for_the_replicas_of_their_key(node: Node) -> None:
+    def acknowledge(**acked: int) -> Callable[[], None]:
+        return lambda: node.region(acked)
+
+    steps = acknowledge(d=7, e=7), acknowledge(d=7, e=7, b=6), acknowledge(d=7, e=7, b=7)
+    assert during(lambda: node.coordination.after([ABC], 7), *steps) is None
+    node.region()
+    assert during(lambda: node.coordination.after([ABC], 7, Level.ONE)) is None
+    error = during(lambda: node.coordination.after([ABE, ABC], 7, Level.ALL, 0.3), acknowledge(b=7, e=7))
+    assert isinstance(error, WriteTimeout)
+    assert (error.received, error.required) == (2, 3)
+
+
+class Steps(trio.abc.Instrument):
+    """Counts the steps of all tasks."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def before_task_step(self, _task: trio.lowlevel.Task) -> None:
+        """One more."""
+        self.count += 1
+
+
+def test_an_acknowledgement_wakes_only_the_writes_that_it_covers(node: Node) -> None:
+    waiting, over = 200, []
+
+    async def write(key: bytes, timestamp: int) -> None:
+        await node.coordination.after([key], timestamp)
+        over.append((key, timestamp))
+
+    async def acknowledge(acked: dict[str, int]) -> int:
+        """How many steps it costs."""
+        before = steps.count
+        node.region(acked)
+        await trio.testing.wait_all_tasks_blocked()
+        return steps.count - before
+
+    async def run() -> None:
+        trio.lowlevel.add_instrument(steps)
+        async with trio.open_nursery() as nursery:
+            for timestamp in range(waiting, 0, -1):
+                nursery.start_soon(write, ABC, timestamp)
+                nursery.start_soon(write, ABE, timestamp)
+            await trio.testing.wait_all_tasks_blocked()
+            of_none = await acknowledge({"b": 0, "d": 7})
+            assert of_none < 5
+            assert await acknowledge({"b": 2, "d": 7}) <= of_none + 4
+            assert sorted(over) == sorted([(ABC, 1), (ABE, 1), (ABC, 2), (ABE, 2)])
+            # b is gone, and others have come as far.
+            assert await acknowledge({"c": 3, "e": 2}) <= of_none + 1
+            assert over[4:] == [(ABC, 3)]
+            await acknowledge({"c": waiting, "e": waiting})
+        assert len(over) == 2 * waiting
+
+    steps = Steps()
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_writes_that_are_given_up_leave_nothing_behind(node: Node) -> None:
+    assert isinstance(during(lambda: node.coordination.after([ABC], 7, Level.ALL, 0.3)), WriteTimeout)
+    assert not node.coordination._writes._waits
+
+
+def test_a_write_that_waits_follows_the_ring(node: Node) -> None:
+    joining = Assignment(("a", "b", "c"), ("c", "d", "e"), Phase.JOINING)
+    steps = (
+        lambda: node.ring(make_ring(2, lambda p: joining if p == 0 else spread(p))),
+        lambda: node.region({"b": 7}),
+        lambda: node.region({"b": 7, "d": 7}),
+        lambda: node.region({"d": 7, "b": 7, "e": 7}),
+    )
+    assert during(lambda: node.coordination.after([ABC], 7), *steps) is None
+
+
+def test_answers_of_others_last_longer_while_the_region_is_unwell(tmp_path: Path) -> None:
+    with ticking(tmp_path) as host:
+        coordination = Coordination(
+            host.store, host.frontend, Replicas(), consistency=Level.ONE, buckets={}, timeout_seconds=2.0,
+            on_write=lambda: None, cache_bytes=1 << 20, cache_ttl_ms=100, cache_unwell_factor=5,
+        )  # fmt: skip
+        caching = host.frontend.caching
+        coordination.keep_answers(unwell=True)
+        caching.begin(HotCache(1 << 20, 100), lambda _member, _keys: None)
+        coordination.keep_answers(unwell=True)
+        assert caching.cache is not None
+        assert (caching.lasting, caching.cache.ttl_ms) == (True, 500)
+        coordination.keep_answers(unwell=False)
+        assert (caching.lasting, caching.cache.ttl_ms) == (False, 100)

@@ -1,0 +1,185 @@
+"""Nodes forget what was deleted once all of them know, by themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from everwrite.server.peers.membership import RingSetup
+from everwrite.server.placement.plan import Change
+from everwrite.server.placement.ring import RingNode, initial_ring
+from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
+
+KEYS = [b"key-%d" % number for number in range(50)]
+
+
+def delete_all(network: FillingNetwork, by: str = "us-b", keys: Iterable[bytes] = KEYS) -> None:
+    writer, deleter = network.nodes["us-a"], network.nodes[by]
+    for key in keys:
+        writer.set(key, b"value")
+    network.run(1.0)
+    for key in keys:
+        del deleter.store[key]
+    deleter.call("local_write")
+    network.run(1.0)
+
+
+def heads(node: StoreNode) -> int:
+    """How many keys, deleted ones too, a node keeps something of when it has merged all."""
+    node.store.compact()
+    return sum(node.store.partition_sizes(0)[0])
+
+
+def test_a_region_forgets_what_was_deleted() -> None:
+    network = FillingNetwork(3, 3)
+    delete_all(network)
+    assert {heads(node) for node in network.alive()} == {len(KEYS)}
+    network.run(25.0)
+    assert {heads(node) for node in network.alive()} == {0}
+    for node in network.alive():
+        assert node.replicator.statistics()["collections"] > 0
+        assert node.replicator.statistics()["collection_lacking"] == 0
+
+
+def test_a_node_that_is_alone_forgets_at_once() -> None:
+    network = FillingNetwork(1, 1)
+    [node] = network.alive()
+    for key in KEYS:
+        node.set(key, b"value")
+        del node.store[key]
+    node.call("local_write")
+    network.run(25.0)
+    assert heads(node) == 0
+
+
+def test_who_is_away_is_waited_for() -> None:
+    network = FillingNetwork(3, 3)
+    away = network.nodes["us-c"]
+    away.restart(crash=True)
+    away.halt()
+    delete_all(network)
+    network.run(60.0)
+    assert {heads(node) for node in network.alive()} == {len(KEYS)}
+    away.restart(crash=True)
+    network.run(60.0)
+    delete_all(network)  # Reports follow changes only.
+    network.run(60.0)
+    assert {heads(node) for node in network.alive()} == {0}
+
+
+def write_and_delete(network: FillingNetwork, name: bytes) -> int:
+    written = network.write(20, name)
+    network.run(1.0)
+    for node in network.alive():
+        for key in written:
+            if key in node.store:
+                del node.store[key]
+        node.call("local_write")
+    network.run(1.0)
+    return len(written)
+
+
+def total(network: FillingNetwork) -> int:
+    return sum(heads(node) for node in network.alive())
+
+
+def test_nodes_that_share_the_keys_out_forget_before_and_after_the_ring_changes() -> None:
+    network = FillingNetwork(4, 3)
+    slow = network.nodes["us-c"]
+    slow.halt()
+    deleted = write_and_delete(network, b"first")
+    network.run(30.0)
+    assert total(network) >= 2 * deleted, "who is away was not waited for"
+    slow.boot()
+    network.run(45.0)
+    assert total(network) == 0
+    # A dead node is replaced: nobody sends its log any more, and the new one is filled.
+    network.nodes["us-b"].halt()
+    network.join("us-e")
+    network.change(Change(replace=(("us-b-0", RingNode("us-e-0", "us-e:1")),)))
+    network.settle()
+    assert write_and_delete(network, b"second") > 0
+    network.run(60.0)
+    assert total(network) == 0
+
+
+def test_a_node_that_replaces_another_is_waited_for_until_it_has_all() -> None:
+    network = FillingNetwork(3, 3)
+    delete_all(network)
+    network.run(25.0)
+    assert {heads(node) for node in network.alive()} == {0}
+    network.nodes["us-b"].halt()
+    new = network.join("us-d")
+    network.change(Change(replace=(("us-b-0", RingNode("us-d-0", "us-d:1")),)))
+    network.settle()
+    network.cut("us-c", "us-d")
+    network.nodes["us-a"].set(b"more", b"value")
+    before = [dict(node.store.horizon) for node in network.alive()]
+    network.run(60.0)
+    # What the new one holds doesn't follow from logs before it has compared everything with everybody.
+    assert [dict(node.store.horizon) for node in network.alive()] == before
+    network.heal("us-c", "us-d", 0.001)
+    network.run(30.0)
+    for _ in range(2):
+        delete_all(network, "us-d")
+        network.run(30.0)
+        assert {heads(node) for node in network.alive()} == {1}
+        # A restart doesn't begin with that again.
+        new.restart(crash=True)
+        network.run(5.0)
+
+
+def test_a_region_that_has_shared_its_keys_out_collects_once_each_holds_everything_again() -> None:
+    network = FillingNetwork(3, 3)
+    network.join("us-d")
+    network.change(Change(add=(RingNode("us-d-0", "us-d:1"),)))
+    network.settle()
+    written = network.write(20, b"here")
+    network.run(1.0)
+    network.change(Change(remove=("us-b-0",)))
+    network.settle()
+    network.run(20.0)
+    network.nodes["us-b"].halt()
+    network.check(written)
+    delete_all(network, "us-d", written)
+    network.run(30.0)
+    assert {heads(node) for node in network.alive()} == {0}
+
+
+def test_a_replaced_node_is_surveyed_across_regions() -> None:
+    network = FillingNetwork(3, 3)
+    far = initial_ring("eu", [RingNode("eu-a-0", "eu-a:1")], PARTITIONS, 1)
+    network.ring_setup = lambda node: (
+        RingSetup(far, PARTITIONS, node.ring_memory, node.votes, node.store)
+        if node.name == "eu-a"
+        else network._setup(node)
+    )
+    network.region_of["eu-a"] = "eu"
+    network.nodes["eu-a"] = StoreNode(network, "eu-a", 9, network.members, "test", "eu")
+    network.run(10.0)
+    new = network.join("us-d")
+    network.change(Change(replace=(("us-b-0", RingNode("us-d-0", "us-d:1")),)))
+    network.run(30.0)
+    network.nodes["us-b"].halt()
+    delete_all(network, "eu-a")
+    network.run(60.0)
+    assert {heads(node) for node in network.alive()} == {0}
+    # Only one of them follows the other region's node any more.
+    assert new.replicator.membership.unmet == frozenset()
+    near = [node for node in network.alive() if node.identity.region == "us"]
+    assert sum(bool(node.status("eu")["receiving"]) for node in near) == 1
+
+
+def test_members_with_other_horizons_answer_each_other_only_with_news() -> None:
+    network = FillingNetwork(2, 2)
+    delete_all(network)
+    a, b = (network.nodes[name].store for name in ("us-a", "us-b"))
+    a[b"kept"] = b"value"
+    network.nodes["us-a"].call("local_write")
+    network.run(25.0)
+    question = a.question([b"kept", KEYS[0]])
+    b.raise_horizon(b.durable_vector_now())
+    assert a.horizon != b.horizon
+    assert b.answer_piece(question, 1 << 20) == ([], b"")
+    assert b.answer(question), "who isn't a member is told"
+    b[b"kept"] = b"news"
+    assert len(b.answer_piece(question, 1 << 20)[0]) == 1

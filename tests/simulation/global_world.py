@@ -1,0 +1,394 @@
+"""Regions of nodes with real stores whose clients read and write registers at GLOBAL_QUORUM, in virtual time.
+
+The protocol is the server's (`GlobalQuorum`). The rest of a node is small: a local quorum asks other replicas and joins
+what they have, a write is acknowledged once a majority of them has it, and the log is states that arrive at random
+times. Meanwhile links are cut, messages lost, and nodes stand still, or end and start.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+import trio.testing
+
+from everwrite.api.database import Database
+from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.replica.read_repair import question_about
+from everwrite.server.peers.request_kinds import HOLD, REGION
+from everwrite.server.placement.ring import quorum_of
+from everwrite.server.quorum.global_quorum import GlobalQuorum
+from everwrite.server.quorum.node_choice import TIMED, NodeChoice
+from everwrite.server.quorum.region_calls import Reach
+from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.serial import Serial
+from everwrite.server.util.consistency import Level
+from tests.reference.linearizability import Operation, violation
+from tests.support.stores import open_store
+
+EPOCH_MS = 1_700_000_000_000
+SECONDS = 1.0
+# How far each clock may be off.
+SKEW_MS = 200
+
+
+class WorldNode:
+    """One node, as `GlobalQuorum` knows its own region."""
+
+    def __init__(self, world: World, region: str, name: str, number: int, skew_ms: int) -> None:
+        self.world = world
+        self.region = region
+        self.node = name
+        self.skew_ms = skew_ms
+        drift_ms = 2 * world.skew_ms
+        self.store = open_store(number, now_ms=EPOCH_MS + skew_ms, max_clock_drift_ms=drift_ms + 100)
+        self.choice = NodeChoice(dict)
+        self.reach = Reach(region, self.reachable, self.call, self.pass_on, self.choice)
+        # What ends when it does, and until when it stands still.
+        self.scopes: set[trio.CancelScope] = set()
+        self.paused_until = 0.0
+        self.begin()
+
+    def begin(self) -> None:
+        """Know nothing but what is stored."""
+        self.across = GlobalQuorum(
+            self.store,
+            self,
+            self.reach,
+            joined=lambda: None,
+            patience=SECONDS,
+            dispute_ms=self.world.dispute_ms,
+        )
+        self.serial = Serial(
+            self.store,
+            self,
+            self.reach,
+            joined=lambda: None,
+            patience=SECONDS,
+            drift_ms=2 * self.world.skew_ms,
+            chance=self.world.random.random,
+        )
+
+    async def restart(self) -> None:
+        """End what it does, forget what is only in memory, and begin anew."""
+        for scope in list(self.scopes):
+            scope.cancel()
+        await trio.testing.wait_all_tasks_blocked()
+        self.at_its_time()
+        self.begin()
+        self.world.nursery.start_soon(self.run)
+
+    async def run(self) -> None:
+        """What it does by itself."""
+        with self.running():
+            await self.serial.run()
+
+    @contextmanager
+    def running(self) -> Iterator[trio.CancelScope]:
+        """What happens on it, until it ends."""
+        with trio.CancelScope() as scope:
+            self.scopes.add(scope)
+            try:
+                yield scope
+            finally:
+                self.scopes.discard(scope)
+
+    def reachable(self) -> dict[str, list[str]]:
+        world = self.world
+        return {
+            region: [name for name in names if not world.is_cut(self.node, name)]
+            for region, names in world.regions.items()
+            if region != self.region
+        }
+
+    def serves(self, key: bytes) -> bool:
+        return True
+
+    def stores(self, key: bytes) -> bool:
+        return True
+
+    def vouches(self, key: bytes) -> bool:
+        return True
+
+    def partition_of(self, key: bytes) -> int:
+        return 0
+
+    def write_sets(self, key: bytes) -> Sequence[Sequence[str]]:
+        return (self.world.regions[self.region],)
+
+    async def pass_on(self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float) -> bytes:
+        raise AssertionError("every node serves every key")
+
+    async def before(self, keys: Sequence[bytes], level: Level, seconds: float) -> float:
+        """Join what a majority of the region has."""
+        await self.reach_others(seconds, partial(self.fetch, list(keys)))
+        return seconds
+
+    async def fetch(self, keys: list[bytes], other: WorldNode) -> None:
+        question = self.store.question(keys)
+        await self.world.travel(self.node, other.node)
+        states = other.at_its_time().answer(question)
+        await self.world.travel(other.node, self.node)
+        self.at_its_time().join_states(states)
+
+    async def hold(self, key: bytes, other: WorldNode) -> None:
+        states = self.store.answer(question_about(key, {}))
+        await self.world.travel(self.node, other.node)
+        other.at_its_time().join_states(states)
+        await self.world.travel(other.node, self.node)
+
+    async def reach_others(self, seconds: float, action: Callable[[WorldNode], Awaitable[None]]) -> None:
+        """Do something with so many others of the region that they and this one are a majority."""
+        names = self.world.regions[self.region]
+        done: list[str] = []
+        needed = quorum_of(len(names)) - 1
+
+        async def one(name: str) -> None:
+            await action(self.world.nodes[name])
+            done.append(name)
+            if len(done) >= needed:
+                nursery.cancel_scope.cancel()
+
+        with trio.move_on_after(seconds):
+            async with trio.open_nursery() as nursery:
+                for name in names if needed else ():
+                    if name != self.node:
+                        nursery.start_soon(one, name)
+        if len(done) < needed:
+            raise ReadTimeout("too few replicas", received=len(done) + 1, required=needed + 1)
+
+    def at_its_time(self) -> Database:
+        """Its store, at the time that its clock shows."""
+        self.store.set_time(self.world.now_ms() + self.skew_ms)
+        return self.store
+
+    async def call(self, name: str, kind: int, payload: bytes, seconds: float) -> Outcome:
+        """Have another node do something, over links that lose what is on its way when they are cut.
+
+        It does so whether or not anybody still waits for it.
+        """
+        answers: list[Outcome] = []
+        answered = trio.Event()
+        begun = trio.current_time()
+
+        async def ask() -> None:
+            await self.world.travel(self.node, name)
+            outcome = await self.world.nodes[name].serve(kind, payload, max(0.001, seconds))  # as `Remote` does
+            await self.world.travel(name, self.node)
+            now = trio.current_time()
+            if kind in TIMED:
+                self.choice.answered(now, name, kind, now - begun, len(payload))
+            answers.append(outcome)
+            answered.set()
+
+        self.world.nursery.start_soon(ask)
+        if kind in TIMED and (patience := self.choice.late_after(name, kind, len(payload))) < seconds:
+            with trio.move_on_after(patience) as scope:
+                await answered.wait()
+            if scope.cancelled_caught:
+                self.choice.late(trio.current_time(), name)
+        with trio.move_on_at(begun + seconds):
+            await answered.wait()
+            self.at_its_time()
+            return answers[0]
+        return Outcome(None)
+
+    async def serve(self, kind: int, payload: bytes, seconds: float) -> Outcome:
+        """Do what another node asks for."""
+        self.at_its_time()
+        servers = {REGION: self.across.serve, HOLD: self.across.take, **self.serial.servers}
+        with self.running(), trio.move_on_after(seconds):
+            try:
+                return Outcome(await servers[kind](payload, seconds))
+            except WriteTimeout:
+                return Outcome(None)
+            except EverwriteError as error:
+                return Outcome(None, str(error), sent=False)
+        return Outcome(None)
+
+    async def operate(self, key: bytes, value: bytes | None) -> bytes | None:
+        """Write a value, or read one, as the server's sessions do it; the value."""
+
+        attempts = 0
+
+        async def command(level: Level, seconds: float) -> bytes:
+            nonlocal attempts
+            attempts += 1
+            # It has to wait for its turn.
+            await trio.sleep(self.world.random.expovariate(1 / 0.001))
+            store = self.at_its_time()
+            if value is None:
+                return b"$" + (self.store.get(key) or b"")
+            await self.before([key], level, seconds)
+            store = self.at_its_time()
+            store.put(key, value)
+            try:
+                await self.reach_others(seconds, partial(self.hold, key))
+            except ReadTimeout:
+                raise WriteTimeout("too few replicas", received=1, required=2) from None
+            return b"+OK"
+
+        self.at_its_time()
+        reply = await self.across.run(
+            [key], SECONDS, command, writes=value is not None, overwrites=None if value is None else {key: value}
+        )
+        assert reply is not None
+        self.world.outcomes["written again"] += value is not None and attempts > 1
+        return value if value is not None else reply[1:] or None
+
+
+class World:
+    """Regions, what is cut between their nodes, and what clients saw, by key."""
+
+    nursery: trio.Nursery
+    # How many nodes the regions may have.
+    sizes: Sequence[tuple[int, ...]] = ((1, 1, 1), (1, 1, 1), (3, 3, 3), (3, 1, 2), (1, 1), (3, 1, 1, 1, 1))
+
+    def __init__(self, seed: int, operations: int, skew_ms: int = SKEW_MS) -> None:
+        self.skew_ms = skew_ms
+        self.random = random.Random(seed)
+        choice = self.random
+        sizes = choice.choice(self.sizes)
+        # Below 0 each write dares to do without asking first.
+        self.dispute_ms = choice.choice([1000, 100, -(10**9)])
+        self.regions = {f"r{region}": [f"r{region}-{n}" for n in range(size)] for region, size in enumerate(sizes)}
+        self.nodes = {
+            name: WorldNode(self, region, name, number + 1, choice.randint(-skew_ms, skew_ms))
+            for number, (region, name) in enumerate((r, name) for r, names in self.regions.items() for name in names)
+        }
+        # How many messages are lost, and how long the log takes to bring something.
+        self.loss = choice.choice([0.002, 0.002, 0.05])
+        self.log_seconds = choice.choice([0.03, 0.03, 1.0])
+        self.operations = operations
+        self.history: dict[bytes, list[Operation]] = defaultdict(list)
+        self.outcomes: Counter[str] = Counter()
+        self.cuts: set[frozenset[str]] = set()
+        self.written = 0
+        self.stop_seconds = choice.choice([1.5, 5.0])
+
+    def now_ms(self) -> int:
+        return EPOCH_MS + round(trio.current_time() * 1000)
+
+    def is_cut(self, one: str, other: str) -> bool:
+        return frozenset((one.partition("-")[0], other.partition("-")[0])) in self.cuts or (
+            frozenset((one, other)) in self.cuts
+        )
+
+    async def travel(self, one: str, other: str) -> None:
+        """A message is under way; one that is lost never arrives."""
+        near = one.partition("-")[0] == other.partition("-")[0]
+        await self.turn_of(one)
+        await trio.sleep(self.random.expovariate(1 / (0.001 if near else 0.04)))
+        await self.turn_of(other)
+        if self.is_cut(one, other) or self.random.random() < self.loss:
+            await trio.sleep_forever()
+
+    async def turn_of(self, name: str) -> None:
+        """Wait until a node doesn't stand still."""
+        if self.nodes[name].paused_until > trio.current_time():
+            await trio.sleep_until(self.nodes[name].paused_until)
+
+    async def spread(self) -> None:
+        """The log: what a node has gets to another one, some time."""
+        while True:
+            await trio.sleep(self.random.expovariate(1 / self.log_seconds))
+            one, other = self.random.sample(sorted(self.nodes), 2)
+            if not self.is_cut(one, other):
+                for key in list(self.history):
+                    self.nodes[other].at_its_time()
+                    states = self.nodes[one].store.answer(self.nodes[other].store.question([key]))
+                    self.nodes[other].store.join_states(states)
+
+    async def stop_nodes(self) -> None:
+        """Let nodes stand still for a while, or end and start."""
+        while True:
+            await trio.sleep(self.random.expovariate(1 / self.stop_seconds))
+            node = self.nodes[self.random.choice(sorted(self.nodes))]
+            if self.random.random() < 0.5:
+                node.paused_until = trio.current_time() + self.random.expovariate(1 / 0.7)
+            else:
+                await node.restart()
+
+    async def cut_links(self) -> None:
+        """Cut something, and heal it."""
+        names = [*self.regions, *self.nodes]
+        while True:
+            await trio.sleep(self.random.expovariate(1 / 2.0))
+            cut = frozenset(self.random.sample(names, 2))
+            self.cuts.add(cut)
+            await trio.sleep(self.random.expovariate(1 / 1.0))
+            self.cuts.discard(cut)
+
+    async def client(self, keys: Sequence[bytes]) -> None:
+        """Read and write, at any node, one thing after the other."""
+        while self.operations > 0:
+            self.operations -= 1
+            await trio.sleep(self.random.expovariate(1 / 0.05))
+            key, node = self.random.choice(keys), self.nodes[self.random.choice(sorted(self.nodes))]
+            value = None
+            if self.random.random() < 0.5:
+                self.written += 1
+                value = b"%d" % self.written
+            self.history[key]
+            start = trio.current_time()
+            end = math.inf
+            seen = value
+            try:
+                with node.running():
+                    seen = await node.operate(key, value)
+                    end = trio.current_time()
+                    self.outcomes["done"] += 1
+            except (Unavailable, ReadTimeout) as error:
+                self.outcomes[type(error).__name__] += 1
+                continue
+            except WriteTimeout:
+                pass
+            if end == math.inf:
+                self.outcomes["unknown"] += 1
+                if value is None:
+                    continue
+            self.history[key].append(Operation(value is not None, seen, start, end))
+
+    def violation(self) -> str | None:
+        """What clients can't have seen, if they have; None: all is well."""
+        found = {key: violation(history) for key, history in self.history.items()}
+        return next((f"key {key!r}: {what}" for key, what in found.items() if what is not None), None)
+
+    async def run(self) -> None:
+        keys = [b"a", b"b", b"c"][: self.random.randint(1, 3)]
+        async with trio.open_nursery() as nursery:
+            self.nursery = nursery
+            for node in self.nodes.values():
+                nursery.start_soon(node.run)
+            nursery.start_soon(self.spread)
+            nursery.start_soon(self.cut_links)
+            nursery.start_soon(self.stop_nodes)
+            async with trio.open_nursery() as clients:
+                for _ in range(self.random.randint(2, 8)):
+                    clients.start_soon(self.client, keys)
+            nursery.cancel_scope.cancel()
+
+
+Played = TypeVar("Played", bound=World)
+
+
+def run_in_virtual_time(seed: int, main: Callable[[], Awaitable[None]]) -> None:
+    """Run something with trio; the same seed gives the same."""
+    # The order in which trio runs tasks that are ready is its own secret otherwise.
+    scheduler: Any = trio._core._run
+    scheduler._ALLOW_DETERMINISTIC_SCHEDULING = True
+    scheduler._r.seed(seed)
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def play(seed: int, operations: int, kind: type[Played], skew_ms: int = SKEW_MS) -> Played:
+    """What became of one run; the same seed gives the same."""
+    world = kind(seed, operations, skew_ms)
+    run_in_virtual_time(seed, world.run)
+    return world

@@ -1,0 +1,67 @@
+"""A node's part in telling how regions are, with others that say what a test wants."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from everwrite.server.failover.alert_delivery import Alerts
+from everwrite.server.failover.health_agent import HealthAgent
+from everwrite.server.failover.listeners import Listeners
+from everwrite.server.quorum.remote import Outcome
+
+__all__ = ["FakeEvidence", "agent"]
+
+
+class FakeEvidence:
+    """A node's own view of itself."""
+
+    def __init__(self) -> None:
+        self.alive = 3
+        self.told: list[str] = []
+
+    def commit(self) -> None:
+        """Nothing was written."""
+
+    def replicas(self) -> tuple[int, int, int]:
+        return 3, self.alive, 2
+
+    def reasons(self) -> list[str]:
+        return self.told
+
+    def lag_seconds(self) -> float:
+        return 0.5
+
+    def behind(self) -> dict[str, tuple[float, int]]:
+        return {"eu": (0.25, 3)}
+
+    def lacks(self) -> tuple[str, ...]:
+        return ()
+
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
+        return False
+
+    def away(self) -> tuple[str, ...]:
+        return ()
+
+    @property
+    def stores(self) -> bool:
+        return True
+
+
+def agent(
+    folder: Path,
+    evidence: FakeEvidence,
+    answers: dict[str, bytes],
+    alerts: Alerts,
+    regions: Mapping[str, Sequence[str]] | None = None,
+) -> HealthAgent:
+    async def call(node: str, _kind: int, _payload: bytes, _seconds: float) -> Outcome:
+        return Outcome(answers.get(node))
+
+    made = HealthAgent(
+        cluster="shop", region="us", node="us-0", data=folder, evidence=evidence,
+        regions=lambda: regions or {"us": [], "eu": ["eu/eu-0"]}, call=call, alerts=alerts,
+    )  # fmt: skip
+    made.addresses.own = Listeners(clients="db1:7379")
+    return made

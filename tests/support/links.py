@@ -1,0 +1,40 @@
+"""A node's requests to others, answered by a function instead of nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from everwrite.server.peers.effects import ForwardAnswered, ForwardLost
+from everwrite.server.peers.messages import Forward
+from everwrite.server.quorum.node_choice import NodeChoice
+from everwrite.server.quorum.remote import Remote
+
+
+class Links:
+    """See the module. `reply` says what comes of a request to a node; None: nothing does.
+
+    `asked` are the nodes that got one, `answers` what this node answers itself, and why it refuses.
+    """
+
+    def __init__(self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None]) -> None:
+        self.asked: list[str] = []
+        self.answers: list[tuple[bytes, str]] = []
+        self._reply = reply
+        frontend: Any = SimpleNamespace(set_forwarding=lambda *_: None)
+        self.remote = Remote(
+            frontend, self, node="here", name_of=str, on_write=lambda: None, choice=NodeChoice(dict)
+        )  # fmt: skip
+
+    def forward(self, node: str, forward: Forward) -> None:
+        self.asked.append(node)
+        reply = self._reply(node, forward)
+        if reply is not None:
+            self.remote.handle(reply)
+
+    def answer(self, connection: int, number: int, replies: bytes, *, more: bool = False, refused: str = "") -> None:
+        self.answers.append((replies, refused))
+
+    def refuse(self, connection: int, reason: str) -> None:
+        raise AssertionError(reason)
