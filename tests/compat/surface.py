@@ -51,13 +51,14 @@ def literal(value: Any) -> str:
     return repr(value) if isinstance(value, str | bytes | int | float | None) else "<object>"
 
 
-def parameters(function: Any, *, skip_self: bool = False) -> list[str] | None:
+def parameters(function: Any) -> list[str] | None:
     """The parameters as `KIND NAME[=DEFAULT]`, or None if there is no introspectable signature."""
     try:
         found = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):
         return None
-    if skip_self and found and KINDS[found[0].kind] not in VARIADIC:
+    # Client methods wrap plain functions, whose signatures have no `self`.
+    if found and found[0].name == "self":
         del found[0]
     return [
         f"{KINDS[each.kind]} {each.name}" + ("" if each.default is each.empty else f"={literal(each.default)}")
@@ -108,10 +109,7 @@ def describe(owner: Any, name: str) -> dict[str, Any]:
         return {"callable": False}
     if isinstance(value, enum.EnumType):
         return {}  # Its signature depends on the Python version.
-    unbound = inspect.isclass(owner) and not (
-        inspect.isclass(value) or isinstance(inspect.getattr_static(owner, name), staticmethod | classmethod)
-    )
-    found = parameters(value, skip_self=unbound)
+    found = parameters(value)
     return {"async": inspect.iscoroutinefunction(value)} | ({} if found is None else {"parameters": found})
 
 
