@@ -7,6 +7,7 @@ reads the same tree, and after `build_ext --inplace` it can be imported from:
 `PYTHONPATH=build/links`.
 """
 
+import gc
 import multiprocessing
 import os
 from pathlib import Path
@@ -103,6 +104,8 @@ class BuildAndLink(build_ext):
         link_tree()
 
 
+# With the default threshold, Cython spends a quarter of its time in garbage collection.
+gc.set_threshold(1_000_000, 2, 2)
 os.chdir(ROOT)
 remove_stale_modules()
 link_tree()

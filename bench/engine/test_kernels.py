@@ -43,7 +43,10 @@ def build_kernels(folder: Path) -> Any:
     root = Path(__file__).resolve().parents[2] / "build" / "links"
     target = folder / f"kernels{sysconfig.get_config_var('EXT_SUFFIX')}"
     c_file = folder / "kernels.c"
-    subprocess.run([sys.executable, "-m", "cython", "-3", "-I", str(root), "-o", str(c_file), str(source)], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "cython", "-3", "-Xcdivision=True", "-I", str(root), "-o", str(c_file), str(source)],
+        check=True,
+    )
     compiler = sysconfig.get_config_var("CC").split()
     include = sysconfig.get_paths()["include"]
     flags = ["-O2", "-fPIC", "-shared", "-Wno-unreachable-code", f"-I{include}"]

@@ -24,8 +24,8 @@ from typing import Any
 import redis
 
 import everwrite
-from everwrite.server.conf.config import NodeConfig
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
+from everwrite.server.conf.config import NodeConfig
 from tests.cluster.processes import HOST, Node, Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden.make import FOLDER, NOW_MS, fill, make, show
