@@ -11,22 +11,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+import httpx2
 import msgspec
 import trio
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
 from everwrite.server.conf.node_config import Etcd
 from everwrite.server.util.file_changes import Signature, signature_of
-
-try:
-    import httpx2
-except ImportError as error:
-    raise ConfigError("etcd.endpoints: needs the package httpx2: pip install 'everwrite[etcd]'") from error
+from everwrite.server.util.http_client import async_client, root_cause
 
 __all__ = ["EtcdClient", "check_etcd"]
 
-# It tells of every request.
-logging.getLogger("httpx2").setLevel(logging.WARNING)
 logger = logging.getLogger("everwrite.config")
 
 CONNECT_SECONDS: Final = 2.0
@@ -88,7 +83,7 @@ class EtcdClient:
 
     def _client(self) -> httpx2.AsyncClient:
         timeout = httpx2.Timeout(CALL_SECONDS, connect=CONNECT_SECONDS)
-        return httpx2.AsyncClient(verify=self._context, trust_env=False, timeout=timeout)
+        return async_client(timeout, self._context)
 
     async def _refresh(self) -> None:
         """Use the files anew if they have changed, once no call needs the old connections."""
@@ -130,10 +125,10 @@ class EtcdClient:
             try:
                 return await self._ask(endpoint, path, body)
             except (httpx2.ConnectError, httpx2.ConnectTimeout, *_NO_ADDRESS) as error:
-                reasons.append(f"{endpoint}: {_reason(error)}")
+                reasons.append(f"{endpoint}: {root_cause(error)}")
             except (httpx2.TransportError, ConnectionLostError) as error:
                 sent = True
-                reasons.append(f"{endpoint}: {_reason(error)}")
+                reasons.append(f"{endpoint}: {root_cause(error)}")
             self._leave(endpoint)
         text = f"etcd can't be reached: {'; '.join(reasons)}"
         raise ConnectionLostError(text) if sent else UnreachableError(text)
@@ -168,7 +163,7 @@ class EtcdClient:
             return
         except (httpx2.TransportError, *_NO_ADDRESS) as error:
             self._leave(endpoint)
-            raise UnreachableError(f"etcd can't be reached: {endpoint}: {_reason(error)}") from None
+            raise UnreachableError(f"etcd can't be reached: {endpoint}: {root_cause(error)}") from None
 
     def _leave(self, endpoint: str) -> None:
         """Go on with the next one, unless another request has done so."""
@@ -215,15 +210,6 @@ def _password(config: Etcd) -> str:
         return path.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path}: the password for etcd can't be read: {error}") from None
-
-
-def _reason(error: BaseException) -> str:
-    """What the system says, which the library has wrapped several times."""
-    found, inner = str(error) or type(error).__name__, error.__cause__ or error.__context__
-    while inner is not None:
-        found = str(inner) if isinstance(inner, OSError) and str(inner) else found
-        inner = inner.__cause__ or inner.__context__
-    return found
 
 
 def _decoded(content: bytes) -> Any:

@@ -13,8 +13,8 @@ import click
 from everwrite.errors import ConfigError, UnreachableError
 from everwrite.server.cmdline.exabgp import exabgp
 from everwrite.server.cmdline.haproxy import haproxy
+from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option, shown_time
-from everwrite.server.cmdline.ring import call_node, node_option
 
 __all__ = ["config"]
 

@@ -10,8 +10,8 @@ from urllib.parse import quote, urlencode
 import click
 
 from everwrite.errors import ConfigError, ServerError
+from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option, shown_time
-from everwrite.server.cmdline.ring import call_node, node_option
 
 __all__ = ["bucket", "conflicts", "why"]
 

@@ -13,7 +13,7 @@ import click
 
 from everwrite.server.cmdline.anycast import AS_MAX, route_options
 from everwrite.server.cmdline.haproxy import find_servers, shown_place
-from everwrite.server.cmdline.ring import node_option
+from everwrite.server.cmdline.node_api import node_option
 
 __all__ = ["exabgp", "exabgp_config"]
 

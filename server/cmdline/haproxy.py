@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from everwrite.errors import EverwriteError, ServerError
-from everwrite.server.cmdline.ring import call_node, node_option
+from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.util.addresses import is_host, is_loopback, split_address
 
 __all__ = ["Server", "find_servers", "haproxy", "haproxy_config", "shown_place"]

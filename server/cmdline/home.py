@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option, shown_time
-from everwrite.server.cmdline.ring import call_node, node_option
 
 __all__ = ["home"]
 

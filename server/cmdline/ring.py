@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import time
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from everwrite.errors import EverwriteError, ServerError, UnreachableError
+from everwrite.errors import UnreachableError
+from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option
 
 if TYPE_CHECKING:
     from everwrite.server.placement.view import NodeBody
 
-__all__ = ["call_node", "node_option", "ring"]
+__all__ = ["ring"]
 
-TIMEOUT_SECONDS = 30.0
 # How often `--wait` looks, and how long it bears a node that doesn't answer.
 LOOK_SECONDS = 0.5
 SILENCE_SECONDS_MAX = 30.0
 
-node_option = click.option(
-    "--node", "address", metavar="HOST:PORT", default="127.0.0.1:7380", show_default=True, help="HTTP of any node."
-)
 NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
 
 
@@ -148,37 +144,6 @@ def _number(text: str, option: str) -> float:
         return float(text)
     except ValueError:
         raise click.BadParameter(f"{text!r} must be a number", param_hint=option) from None
-
-
-def call_node(address: str, method: str, path: str, body: bytes | None = None) -> Any:
-    """The JSON that a node answers. Raises `UnreachableError`, `ServerError` for what it refuses."""
-    from everwrite.server.util.addresses import split_address
-
-    try:
-        host, port = split_address(address)
-    except ValueError as error:
-        raise click.BadParameter(f"{address!r} {error}", param_hint="--node") from None
-    connection = http.client.HTTPConnection(host, port, timeout=TIMEOUT_SECONDS)
-    try:
-        connection.request(method, path, body)
-        response = connection.getresponse()
-        status, content = response.status, response.read()
-    except (OSError, http.client.HTTPException) as error:
-        raise UnreachableError(f"no answer from {address}: {error}: name a node's HTTP address with --node") from error
-    finally:
-        connection.close()
-    if status == 204:
-        return None
-    try:
-        answer = json.loads(content)
-        if status == 200:
-            return answer
-        message = answer["error"]["message"]
-    except (ValueError, KeyError, TypeError):
-        raise EverwriteError(
-            f"{address} answers {status} and {len(content)} bytes that are no answer of everwrite"
-        ) from None
-    raise ServerError(f"{address}: {message}")
 
 
 # ---- what is shown ----

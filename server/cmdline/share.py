@@ -6,7 +6,7 @@ import json
 
 import click
 
-from everwrite.server.cmdline.ring import call_node, node_option
+from everwrite.server.cmdline.node_api import call_node, node_option
 
 __all__ = ["share"]
 

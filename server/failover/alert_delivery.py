@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import logging
 import shlex
 import subprocess
-import urllib.error
-import urllib.request
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
 import trio
+
+from everwrite.server.util.http_client import post_json
 
 __all__ = ["Alerts"]
 
@@ -56,7 +55,7 @@ class Alerts:
             with trio.move_on_after(SECONDS):
                 try:
                     await way(body)
-                except (OSError, ValueError, http.client.HTTPException, subprocess.SubprocessError) as error:
+                except (OSError, ValueError, subprocess.SubprocessError) as error:
                     reason = str(error) or type(error).__name__
                 else:
                     self.counts["sent"] += 1
@@ -69,14 +68,4 @@ class Alerts:
         await trio.run_process(self._command, stdin=body, capture_stdout=True, capture_stderr=True)
 
     async def _post(self, body: bytes) -> None:
-        request = urllib.request.Request(self._webhook, body, {"Content-Type": "application/json"}, method="POST")
-
-        def post() -> None:
-            try:
-                with urllib.request.urlopen(request, timeout=SECONDS) as response:
-                    response.read()
-            except urllib.error.HTTPError as error:
-                with error:  # it holds the connection
-                    raise OSError(f"it answers {error.code}") from None
-
-        await trio.to_thread.run_sync(post, abandon_on_cancel=True)
+        await post_json(self._webhook, body)

@@ -12,14 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import h11
-import msgspec
 import trio
+
+from everwrite.server.util import http_client
 
 __all__ = ["Child", "end_with_parent", "get_json"]
 
 PR_SET_PDEATHSIG = 1
-BODY_BYTES_MAX = 4 << 20
 TAIL_BYTES = 4096
 
 
@@ -100,30 +99,7 @@ class Child:
 
 async def get_json(port: int, path: str, *, timeout_seconds: float = 2.0) -> tuple[int, Any] | None:
     """GET a JSON document from a node on loopback: status and document. None when there is no such answer."""
-    with trio.move_on_after(timeout_seconds):
-        try:
-            async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
-                status, body = await _get(stream, path)
-                return status, msgspec.json.decode(body)
-        except (OSError, trio.BrokenResourceError, h11.ProtocolError, msgspec.DecodeError, UnicodeDecodeError):
-            return None
-    return None
-
-
-async def _get(stream: trio.SocketStream, path: str) -> tuple[int, bytes]:
-    connection = h11.Connection(h11.CLIENT)
-    request = h11.Request(method="GET", target=path, headers=[("Host", "127.0.0.1"), ("Connection", "close")])
-    await stream.send_all((connection.send(request) or b"") + (connection.send(h11.EndOfMessage()) or b""))
-    status, body = 0, bytearray()
-    while True:
-        event = connection.next_event()
-        if event is h11.NEED_DATA:
-            connection.receive_data(bytes(await stream.receive_some(1 << 16)))
-        elif isinstance(event, h11.Response):
-            status = event.status_code
-        elif isinstance(event, h11.Data):
-            body += event.data
-            if len(body) > BODY_BYTES_MAX:
-                raise h11.RemoteProtocolError(f"the body is larger than {BODY_BYTES_MAX} bytes")
-        elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
-            return status, bytes(body)
+    try:
+        return await http_client.get_json(("127.0.0.1", port), path, timeout_seconds)
+    except (OSError, ValueError):
+        return None

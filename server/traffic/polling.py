@@ -1,13 +1,12 @@
-"""Asking nodes at their HTTP ports again and again how things are, as name servers and anycast do."""
+"""Polling the HTTP status routes of nodes, for name servers and anycast."""
 
 from __future__ import annotations
 
-import http.client
-import json
-from functools import partial
 from typing import Any, Final
 
 import trio
+
+from everwrite.server.util.http_client import get_json
 
 __all__ = ["ANSWER_SECONDS", "ask"]
 
@@ -17,20 +16,18 @@ ANSWER_SECONDS: Final = 1.0
 async def ask(place: tuple[str, int], *paths: str) -> list[Any]:
     """The JSON documents at these paths of a node (host and HTTP port), whatever their status is.
 
-    Raises OSError when it doesn't answer, ValueError when what it says isn't that.
+    Raises OSError when the node doesn't answer, ValueError when a response isn't JSON.
     """
-    return await trio.to_thread.run_sync(partial(_ask, place, paths), abandon_on_cancel=True)
+    documents: dict[str, Any] = {}
 
+    async def fetch(path: str) -> None:
+        _, documents[path] = await get_json(place, path, ANSWER_SECONDS)
 
-def _ask(place: tuple[str, int], paths: tuple[str, ...]) -> list[Any]:
-    # All at the same time: who is slow would else be silent for the sum of it.
-    connections = [http.client.HTTPConnection(*place, timeout=ANSWER_SECONDS) for _ in paths]
     try:
-        for connection, path in zip(connections, paths, strict=True):
-            connection.request("GET", path, headers={"Connection": "close"})
-        return [json.loads(connection.getresponse().read()) for connection in connections]
-    except http.client.HTTPException as error:
-        raise ValueError(f"that isn't HTTP: {error!r}") from error
-    finally:
-        for connection in connections:
-            connection.close()
+        # Concurrently, so that a slow node's delays don't add up.
+        async with trio.open_nursery() as nursery:
+            for path in paths:
+                nursery.start_soon(fetch, path)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [documents[path] for path in paths]

@@ -23,10 +23,10 @@ from starlette.applications import Starlette
 
 import everwrite
 from everwrite import client
-from everwrite.server.cli import cli
-from everwrite.server.commands import TABLE
-from everwrite.server.config import SETTINGS
-from everwrite.server.http_app import make_app
+from everwrite.server.cmdline.cli import cli
+from everwrite.server.conf.config import SETTINGS
+from everwrite.server.redis.commands import TABLE
+from everwrite.server.web.app import make_app
 
 FOLDER = Path(__file__).resolve().parent
 PUBLIC_MEMBER = re.compile(

@@ -1,0 +1,104 @@
+"""The HTTP client of the CLI, the lab, health polling, webhooks and etcd, built on httpx2.
+
+Redirects are never followed. Proxy variables apply only where a caller asks for them.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import httpx2
+import trio
+
+__all__ = ["async_client", "get_json", "post_json", "request", "root_cause"]
+
+# httpx2 logs every URL, and a webhook's URL is a secret.
+logging.getLogger("httpx2").setLevel(logging.WARNING)
+logging.getLogger("httpcore2").setLevel(logging.WARNING)
+
+BODY_BYTES_MAX: Final = 64 << 20
+# Trusts no certificate. For plain HTTP, where loading the system's certificates would cost more than the request.
+_NO_TLS: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+
+def async_client(
+    timeout: httpx2.Timeout | None = None, tls: ssl.SSLContext = _NO_TLS, *, use_proxies: bool = False
+) -> httpx2.AsyncClient:
+    """A connection pool, which the caller closes. Without `timeout`, the caller's cancel scope is the deadline."""
+    return httpx2.AsyncClient(verify=tls, trust_env=use_proxies, timeout=timeout)
+
+
+def request(node: tuple[str, int], method: str, target: str, body: bytes | None, seconds: float) -> tuple[int, bytes]:
+    """Send a blocking request to `node` (host, port) and return the status and body.
+
+    `target` is the percent-encoded path and query. Raises OSError on failure or after `seconds` without progress.
+    """
+    with _os_errors(), httpx2.Client(verify=_NO_TLS, trust_env=False, timeout=seconds) as client:
+        # Sent verbatim: URL normalization would drop a key named "..".
+        response = client.request(method, _url(node), content=body, extensions={"target": target.encode()})
+        return response.status_code, response.content
+
+
+async def get_json(node: tuple[str, int], path: str, seconds: float) -> tuple[int, Any]:
+    """GET `path` from `node` (host, port) and return the status and the decoded body.
+
+    Raises OSError without a complete response within `seconds`, ValueError if the body is too large or not JSON.
+    """
+    body = bytearray()
+    with _os_errors(), trio.move_on_after(seconds) as scope:
+        async with async_client() as client, client.stream("GET", _url(node).join(path)) as response:
+            async for chunk in response.aiter_bytes():
+                body += chunk
+                if len(body) > BODY_BYTES_MAX:
+                    # Unlike `break`, cancellation also closes the library's nested generators.
+                    scope.cancel()
+    if len(body) > BODY_BYTES_MAX:
+        raise ValueError(f"the response is larger than {BODY_BYTES_MAX} bytes")
+    if scope.cancelled_caught:
+        raise TimeoutError(f"no response within {seconds:g} s")
+    return response.status_code, json.loads(body)
+
+
+async def post_json(url: str, body: bytes) -> None:
+    """POST a JSON `body` to an external `url`, with the system's certificates and proxy variables.
+
+    The caller sets the deadline. Raises OSError on failure and unless the status is 2xx.
+    """
+    with _os_errors():
+        client = await trio.to_thread.run_sync(lambda: async_client(tls=ssl.create_default_context(), use_proxies=True))
+        async with (
+            client,
+            client.stream("POST", url, content=body, headers={"Content-Type": "application/json"}) as reply,
+        ):
+            if not reply.is_success:
+                hint = "; redirects are not followed" if reply.is_redirect else ""
+                raise OSError(f"it answers {reply.status_code}{hint}")
+
+
+def root_cause(error: BaseException) -> str:
+    """The message of the innermost OSError behind `error`, or else its own."""
+    found = str(error) or type(error).__name__
+    inner = error.__cause__ or error.__context__
+    while inner is not None:
+        if isinstance(inner, OSError) and str(inner):
+            found = str(inner)
+        inner = inner.exceptions[0] if isinstance(inner, ExceptionGroup) else inner.__cause__ or inner.__context__
+    return found
+
+
+def _url(node: tuple[str, int]) -> httpx2.URL:
+    return httpx2.URL(scheme="http", host=node[0], port=node[1])
+
+
+@contextmanager
+def _os_errors() -> Iterator[None]:
+    try:
+        yield
+    # ImportError: a SOCKS proxy variable needs an optional package.
+    except (httpx2.HTTPError, httpx2.InvalidURL, UnicodeError, ImportError) as error:
+        raise OSError(root_cause(error)) from error
