@@ -9,6 +9,7 @@ from typing import Any
 import everwrite
 from everwrite.server.admin.config_agent import ConfigAgent
 from everwrite.server.admin.etcd_agent import EtcdAgent
+from everwrite.server.admin.etcd_client import EtcdClient
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.global_config import Roll, voter
 from everwrite.server.failover.drains import Drains
@@ -176,9 +177,6 @@ class LocalRegions:
         identity = self._replicator.identity
         make: Callable[..., ConfigAgent] = ConfigAgent
         if config.etcd is not None:
-            # Its library needs to be there only where it is used.
-            from everwrite.server.admin.etcd_client import EtcdClient
-
             prefix = f"{config.etcd.prefix.rstrip('/')}/{config.cluster}/"
             make = partial(
                 EtcdAgent,

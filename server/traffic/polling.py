@@ -21,7 +21,8 @@ async def ask(place: tuple[str, int], *paths: str) -> list[Any]:
     documents: dict[str, Any] = {}
 
     async def fetch(path: str) -> None:
-        _, documents[path] = await get_json(place, path, ANSWER_SECONDS)
+        # Two round trips: the connection and the request.
+        _, documents[path] = await get_json(place, path, 2 * ANSWER_SECONDS)
 
     try:
         # Concurrently, so that a slow node's delays don't add up.
