@@ -1,0 +1,36 @@
+name: Soak
+
+on:
+  schedule:
+    - cron: "17 2 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  soak:
+    strategy:
+      fail-fast: false
+      matrix:
+        area: [engine, crash, server, simulation, histories, cluster, chaos, sanitizers, upgrade]
+        python: ["3.11"]
+        include:
+          - {area: wheels, python: "3.12"}
+          - {area: wheels, python: "3.13"}
+          - {area: wheels, python: "3.14"}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      # The grey-failure tests create network namespaces.
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The upgrade builds the release from its commit.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/soak ${{ matrix.area }}
+        env:
+          EVERWRITE_TEST_PYTHONS: python3
