@@ -117,6 +117,7 @@ setup(
         extensions(),
         include_path=[str(LINKS)],
         compiler_directives=DIRECTIVES,
+        cache=os.environ.get("CYTHON_CACHE_DIR", False),
         nthreads=translators(),
     ),
 )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -13,13 +15,21 @@ import psutil
 import pytest
 
 from everwrite.api.database import Database
+from tests.support.sampling import SOAK, examples
 from tests.support.stores import open_store
 
 PR_SET_CHILD_SUBREAPER = 36
 LEFT_BEHIND = pytest.StashKey[list[str]]()
 
-# No deadline: how fast an example runs is nothing that a test asserts.
-hypothesis.settings.register_profile("everwrite", deadline=None, print_blob=True)
+# No deadline and no speed check: both fail on a busy machine. Only a soak draws new examples.
+hypothesis.settings.register_profile(
+    "everwrite",
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    derandomize=not SOAK,
+    max_examples=examples(100),
+    print_blob=True,
+)
 hypothesis.settings.load_profile("everwrite")
 
 
@@ -62,6 +72,15 @@ def pytest_testnodedown(node: Any, error: object) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[LEFT_BEHIND] = []
+    # Without cached bytecode, each of the hundreds of child processes compiles the server again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    sys.dont_write_bytecode = False
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected tests from garbage collection, whose pauses would stall in-process servers."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(trylast=True)

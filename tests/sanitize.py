@@ -1,9 +1,9 @@
 """Run tests on extensions built with address and undefined-behaviour sanitizers: `python -m tests.sanitize`.
 
-Builds in a copy of the repository under `build/sanitized`, with bounds checks, and runs the tests given as arguments
-of pytest (`python -m tests.sanitize tests/engine/storage/test_lsm.py -m ""`); by default all tests of the engine. The
-exit status is pytest's, or 1 when there was undefined behaviour, each place of which is named at the end; what the
-address sanitizer finds ends the run with its report.
+Builds a copy of the repository under `build/sanitized`, with bounds checks, and passes its arguments to pytest; by
+default it runs the engine's tests. `--sample` instruments and tests only the WAL and the LSM tree, reusing the C files
+of the in-place build. The exit status is pytest's, or 1 after undefined behaviour, whose locations are listed at the
+end. An address error aborts the run with its report.
 """
 
 from __future__ import annotations
@@ -12,21 +12,18 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support import ROOT
 
 COPY = ROOT / "build" / "sanitized"
-COPIED = ("engine", "server", "tests", "setup.py", "pyproject.toml", "README.md", "LICENSE")
+COPIED = ("engine", "server", "tests", "docs", "setup.py", "pyproject.toml", "README.md", "LICENSE")
 LIBRARIES = ("libasan.so", "libubsan.so")
-# Tests of the engine; what measures, lints, starts processes of its own kind or is about the server is left out.
-ENGINE_TESTS = (
-    *("backup", "bounded_counters", "checksum", "clock", "compression", "crash", "damage", "database", "digest"),
-    *("doctor", "faults", "files", "golden", "groups", "join_laws", "limits", "lsm", "manifest", "memtable"),
-    *("parts", "positions", "power_loss", "quick", "reconcile", "registers", "resync", "sequences", "simulation"),
-    *("snapshot", "sorted_sets", "state_machine", "store", "store_edges", "system_calls", "table", "type_laws"),
-    *("verify", "wal", "wal_recovery", "watched_files", "write_batch"),
-)
+ENGINE_TESTS = ("tests/engine", "tests/crash", "tests/faults", "tests/simulation", "tests/compat/test_golden.py")
+SAMPLE = ROOT / "build" / "sanitized-sample"
+SAMPLE_PACKAGES = ("wal", "storage")
 FLAGS = "-O1 -g1 -fno-omit-frame-pointer -fsanitize=address,undefined"
 
 
@@ -42,7 +39,7 @@ def copy_sources() -> None:
                 continue
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, target)
-    for target in [*(COPY / "engine").iterdir(), *(COPY / "server").iterdir()]:
+    for target in [path for name in COPIED for path in (COPY / name).rglob("*")]:
         if target.suffix not in {".so", ".c"} and target.is_file() and not (ROOT / target.relative_to(COPY)).exists():
             target.unlink()
 
@@ -63,15 +60,35 @@ def library(name: str) -> str:
     return str(Path(found.stdout.strip()).resolve())
 
 
+def build_sample() -> None:
+    """Copy the in-place build and recompile the sampled packages with sanitizers."""
+    shutil.rmtree(SAMPLE, ignore_errors=True)
+    shutil.copytree(ROOT / "build" / "links", SAMPLE)
+
+    def instrument(source: Path) -> None:
+        target = source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX"))
+        # Unoptimized, which compiles several times faster. Python builds its extensions with -fwrapv.
+        flags = [*FLAGS.split(), "-O0", "-fwrapv", "-DNDEBUG", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}"]
+        subprocess.run(["cc", *flags, source.with_suffix(".c"), "-o", target], check=True)
+
+    sources = [source for name in SAMPLE_PACKAGES for source in (SAMPLE / "everwrite" / name).glob("*.pyx")]
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        assert list(pool.map(instrument, sources)), "no in-place build: run `pip install -e .` first"
+
+
 def main() -> int:
-    copy_sources()
-    subprocess.run(
-        [sys.executable, "setup.py", "-q", "build_ext", "--inplace"], cwd=COPY, env=environment(), check=True
-    )
     arguments = sys.argv[1:]
+    if "--sample" in arguments:
+        arguments.remove("--sample")
+        build_sample()
+        root, packages, tests = ROOT, SAMPLE, [f"tests/engine/{name}" for name in SAMPLE_PACKAGES]
+    else:
+        copy_sources()
+        build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
+        subprocess.run(build, cwd=COPY, env=environment(), check=True)
+        root, packages, tests = COPY, COPY / "build" / "links", list(ENGINE_TESTS)
     if not any(argument.startswith("tests") for argument in arguments):
-        names = [f"tests/test_{name}.py" for name in ENGINE_TESTS]
-        arguments = [*(name for name in names if (COPY / name).exists()), *arguments]
+        arguments = [*tests, *arguments]
     tested = {
         **environment(),
         "LD_PRELOAD": ":".join(library(name) for name in LIBRARIES),
@@ -80,13 +97,13 @@ def main() -> int:
         "UBSAN_OPTIONS": "print_stacktrace=0",
         # With an allocator of its own, the interpreter would hide what is out of bounds.
         "PYTHONMALLOC": "malloc",
-        "PYTHONPATH": os.pathsep.join([str(COPY / "build" / "links"), str(COPY)]),
+        "PYTHONPATH": os.pathsep.join([str(packages), str(root)]),
     }
     # Without capture: pytest would hold back the report of a process that a sanitizer ends.
     processes = str(len(os.sched_getaffinity(0)))
     command = [sys.executable, "-m", "pytest", "-q", "-s", "-n", processes, "-p", "no:cacheprovider", *arguments]
     findings = set()
-    with subprocess.Popen(command, cwd=COPY, env=tested, stderr=subprocess.PIPE, text=True, errors="replace") as run:
+    with subprocess.Popen(command, cwd=root, env=tested, stderr=subprocess.PIPE, text=True, errors="replace") as run:
         assert run.stderr is not None
         for line in run.stderr:
             sys.stderr.write(line)

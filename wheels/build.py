@@ -20,7 +20,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TOOLS = ["build", "auditwheel", "patchelf"]
-PACKAGES = {"engine": "everwrite", "server": "everwrite/server"}
+PACKAGES = {"engine": "everwrite", "server": "everwrite/server", "server/pyclient": "everwrite/client"}
 
 
 def run(*command: str | Path, cwd: Path, path: Path | None = None) -> None:
@@ -54,14 +54,17 @@ def only(folder: Path, pattern: str) -> Path:
 
 
 def check_contents(wheel: Path) -> None:
-    """Every Cython module is in the wheel, compiled; no generated C file is."""
+    """Every module is in the wheel, Cython ones compiled; no generated C file is."""
     names = zipfile.ZipFile(wheel).namelist()
-    missing = [
-        f"{package}/{source.stem}"
+    modules = {name.partition(".")[0] for name in names if name.endswith((".so", ".py"))}
+    # A nested folder comes later and takes its files over.
+    expected = {
+        source: f"{package}/{source.relative_to(ROOT / folder).with_suffix('')}"
         for folder, package in PACKAGES.items()
-        for source in (ROOT / folder).glob("*.pyx")
-        if not any(name.startswith(f"{package}/{source.stem}.") and name.endswith(".so") for name in names)
-    ]
+        for source in (ROOT / folder).rglob("*")
+        if source.suffix in (".py", ".pyx")
+    }
+    missing = sorted(set(expected.values()) - modules)
     stray = [name for name in names if name.endswith((".c", ".o"))]
     if missing or stray or "everwrite/py.typed" not in names:
         sys.exit(f"wheels/build.py: {wheel.name}: missing modules {missing}, stray files {stray}")

@@ -43,6 +43,7 @@ from everwrite.errors import (
     UnreachableError,
     WriteTimeout,
 )
+from tests.support.sampling import examples
 
 HOME = [Address("h1"), Address("h2")]
 AWAY = [Address("a1"), Address("a2")]
@@ -183,7 +184,7 @@ SCRIPTS = st.dictionaries(st.sampled_from(NODES), st.lists(st.sampled_from(BEHAV
 
 
 @given(SCRIPTS, st.sampled_from(list(COMMANDS)), st.integers(0, 5))
-@settings(max_examples=400)
+@settings(max_examples=examples(400))
 def test_outcomes_are_true_whatever_the_nodes_do(scripts: dict[Address, list[str]], safety: Safety, seed: int) -> None:
     world = World(scripts, seed)
     result = outcome_of(world, safety)
@@ -202,7 +203,7 @@ def test_outcomes_are_true_whatever_the_nodes_do(scripts: dict[Address, list[str
 
 
 @given(SCRIPTS, st.integers(0, 5))
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_other_regions_are_asked_only_when_home_cannot(scripts: dict[Address, list[str]], seed: int) -> None:
     world = World(scripts, seed)
     outcome_of(world, Safety.READ)

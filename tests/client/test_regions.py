@@ -23,6 +23,7 @@ from everwrite.server.conf.node_config import NodeConfig
 from everwrite.server.failover.endpoints import Place, RoundTrips, client_address, place_lines
 from tests.client import test_core as core
 from tests.client.test_core import SLOW, Steps, World, command, outcome_of
+from tests.support.sampling import examples
 
 # Two nodes a region; the first one of home is the only one that was given.
 HOME, EU, ASIA = ([Address(f"{region}{number}") for number in range(2)] for region in ("us", "eu", "asia"))
@@ -464,7 +465,7 @@ EVENTS = st.tuples(
 
 
 @given(st.lists(EVENTS, max_size=30), st.integers(0, 9))
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 def test_there_is_always_somebody_to_ask_in_time(events: Sequence[tuple[str, str, str, float]], seed: int) -> None:
     made, now = router(seed), 0.0
     for what, state, region, seconds in events:

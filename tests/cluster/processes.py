@@ -26,6 +26,7 @@ from everwrite.crdt.tokens import encode_token
 from everwrite.server.conf import certs
 from everwrite.server.conf.node_config import NodeConfig
 from everwrite.server.conf.token_keys import read_token_keys
+from everwrite.server.labs import control as lab_control
 from everwrite.server.labs.plan import REGIONS as ALL_REGIONS
 from tests.cluster.links import Links
 from tests.support import eventually
@@ -460,6 +461,10 @@ class Lab:
         """`everwrite lab ...` from another terminal."""
         return everwrite("lab", *arguments, f"--data={self.data}", cwd=self.folder, check=check)
 
+    def control(self, command: str, *arguments: str) -> None:
+        """Cut, heal, kill or start like `command`, without the cost of a CLI process."""
+        lab_control.call(self.data, command, list(arguments), timeout_seconds=2 * READY_SECONDS)
+
     def status(self) -> Any:
         """What `everwrite lab status` says, decoded."""
         return json.loads(self.command("status", "--output=json").stdout)
@@ -467,11 +472,11 @@ class Lab:
     def cut_all(self) -> None:
         """Cut every link: each region is alone."""
         for one, other in PAIRS:
-            self.command("cut", one, other)
+            self.control("cut", one, other)
 
     def heal(self) -> None:
         """Restore every link."""
-        self.command("heal")
+        self.control("heal")
 
 
 @contextmanager

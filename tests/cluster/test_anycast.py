@@ -42,7 +42,7 @@ def running(folder: Path, name: str, *words: str, **settings: str) -> Iterator[s
             process.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_is_announced_to_a_router_while_it_serves(tmp_path: Path) -> None:
     birdc, port = program("birdc", "bird2"), free_port()
 
@@ -70,9 +70,9 @@ def test_a_region_is_announced_to_a_router_while_it_serves(tmp_path: Path) -> No
         ):
             eventually((tmp_path / "bird.ctl").exists, what="the router has begun")
             eventually(lambda: routes() == announced, what="the region is announced")
-            lab.command("kill", here)
+            lab.control("kill", here)
             eventually(lambda: not routes(), what="it is withdrawn when it is killed")
-            lab.command("start", here)
+            lab.control("start", here)
             eventually(lambda: routes() == announced, seconds=90, what="and comes back")
             node = f"--node={HOST}:{lab.port(there, 'http')}"
             everwrite("config", "set", f"regions.{here}.weight=0", node, cwd=tmp_path)

@@ -13,7 +13,7 @@ import redis
 from tests.cluster.processes import Node, Region, client, http_get
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ def rotated(region: Region, times: int) -> None:
     eventually(all_have, seconds=60.0, what="the nodes use the new files")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_goes_over_to_another_authority_without_a_restart(tmp_path: Path) -> None:
     with running_region(tmp_path) as region:
         old = region.nodes[0].folder.parent / "certs"

@@ -13,7 +13,7 @@ from everwrite.errors import Behind, Outcome
 from tests.cluster.processes import HOST, REGIONS, Lab
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 TIMEOUT = 30.0  # a bound, far above what anything takes
 
@@ -72,14 +72,14 @@ def test_a_client_goes_to_another_region_and_back_with_all_it_has_written(lab: L
             eventually(lambda each=each: each.knows(len(REGIONS)), what="it has learned of the other regions")
             elsewhere = lab.client(REGIONS[1])
             eventually(lambda: elsewhere.get(each.key) == b"%d" % each.written, what="it is there, too")  # noqa: B023
-        lab.command("kill", home)
+        lab.control("kill", home)
         for each in shoppers:
             assert each.reads(), "what was written at home"
             for _ in range(50):
                 each.step()
             assert each.region() != home
             assert each.statistics()["away"] == 1
-        lab.command("start", home)
+        lab.control("start", home)
         for each in shoppers:
             eventually(lambda: each.step() and each.region() == home, seconds=120, what="it is back")  # noqa: B023
             assert each.reads(), "what was written elsewhere"
@@ -98,13 +98,13 @@ def test_what_has_never_left_a_dead_region_is_named_and_not_passed_over(lab: Lab
         eventually(lambda: other.get("seat") == b"14C", what="it is there, too")
         lab.cut_all()
         session.put(b"seat", b"15A")
-        lab.command("kill", home)
+        lab.control("kill", home)
         with pytest.raises(Behind, match="origin") as caught:
             session.get(b"seat", timeout=3)
         assert caught.value.outcome is Outcome.NOT_APPLIED
         assert caught.value.wanted > caught.value.held
         assert client.get(b"seat") == b"14C", "who is in no session gets what there is"
-        lab.command("start", home)
+        lab.control("start", home)
         lab.heal()
         eventually(lambda: seat(session) == b"15A", seconds=120, what="it comes when the region does")
 

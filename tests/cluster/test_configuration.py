@@ -77,8 +77,8 @@ def test_a_leader_that_is_cut_off_changes_nothing_and_another_one_does(lab: Lab)
     config(lab, "us-east", "config", "set", "regions.us-east.weight=1")
     before = shown(lab, "us-east")
     eventually(lambda: shown(lab, "eu-west") == before)
-    lab.command("cut", "us-east", "eu-west")
-    lab.command("cut", "us-east", "apac")
+    lab.control("cut", "us-east", "eu-west")
+    lab.control("cut", "us-east", "apac")
     eventually(lambda: post(lab, "us-east", {"changes": {"regions.us-east.weight": 2}})[0] in (503, 504))
     assert post(lab, "eu-west", {"changes": {"regions.us-east.weight": 3}})[0] in (503, 504)
     eventually(lambda: post(lab, "eu-west", {"region": "eu-west"}, "/lead")[0] == 200)
@@ -90,7 +90,7 @@ def test_a_leader_that_is_cut_off_changes_nothing_and_another_one_does(lab: Lab)
     assert found["settings"]["regions"]["us-east"]["weight"] == 4
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_no_change_that_was_acknowledged_is_lost_while_leaders_are_killed_and_replaced(lab: Lab) -> None:
     eventually(lambda: post(lab, "us-east", {"changes": {"regions.apac.weight": 0}})[0] == 200)
     stop = threading.Event()
@@ -140,7 +140,7 @@ def test_no_change_that_was_acknowledged_is_lost_while_leaders_are_killed_and_re
             known = len(acknowledged)
             if killed:
                 eventually(lambda known=known: failures or len(acknowledged) > known + 2, what="the others go on")
-                lab.command("start", region)
+                lab.control("start", region)
             else:
                 lab.heal()
             known = len(acknowledged)
@@ -167,8 +167,8 @@ def test_rings_follow_the_configuration_and_the_configuration_follows_rings(lab:
     assert {*shown(lab, "us-east")["settings"]["nodes"]} == {f"{region}/{region}-0" for region in REGIONS}
     config(lab, "us-east", "config", "set", "nodes.apac/apac-0.weight=2")
     eventually(lambda: json.loads(http_get(lab.port("apac", "http"), "/v1/ring")[1])["nodes"][0]["weight"] == 2)
-    lab.command("cut", "apac", "us-east")
-    lab.command("cut", "apac", "eu-west")
+    lab.control("cut", "apac", "us-east")
+    lab.control("cut", "apac", "eu-west")
     config(lab, "apac", "ring", "apply", "--weight=apac-0=3")
     lab.heal()
     eventually(lambda: shown(lab, "eu-west")["settings"].get("nodes", {}).get("apac/apac-0", {}).get("weight") == 3)

@@ -109,7 +109,7 @@ def test_settings_hold_everywhere_and_another_region_leads_when_the_leader_is_ki
     assert world.leader("ap", "eu", "us") == leader
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_leader_that_stood_still_changes_nothing_of_what_came_after(world: World) -> None:
     leader = world.leader("ap", "eu", "us")
     other = next(region for region in world.nodes if region != leader)
@@ -126,7 +126,7 @@ def test_a_leader_that_stood_still_changes_nothing_of_what_came_after(world: Wor
     assert world.shown(leader)["settings"]["regions"] == {"ap": {"weight": 9}, "eu": {"weight": 7}}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_nodes_go_on_without_etcd_even_if_they_are_started_then(world: World) -> None:
     assert world.set("eu", "buckets.cart:.consistency", "GLOBAL_QUORUM")[0] == 200
     eventually(lambda: {world.level(region) for region in world.nodes} == {b"GLOBAL_QUORUM"})
@@ -145,7 +145,7 @@ def test_nodes_go_on_without_etcd_even_if_they_are_started_then(world: World) ->
     eventually(lambda: {world.shown(region)["version"] for region in world.nodes} == {version + 1})
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_etcd_is_told_of_an_expelled_region(world: World) -> None:
     """The last one: the region doesn't come back."""
     node = world.nodes["eu"]

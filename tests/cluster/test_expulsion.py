@@ -51,16 +51,16 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         everwrite("home", "move", "cart:", THIRD, f"--node={HOST}:{lab.port(FIRST, 'http')}", cwd=lab.folder)
 
         # What only the second region has of the third one's last update, the first one gets from it.
-        lab.command("cut", FIRST, THIRD)
+        lab.control("cut", FIRST, THIRD)
         clients[2].set("last", "words")
         eventually(lambda: clients[1].get("last") == b"words", what="the second region has it")
-        lab.command("cut", SECOND, THIRD)
+        lab.control("cut", SECOND, THIRD)
         clients[2].set("alone", "nobody knows")
         clients[2].incrby("count", 5)
-        lab.command("kill", THIRD)
+        lab.control("kill", THIRD)
         lab.heal()
         clients[0].incrby("count", 2)
-        lab.command("cut", SECOND, FIRST)
+        lab.control("cut", SECOND, FIRST)
         eventually(
             lambda: f"{SECOND} can't be reached either" in region(lab, "expel", THIRD, check=False),
             what="the node knows that it is alone",
@@ -74,7 +74,7 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         eventually(lambda: collecting(lab, FIRST) and collecting(lab, SECOND), what="nobody waits for it")
 
         # Both others make a majority now, and one alone doesn't.
-        lab.command("cut", FIRST, SECOND)
+        lab.control("cut", FIRST, SECOND)
         eventually(lambda: f"{SECOND} can't" in str(globally(lab, FIRST, "GET", "last")), what="it is alone")
         assert "required 2, alive 1" in str(globally(lab, FIRST, "GET", "last"))
         lab.heal()
@@ -91,7 +91,7 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
 
         new = lab.data / f"{THIRD}-0" / "data"
         old = new.rename(tmp_path / "expelled")
-        lab.command("start", THIRD)
+        lab.control("start", THIRD)
         eventually(lambda: lab.client(THIRD).get("last") == b"words", what="it has everything")
         shown = json.loads(region(lab, "list", "--output=json"))
         assert {node["state"] for each in shown for node in each["nodes"]} == {"connected"}
@@ -106,12 +106,12 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
 
         # What only the old store has is written anew.
         assert clients[0].get("alone") is None
-        lab.command("kill", THIRD)
+        lab.control("kill", THIRD)
         shown = everwrite("lane", str(old), f"--into={new}", cwd=lab.folder).stdout
         assert "alone: nothing -> 'nobody knows'\ncount: '2' -> '7'\n2 keys to write" in shown
         assert "2 keys written" in everwrite("lane", str(old), f"--into={new}", "--replay", cwd=lab.folder).stdout
         assert everwrite("lane", str(old), f"--into={new}", cwd=lab.folder).stdout.startswith("0 keys to write")
-        lab.command("start", THIRD)
+        lab.control("start", THIRD)
         eventually(lambda: clients[1].get("alone") == b"nobody knows", what="it gets to all regions")
         assert clients[1].get("count") == b"7"
 
@@ -176,4 +176,4 @@ def test_the_command_is_listed() -> None:
     assert "region" in cli.commands
 
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak

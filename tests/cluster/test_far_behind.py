@@ -17,7 +17,7 @@ KEYS = 600
 SLOW = "--link-bytes-per-second=250000"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_whole_states_arrive_while_everybody_forgets_deletes(tmp_path: Path) -> None:
     """They take longer than it is from one collection to the next, and aren't begun anew for that."""
     with running_links() as links, ExitStack() as stack:

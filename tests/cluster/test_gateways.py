@@ -94,7 +94,7 @@ def settle(clients: Clients, counts: int) -> None:
     assert all(other == first for other in others)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_change_crosses_once_and_the_loss_of_a_gateway_loses_nothing(tmp_path: Path) -> None:
     rng = random.Random(4)
     with running_lab(tmp_path, nodes=NODES) as lab:
@@ -120,12 +120,12 @@ def test_a_change_crosses_once_and_the_loss_of_a_gateway_loses_nothing(tmp_path:
             assert 0.9 * written - 30 <= arrived <= 1.1 * written + 30, (source, target)
 
         victim = gateways_of(lab, "us-east-0", "eu-west")[0]
-        lab.command("kill", f"eu-west/{victim}")
+        lab.control("kill", f"eu-west/{victim}")
         left = {place: client for place, client in clients.items() if place != ("eu-west", victim)}
         write(left, rng, "without", 40)
         settle(left, 100)
         assert gateways_of_others(lab, victim) != []
-        lab.command("start", f"eu-west/{victim}")
+        lab.control("start", f"eu-west/{victim}")
         clients["eu-west", victim] = lab.client("eu-west", victim)
         write(clients, rng, "after", 40)
         settle(clients, 140)

@@ -129,7 +129,7 @@ def test_clients_are_served_while_a_node_is_emptied_and_stopped(tmp_path: Path) 
         assert through_http(web, "GET", "http") == (200, b"value")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_clients_are_served_on_when_nodes_are_killed(tmp_path: Path) -> None:
     with balanced_region(tmp_path) as (region, control, resp, _), client(resp) as held:
         first, second, third = region.nodes

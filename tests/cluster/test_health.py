@@ -38,9 +38,9 @@ def test_clients_are_sent_elsewhere_when_a_region_is_killed(tmp_path: Path) -> N
                 assert server.stdout is not None
                 assert "answering for db.shop.example" in server.stdout.readline()
                 assert resolve(port) == "192.0.2.0"
-                lab.command("kill", REGIONS[0])
+                lab.control("kill", REGIONS[0])
                 eventually(lambda: resolve(port) == "192.0.2.1", what="clients go to the next region")
-                lab.command("start", REGIONS[0])
+                lab.control("start", REGIONS[0])
                 eventually(lambda: resolve(port) == "192.0.2.0", seconds=90, what="and come back")
                 everwrite("region", "fail", REGIONS[0], f"--node={HOST}:{status[1]['http_port']}", cwd=tmp_path)
                 eventually(lambda: resolve(port) == "192.0.2.1", what="an operator sends them there, too")
@@ -49,7 +49,7 @@ def test_clients_are_sent_elsewhere_when_a_region_is_killed(tmp_path: Path) -> N
         assert server.returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_that_is_killed_is_known_as_down_and_comes_back(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         here, _, dead = REGIONS
@@ -60,16 +60,16 @@ def test_a_region_that_is_killed_is_known_as_down_and_comes_back(tmp_path: Path)
             return {each["region"]: each["state"] for each in found["regions"]}
 
         eventually(lambda: states() == dict.fromkeys(REGIONS, "healthy"), what="all have met")
-        lab.command("kill", dead)
+        lab.control("kill", dead)
         eventually(lambda: states()[dead] == "unhealthy", what="it is known as down")
-        lab.command("start", dead)
+        lab.control("start", dead)
         eventually(lambda: states() == dict.fromkeys(REGIONS, "healthy"), seconds=60, what="it is back")
         shown = everwrite("health", f"--node=127.0.0.1:{port}", cwd=tmp_path).stdout
         assert [line.split()[3] for line in shown.splitlines() if f" {dead} is " in line] == ["is", "is", "is"]
         assert f"{dead} is unhealthy: " in shown
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_is_back_once_its_digests_agree(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         here, _, away = REGIONS
@@ -79,19 +79,19 @@ def test_a_region_is_back_once_its_digests_agree(tmp_path: Path) -> None:
             return next((each["state"] for each in regions if each["region"] == away), "unknown")
 
         eventually(lambda: state() == "healthy")
-        lab.command("kill", away)
+        lab.control("kill", away)
         eventually(lambda: state() == "unhealthy")
         # A difference of which no version vector tells.
         [folder] = [probe.parent for probe in tmp_path.rglob("health-probe") if away in str(probe)]
         with open_store(folder) as store, open_store(tmp_path / "other") as other:
             other[b"in no log"] = b"yes"
             store.join_states(other.answer(store.question([b"in no log"])))
-        lab.command("start", away)
+        lab.control("start", away)
         eventually(lambda: state() == "healthy", seconds=60, what="it is back")
         assert lab.client(here).get("in no log") == b"yes"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_clients_lose_nothing_when_a_region_dies(tmp_path: Path) -> None:
     with running_lab(tmp_path, wan=True) as lab:
         told = lab.command("failover").stdout
@@ -101,7 +101,7 @@ def test_clients_lose_nothing_when_a_region_dies(tmp_path: Path) -> None:
         assert (wrong.returncode, "isn't one of several regions" in wrong.stderr) == (1, True)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_is_back_once_it_has_what_a_dead_one_has_written_meanwhile(tmp_path: Path) -> None:
     with running_lab(tmp_path, nodes=3) as lab:
         writer, witness, away = REGIONS
@@ -111,17 +111,17 @@ def test_a_region_is_back_once_it_has_what_a_dead_one_has_written_meanwhile(tmp_
             return next((each["state"] for each in regions if each["region"] == away), "unknown")
 
         eventually(lambda: state(witness) == "healthy", seconds=90)
-        lab.command("kill", away)
+        lab.control("kill", away)
         eventually(lambda: state(witness) == "unhealthy")
         lab.client(writer).set("meanwhile", "yes")
         eventually(lambda: lab.client(witness).get("meanwhile") == b"yes")
-        lab.command("kill", writer)
-        lab.command("start", away)
+        lab.control("kill", writer)
+        lab.control("start", away)
         eventually(lambda: state(witness) == state(away) == "healthy", seconds=180, what="it is back")
         assert lab.client(away).get("meanwhile") == b"yes"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_clients_that_know_only_a_name_lose_nothing_when_their_region_dies(tmp_path: Path) -> None:
     with running_lab(tmp_path, wan=True) as lab:
         nodes = [f"{HOST}:{node['http_port']}" for node in lab.status()["nodes"]]
@@ -131,8 +131,8 @@ def test_clients_that_know_only_a_name_lose_nothing_when_their_region_dies(tmp_p
             with clients.running():
                 eventually(clients.served)
                 home = clients.regions[0]
-                lab.command("kill", home)
+                lab.control("kill", home)
                 eventually(lambda: clients.served(outside=home), what="all are served elsewhere")
-        lab.command("start", home)
+        lab.control("start", home)
         eventually(lambda: clients.lost() == 0, what="all that was acknowledged is everywhere")
         assert not clients.counts["wrong"]

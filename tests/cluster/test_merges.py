@@ -10,7 +10,7 @@ from tests.cluster.merge_soak import FAULTS, REGIONS, Operation, judge, run
 from tests.cluster.processes import running_lab
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_five_regions_lose_and_invent_nothing(tmp_path: Path) -> None:
     with running_lab(tmp_path, regions=REGIONS) as lab:
         for number, fault in enumerate(FAULTS):

@@ -26,7 +26,7 @@ def test_no_acknowledged_write_is_lost_or_missed_while_nodes_are_killed(
     run(tmp_path, SECONDS, faults=faults, options=[f"--durability={durability}"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_two_minutes_of_killed_nodes_lose_and_miss_nothing(tmp_path: Path) -> None:
     run(tmp_path, SECONDS_AT_LENGTH, faults=["kill"], options=["--durability=always"])
 

@@ -41,7 +41,7 @@ def written_ms(lab: Lab, key: str) -> int:
     return int(json.loads(shown)["visible"]["physical_ms"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_is_declared_failed_until_it_is_restored(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         eventually(lambda: all(states(lab, name) == {"healthy"} for name in REGIONS), what="all have met")
@@ -57,8 +57,8 @@ def test_a_region_is_declared_failed_until_it_is_restored(tmp_path: Path) -> Non
 
         # Neither a restart of those who know it ends that, nor one of the region itself.
         for name in (THIRD, FIRST):
-            lab.command("kill", name)
-            lab.command("start", name)
+            lab.control("kill", name)
+            lab.control("start", name)
         eventually(lambda: states(lab, THIRD) == {"unhealthy"}, what="it stays so")
         eventually(lambda: states(lab, FIRST) == {"healthy"}, what="the first one has caught up")
         region(lab, "fail", SECOND)
@@ -76,7 +76,7 @@ def test_a_region_is_declared_failed_until_it_is_restored(tmp_path: Path) -> Non
         assert events[-3:] == ["unhealthy", "recovering", "healthy"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         eventually(lambda: all(states(lab, name) == {"healthy"} for name in REGIONS), what="all have met")
@@ -93,7 +93,7 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         writer.start()
         try:
             for other in (FIRST, SECOND):
-                lab.command("cut", other, THIRD)
+                lab.control("cut", other, THIRD)
             eventually(lambda: states(lab, THIRD, at=(FIRST,)) == {"unhealthy"}, what="nobody hears it")
         finally:
             over.set()
@@ -106,8 +106,8 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         assert {each["node"] for each in fallen["lag"]} == {f"{FIRST}/{FIRST}-0", f"{SECOND}/{SECOND}-0"}
 
         # Also when the node that remembers it was restarted.
-        lab.command("kill", FIRST)
-        lab.command("start", FIRST)
+        lab.control("kill", FIRST)
+        lab.control("start", FIRST)
         lab.heal()
 
         def complete() -> Any:

@@ -15,7 +15,7 @@ from tests.cluster.quorum_history import violations
 from tests.cluster.quorum_load import Load, check_end
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 KEYS = 3000
 VALUE = "v" * 200

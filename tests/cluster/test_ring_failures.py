@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get, running_region
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 KEYS = 5000
 CHANGE_SECONDS = 600.0

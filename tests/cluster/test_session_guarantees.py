@@ -8,7 +8,7 @@ from tests.cluster.processes import REGIONS, Lab
 from tests.cluster.session_soak import hop
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 
 def test_tokens_keep_what_sessions_were_promised(lab: Lab) -> None:

@@ -16,7 +16,7 @@ from everwrite.server.conf import certs
 from tests.cluster.processes import HOST, Node
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 TIMEOUT = 60.0  # a bound, far above what anything takes
 

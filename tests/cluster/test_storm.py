@@ -18,7 +18,7 @@ from tests.cluster.quorum_soak import run
 from tests.cluster.stopped import check_stopped
 from tests.support import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 THREADS = 3
 ROUNDS = 5

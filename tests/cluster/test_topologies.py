@@ -38,7 +38,7 @@ def write_and_wait(lab: Lab, name: str, regions: tuple[str, ...]) -> None:
     eventually(everywhere, seconds=60, what=f"all of {name} is everywhere")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_eight_regions_pass_changes_on_and_get_round_a_hub_that_is_gone(tmp_path: Path) -> None:
     with running_lab(tmp_path, regions=8, topology="hierarchical") as lab:
 
@@ -56,12 +56,12 @@ def test_eight_regions_pass_changes_on_and_get_round_a_hub_that_is_gone(tmp_path
         assert got.pop("apac") >= 7 * 51
         assert sum(got.values()) < 51
 
-        lab.command("kill", "us-east")
+        lab.control("kill", "us-east")
         left = tuple(region for region in lab.regions if region != "us-east")
         write_and_wait(lab, "second", left)
-        lab.command("cut", "us-west", "apac")
+        lab.control("cut", "us-west", "apac")
         write_and_wait(lab, "third", left)
-        lab.command("heal")
-        lab.command("start", "us-east")
+        lab.control("heal")
+        lab.control("start", "us-east")
         write_and_wait(lab, "fourth", lab.regions)
         assert len({lab.client(region).dbsize() for region in lab.regions}) == 1

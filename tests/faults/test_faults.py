@@ -10,11 +10,19 @@ from tests.faults.full_disk import fill_disk
 from tests.faults.matrix import FAULTS, Broken, FaultyRun, Saboteur, count_calls, fail_every_call, make_fault_steps
 from tests.faults.script import Run, Step, make_options
 from tests.reference.dictionary import State, apply_to, kind_of
+from tests.support.sampling import sized
 
 STEPS = 40
 
 
-@pytest.mark.parametrize("durability", ["always", pytest.param("os", marks=pytest.mark.slow)])
+def test_a_sample_of_calls_may_fail() -> None:
+    counts = fail_every_call(1, "always", STEPS, stride=13)
+    assert all(counts[f"{operation} failed"] for operation in ("create", "write", "sync", "rename", "read"))
+    assert counts["runs with errors"] > counts["runs"] / 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("durability", ["always", pytest.param("os", marks=pytest.mark.soak)])
 def test_any_call_may_fail(durability: str) -> None:
     counts = fail_every_call(1, durability, STEPS)
     calls = count_calls(1, durability, STEPS)
@@ -25,7 +33,7 @@ def test_any_call_may_fail(durability: str) -> None:
     assert counts["runs with errors"] > counts["runs"] / 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("durability", ["always", "interval", "os"])
 def test_any_call_may_fail_in_many_runs(durability: str) -> None:
     for seed in range(200, 202):
@@ -34,12 +42,12 @@ def test_any_call_may_fail_in_many_runs(durability: str) -> None:
 
 @pytest.mark.parametrize("durability", ["always", "os"])
 def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
-    counts = fill_disk(1, durability, 60)
+    counts = fill_disk(1, durability, 60, stride=sized(2, 1))
     assert counts["runs"] > 20
     assert counts["runs with refusals"] > counts["runs"] / 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("durability", ["always", "interval", "os"])
 def test_a_full_disk_in_many_runs(durability: str) -> None:
     for seed in range(300, 303):

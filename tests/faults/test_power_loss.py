@@ -12,8 +12,9 @@ from tests.faults.script import Run, make_options, make_steps
 DURABILITIES = ("always", "interval", "os")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "durability", ["always", *(pytest.param(each, marks=pytest.mark.slow) for each in DURABILITIES[1:])]
+    "durability", ["always", *(pytest.param(each, marks=pytest.mark.soak) for each in DURABILITIES[1:])]
 )
 def test_power_lost_before_any_call_takes_nothing_that_was_durable(durability: str) -> None:
     counts = lose_power(seed=1, durability=durability, steps=100)
@@ -23,7 +24,7 @@ def test_power_lost_before_any_call_takes_nothing_that_was_durable(durability: s
     assert all(counts[f"with a {kind}"] > 100 for kind in KIND_NAMES[1:])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("durability", DURABILITIES)
 def test_power_lost_in_many_runs(durability: str) -> None:
     for seed in range(100, 102):

@@ -16,7 +16,7 @@ from tests.faults.system_calls import FAULTS, SHORT, Decision, SystemCallRun, co
 STEPS = 14
 
 
-@pytest.mark.parametrize("mapped", [pytest.param(True, marks=pytest.mark.slow), False], ids=["mapped", "written"])
+@pytest.mark.parametrize("mapped", [pytest.param(True, marks=pytest.mark.soak), False], ids=["mapped", "written"])
 def test_any_system_call_may_fail_or_be_cut_short(mapped: bool, tmp_path: Path) -> None:
     calls = count_calls(1, "always", STEPS, tmp_path, mapped=mapped)
     # A log that is mapped is what most stores have; without, it is its writes that differ.
@@ -30,7 +30,7 @@ def test_any_system_call_may_fail_or_be_cut_short(mapped: bool, tmp_path: Path) 
     assert counts["runs with errors"] > counts["runs"] / 4
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("durability", ["always", "interval", "os"])
 @pytest.mark.parametrize("mapped", [True, False], ids=["mapped", "written"])
 def test_any_system_call_in_many_runs(durability: str, mapped: bool, tmp_path: Path) -> None:

@@ -9,6 +9,8 @@ import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
+
 from tests.project.sources import module_of, sources
 from tests.support import ROOT
 
@@ -53,14 +55,17 @@ def test_ruff_format() -> None:
     run("ruff", "format", "--check", "--diff", ".")
 
 
+@pytest.mark.slow
 def test_cython_lint() -> None:
     run("cython_lint.cython_lint", files=sources(".pyx", ".pxd"))
 
 
+@pytest.mark.slow
 def test_mypy_strict() -> None:
     run("mypy")
 
 
+@pytest.mark.slow
 def test_stubs_match_the_modules(tmp_path: Path) -> None:
     allowed = tmp_path / "allowed"
     allowed.write_text(STUBTEST_ALLOW.strip() + "\n", encoding="utf-8")

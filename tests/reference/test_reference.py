@@ -17,6 +17,7 @@ from tests.reference.model_store import USER, ModelStore
 from tests.reference.oracle import view
 from tests.reference.replica import Replica
 from tests.reference.vocabulary import LOGICAL_BITS
+from tests.support.sampling import examples
 
 START_MS = 1_700_000_000_000
 KEYS = (b"k", b"q")
@@ -94,7 +95,7 @@ def settle(replicas: list[Replica]) -> None:
 
 
 @given(STEPS)
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_every_delivery_order_ends_in_what_the_history_says(steps: list[tuple[int, str, int]]) -> None:
     replicas = make_replicas()
     old: list[tuple[bytes, int]] = []
@@ -114,7 +115,7 @@ def test_every_delivery_order_ends_in_what_the_history_says(steps: list[tuple[in
 
 
 @given(STEPS)
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_joining_states_equals_the_union_of_what_was_seen(steps: list[tuple[int, str, int]]) -> None:
     replicas = make_replicas()
     old: list[tuple[bytes, int]] = []
@@ -132,7 +133,7 @@ def test_joining_states_equals_the_union_of_what_was_seen(steps: list[tuple[int,
 
 
 @given(STEPS)
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_join_is_associative_commutative_and_idempotent(steps: list[tuple[int, str, int]]) -> None:
     replicas = make_replicas()
     old: list[tuple[bytes, int]] = []

@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import gc
 import sys
-import time
 
 from tests.simulation.runner import MODES, STORES, run_seed, run_seeds
 
@@ -27,12 +26,8 @@ def main() -> int:
         return 0
     seeds = range(arguments.start, arguments.start + arguments.count)
     gc.freeze()  # else each full collection looks through all modules
-    began = time.process_time()
     totals = run_seeds(arguments.mode, arguments.store, seeds, lambda error: print(error, flush=True))
-    minutes = (time.process_time() - began) / 60
     print(dict(sorted(totals.items())))
-    if totals["events"]:
-        print(f"{totals['events'] / minutes / 1e6:.2f} million events a minute of processor time")
     return 1 if totals["failed"] else 0
 
 

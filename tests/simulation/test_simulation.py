@@ -28,28 +28,29 @@ from tests.simulation.disks import EngineDisk
 from tests.simulation.runner import SeedFailed, run_seed, run_seeds
 from tests.simulation.world import START_MS
 from tests.support import ROOT
+from tests.support.sampling import sized
 
 SEEDS = 1000
 DIRECT_SEEDS = 1000
 QUORUM_SEEDS = 150
-SEEDS_A_TEST = 50
-# The rest of them are slow tests.
-QUICK_SEEDS = 150
-QUICK_QUORUM_SEEDS = 30
+SEEDS_A_TEST = 25
+# The rest of them run in the soak.
+QUICK_SEEDS = 25
+QUICK_QUORUM_SEEDS = 10
 QUICK_SHARDED_SEEDS = 3
 SHARDED_SEEDS = 16
-RELAYED_SEEDS = 10
-REGIONS_SEEDS = 60
-QUICK_POLICIES_SEEDS = 60
+RELAYED_SEEDS = sized(4, 10)
+REGIONS_SEEDS = sized(8, 60)
+QUICK_POLICIES_SEEDS = 20
 POLICIES_SEEDS = 1000
 # Those before it see nothing.
 SHARDED_CANARY_SEED = 9
 
 
 def in_parts(seeds: int, quick: int = QUICK_SEEDS) -> list[Any]:
-    """The first seed of each part that is a test, behind `quick` seeds of a slow one."""
+    """The first seed of each part that is a test; those after `quick` seeds run in the soak."""
     return [
-        pytest.param(first, marks=() if first < quick else pytest.mark.slow) for first in range(0, seeds, SEEDS_A_TEST)
+        pytest.param(first, marks=() if first < quick else pytest.mark.soak) for first in range(0, seeds, SEEDS_A_TEST)
     ]
 
 
@@ -75,7 +76,7 @@ def test_a_region_keeps_what_a_quorum_has_acknowledged() -> None:
     assert counts["acknowledged"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_keeps_what_a_quorum_has_acknowledged_in_many_runs() -> None:
     counts = run_seeds("quorum", "engine", range(QUORUM_SEEDS))
     for what in ("acknowledged", "ambushes", "crashes", "loading", "replacements", "unavailable", "write timeouts"):
@@ -88,7 +89,7 @@ def test_a_region_whose_ring_changes_keeps_what_a_quorum_has_acknowledged() -> N
         assert counts[what], f"no run had any {what}"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_region_whose_ring_changes_keeps_what_a_quorum_has_acknowledged_in_many_runs() -> None:
     counts = run_seeds("sharded", "engine", range(QUICK_SHARDED_SEEDS, SHARDED_SEEDS))
     for what in ("ambushes", "asked anew", "crashes", "handed_off"):
@@ -108,7 +109,7 @@ def test_siblings_are_the_writes_that_nobody_has_seen_whatever_the_policy() -> N
         assert counts[what], f"no run had any {what}"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_siblings_are_the_writes_that_nobody_has_seen_in_many_runs() -> None:
     run_seeds("policies", "engine", range(QUICK_POLICIES_SEEDS, POLICIES_SEEDS))
 
@@ -284,7 +285,7 @@ SLOW_CANARY = "one other is enough to be complete"  # it takes a hundred seeds
 
 @pytest.mark.parametrize(
     "broken",
-    [pytest.param(name, marks=pytest.mark.slow if name == SLOW_CANARY else ()) for name in QUORUM_CANARIES],
+    [pytest.param(name, marks=pytest.mark.soak if name == SLOW_CANARY else ()) for name in QUORUM_CANARIES],
 )
 def test_quorum_canary(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*QUORUM_CANARIES[broken])
@@ -297,7 +298,7 @@ def lacks_nothing(fill: object, own: str, gone: object = ()) -> bool:
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_simulator_finds_a_fill_that_counts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("everwrite.server.replicator.bootstrap_progress.Fill.lacks", lacks_nothing)
     with pytest.raises(SeedFailed, match=r"acknowledged (before|by a quorum)|must (show|answer)|unlike \[\d"):
@@ -325,7 +326,7 @@ def test_the_simulator_finds_a_horizon_without_reports(monkeypatch: pytest.Monke
         run_seeds("direct", "engine", range(1000))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_simulator_finds_reports_taken_out_of_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     steps = [collect_by_watermarks if step is DirectScenario.collect else step for step in direct.STEPS]
     monkeypatch.setattr(direct, "STEPS", tuple(steps))

@@ -66,8 +66,3 @@ def has_ipv6() -> bool:
 def lines_of(path: Path) -> list[str]:
     """The text file's lines, without their ends."""
     return path.read_text(encoding="utf-8").splitlines()
-
-
-def seeds(count: int, quick: int) -> list[Any]:
-    """So many seeds, for a parameter of a test that is slow beyond the first few."""
-    return [pytest.param(seed, marks=() if seed < quick else pytest.mark.slow) for seed in range(count)]

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
+from tests.support.sampling import examples
 
 NOW = 1_800_000_000_000
 # Few and short, so that operations meet; some longer than what the quick way takes.
@@ -112,7 +113,7 @@ def scanned(held, options):
     return [{"keys": k, "values": v}.get(options.get("kind"), (k, v)) for k, v in pairs]
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(300), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(OPERATIONS, max_size=40))
 def test_it_does_what_a_dict_does(operations):
     files = MemoryFiles()

@@ -22,6 +22,7 @@ from everwrite.reconcile import EXAMPLES_MAX, Initiator, Responder
 from everwrite.replica.digest_rebuild import rebuild
 from everwrite.replica.exchange import contexts
 from everwrite.replica.leaf_scan import scan_leaves
+from tests.support.sampling import examples
 
 LEAVES = 1 << 14
 NOW_MS = 1_700_000_000_000
@@ -348,7 +349,7 @@ def test_every_kind_of_message_is_in_the_conversation() -> None:
 
 
 @given(st.integers(0, len(QUESTIONS) - 1), st.data())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 def test_damaged_questions_are_answered_or_refused(index: int, data: st.DataObject) -> None:
     store = open_store(3)
     message = damaged(QUESTIONS[index], data)
@@ -361,7 +362,7 @@ def test_damaged_questions_are_answered_or_refused(index: int, data: st.DataObje
 
 
 @given(st.integers(0, len(ANSWERS) - 1), st.data())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 def test_damaged_answers_are_taken_or_refused(index: int, data: st.DataObject) -> None:
     one = open_store(1)
     one[b"k"] = b"v"

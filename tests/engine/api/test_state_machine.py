@@ -20,6 +20,7 @@ from tests.reference.dictionary import FAR_SECONDS, Operation, Source, State, ap
 from tests.reference.history import History
 from tests.reference.replica import Replica
 from tests.simulation.engine_store import EngineStore
+from tests.support.sampling import sized
 
 START_MS = 1_700_000_000_000
 KEYS = keys_of(0)
@@ -329,10 +330,10 @@ def run(machine: str, examples: int, steps: int) -> None:
 
 @pytest.mark.parametrize("machine", MACHINES)
 def test_short_runs(machine: str) -> None:
-    run(machine, examples=40, steps=20)
+    run(machine, examples=sized(15, 40), steps=20)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("machine", MACHINES)
 def test_many_runs(machine: str) -> None:
     run(machine, examples=200, steps=50)

@@ -16,6 +16,7 @@ from everwrite.errors import Behind, ConfigError, NotAnIntegerError, SiblingsErr
 from tests.reference.oracle import Effect
 from tests.reference.siblings import policy_write, siblings_left
 from tests.reference.vocabulary import Dot
+from tests.support.sampling import examples
 from tests.support.stores import open_store
 
 POLICIES = {b"s:": "siblings", b"s:lww:": "lww", b"c:": "custom"}
@@ -210,8 +211,8 @@ def test_siblings_are_the_writes_that_nobody_has_seen(steps: list[tuple[int, str
     check_siblings(steps)
 
 
-@pytest.mark.slow
-@settings(max_examples=5000)
+@pytest.mark.soak
+@settings(max_examples=examples(5000))
 @given(STEPS)
 def test_siblings_are_the_writes_that_nobody_has_seen_in_many_runs(steps: list[tuple[int, str, int]]) -> None:
     check_siblings(steps)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.bindings import access
 from everwrite.fs.memory_files import MemoryFiles
+from tests.support.sampling import examples
 
 NOW = 1_800_000_000_000
 
@@ -239,7 +240,7 @@ def apply(target, operations):
                 target.max(key).update(value)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(OPERATIONS, OPERATIONS, OPERATIONS, st.booleans())
 def test_a_batch_is_its_operations_and_a_failed_one_is_nothing(first, failed, second, flush):
     batched, single = small(), small()

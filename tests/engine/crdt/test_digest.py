@@ -15,6 +15,7 @@ from everwrite.replica.digest_rebuild import rebuild
 from tests.engine.crdt.test_join_laws import KEYS, START_MS, STEPS, Twins, joined, run
 from tests.reference.digest import leaves
 from tests.simulation.engine_store import EngineStore
+from tests.support.sampling import examples
 
 
 def twin_leaves(store: EngineStore) -> bytes:
@@ -35,7 +36,7 @@ def check(stores: Iterable[EngineStore]) -> None:
 
 
 @given(STEPS)
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 def test_every_write_and_join_keeps_what_a_rebuild_finds(steps: list[tuple[int, str, int]]) -> None:
     twins = run(steps)
     check(twin.engine for twin in twins)
@@ -46,7 +47,7 @@ def test_every_write_and_join_keeps_what_a_rebuild_finds(steps: list[tuple[int, 
 
 
 @given(STEPS)
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 def test_states_joined_in_any_order_have_one_digest(steps: list[tuple[int, str, int]]) -> None:
     stores = [twin.engine for twin in run(steps)]
     results = [joined(*order) for order in permutations(stores)]
@@ -55,7 +56,7 @@ def test_states_joined_in_any_order_have_one_digest(steps: list[tuple[int, str, 
 
 
 @given(STEPS)
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 def test_stores_with_another_alive_state_have_another_digest(steps: list[tuple[int, str, int]]) -> None:
     twins: list[Twins] = run(steps)
     for one, other in permutations(twins, 2):

@@ -18,6 +18,7 @@ from tests.reference.model_store import TICK, ModelStore
 from tests.reference.vocabulary import Request, Verb
 from tests.reference.workload import make_request
 from tests.simulation.engine_store import EngineStore
+from tests.support.sampling import examples, sized
 
 START_MS = 1_700_000_000_000
 KEYS = (b"k", b"q")
@@ -116,7 +117,7 @@ def run(steps: Iterable[tuple[int, str, int]]) -> list[Twins]:
 
 
 @given(STEPS)
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 def test_changes_and_states_lead_to_what_the_model_holds(steps: list[tuple[int, str, int]]) -> None:
     twins = run(steps)
     for receiver, sender in permutations(twins, 2):
@@ -140,7 +141,7 @@ def states_of(store: EngineStore) -> list[tuple[object, ...]]:
 
 
 @given(STEPS)
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 def test_join_is_associative_commutative_and_idempotent(steps: list[tuple[int, str, int]]) -> None:
     one, two, three = (twin.engine for twin in run(steps))
     wanted = states_of(joined(one, two, three))
@@ -155,7 +156,7 @@ def test_join_is_associative_commutative_and_idempotent(steps: list[tuple[int, s
 
 
 @given(STEPS)
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 def test_changes_in_any_order_of_stores_equal_states(steps: list[tuple[int, str, int]]) -> None:
     stores = [twin.engine for twin in run(steps)]
     wanted = states_of(joined(*stores))
@@ -189,7 +190,7 @@ def test_an_emptied_set_does_not_leave_its_deadline_to_what_comes_after(after: R
 
 @pytest.mark.parametrize("first", range(0, 40, 10))
 def test_long_runs_stay_equal(first: int) -> None:
-    for seed in range(first, first + 10):
+    for seed in range(first, first + sized(1, 10)):
         random = Random(seed)
         kinds = ["write"] * 8 + ["changes", "states", "wait"]
         steps = [(random.randrange(STORES), random.choice(kinds), random.randrange(2**30)) for _ in range(300)]

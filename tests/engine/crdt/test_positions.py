@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.crdt.positions import between, is_position
+from tests.support.sampling import examples
 
 MAX_NAME = 65536
 
@@ -76,7 +77,7 @@ def type_run(writer: Writer, start: int, length: int, step: Callable[[], str]) -
 
 
 @given(st.integers(0, 2**32), st.integers(0, 40), st.integers(2, 4), st.integers(1, 12))
-@settings(max_examples=2000)
+@settings(max_examples=examples(2000))
 def test_runs_typed_at_once_at_one_place_do_not_mix(seed: int, steps: int, stores: int, length: int) -> None:
     random = Random(seed)
     clock = [1000]
@@ -107,7 +108,7 @@ def test_runs_typed_at_once_at_one_place_do_not_mix(seed: int, steps: int, store
 
 
 @given(st.integers(0, 2**32), st.integers(0, 30))
-@settings(max_examples=500)
+@settings(max_examples=examples(500))
 def test_runs_stay_whole_when_others_insert_around_them_and_items_are_removed(seed: int, steps: int) -> None:
     """Each writer types, erases its last item, types on; at the end the rest of its run is still in one piece."""
     random = Random(seed)
@@ -133,7 +134,7 @@ def test_runs_stay_whole_when_others_insert_around_them_and_items_are_removed(se
 
 
 @given(st.integers(0, 2**32))
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_an_item_lies_between_its_neighbours_whatever_comes_at_once(seed: int) -> None:
     """Writers that see different parts of a list: each insert lands where its writer put it, in the union too."""
     random = Random(seed)
@@ -277,7 +278,7 @@ def test_neighbours_out_of_order_are_refused() -> None:
 
 
 @given(st.integers(0, 2**32))
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_timestamps_from_the_future_in_foreign_names_do_no_harm(seed: int) -> None:
     """A neighbour's name may carry any timestamp: an item still lands between the two."""
     random = Random(seed)

@@ -15,6 +15,7 @@ from everwrite.crdt.selection import select_changes
 from everwrite.errors import GapError, ProtocolError
 from everwrite.fs.memory_files import MemoryFiles
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
+from tests.support.sampling import examples
 
 EVERYTHING = bitmap_of(set(range(16)))
 
@@ -50,7 +51,7 @@ KEYS = [key for partition in range(6) for key in keys_in({partition}, 2)]
 PARTITIONS = st.sets(st.integers(0, 5))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     st.lists(st.tuples(st.lists(st.sampled_from(KEYS), min_size=1, max_size=4), st.booleans()), max_size=25),
     PARTITIONS,

@@ -34,11 +34,12 @@ from tests.reference.state_format import read_full_state
 from tests.reference.vocabulary import Dot, Kind
 from tests.reference.workload import OF_KIND, make_request
 from tests.simulation.engine_store import EngineStore
+from tests.support.sampling import examples
 
 START_MS = 1_700_000_000_000
 WRITERS = 3
 EXAMPLES = int(os.environ.get("EVERWRITE_TEST_EXAMPLES", "4000"))  # more find more, and take their time
-EXAMPLES_QUICK = 100
+EXAMPLES_QUICK = examples(100)
 # Stores are opened anew now and then, so that they stay small.
 EXAMPLES_A_BENCH = 1000
 KEY_AT = 1 + 16 + 8 + 2  # where the key begins in a whole state: see docs/formats/change.md
@@ -307,7 +308,7 @@ def test_laws(case: str, steps: list[int]) -> None:
     check_laws(CASES[case], steps)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("case", CASES)
 @given(steps=STEPS)
 @settings(max_examples=EXAMPLES)

@@ -17,6 +17,7 @@ from everwrite.errors import GapError, InsufficientRightsError, OverflowError, W
 from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
+from tests.support.sampling import examples
 
 START_MS = 1_700_000_000_000
 
@@ -273,7 +274,7 @@ def check(store: Database, minimum: int) -> None:
 
 
 @given(STEPS)
-@settings(max_examples=400)
+@settings(max_examples=examples(400))
 def test_no_interleaving_takes_it_below_the_minimum(steps: list[tuple[int, str, int]]) -> None:
     """Partitions, transfers, deletes, crashes that lose tails: at every step, in every store, and at the end."""
     minimum = -3

@@ -16,6 +16,7 @@ import everwrite
 from everwrite.bindings import access
 from everwrite.crdt.batch import decode_batch
 from everwrite.fs.memory_files import MemoryFiles
+from tests.support.sampling import examples
 
 NOW = 1_800_000_000_000
 KEYS = st.sampled_from([b"", b"a", b"b", b"c" * 127, b"d" * 128, b"e" * 255, b"f" * 256])
@@ -93,7 +94,7 @@ def take(db, other, quick, name, arguments):
                     take(db, other, False, "set", (key, value))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(st.lists(STEPS, max_size=25))
 def test_both_ways_make_the_same_bytes(steps):
     quick, general = small(1), small(1)

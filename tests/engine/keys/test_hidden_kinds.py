@@ -14,6 +14,7 @@ from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import Discarded, take_notes
 from everwrite.errors import ProtocolError
 from tests.engine.bindings.test_siblings import exchange, stores
+from tests.support.sampling import examples
 from tests.support.stores import open_store
 
 KEY = b"k"
@@ -237,7 +238,7 @@ def test_an_unknown_kind_is_refused() -> None:
 
 
 @given(st.sampled_from(RESTORABLE_KINDS), st.lists(st.tuples(st.binary(max_size=33), st.binary(max_size=49))))
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_whatever_is_taken_reaches_other_stores(kind: str, content: list[tuple[bytes, bytes]]) -> None:
     store, other = open_store(1), open_store(2)
     store[KEY] = b"1"

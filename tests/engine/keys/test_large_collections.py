@@ -95,7 +95,7 @@ def cost(db: Database, operation: Callable[[], object]) -> dict[str, int]:
     return {name: after[name] - before[name] for name in COUNTERS}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("case", CASES)
 def test_an_operation_on_one_of_a_million_elements_costs_what_it_costs_among_a_hundred(db: Database, case: str) -> None:
     fill, operations = CASES[case]
@@ -149,7 +149,7 @@ RANKED: dict[str, tuple[Fill, dict[str, tuple[Operation, int]]]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("case", RANKED)
 def test_an_operation_by_rank_looks_at_the_levels_of_an_index(db: Database, case: str) -> None:
     fill, operations = RANKED[case]

@@ -25,6 +25,7 @@ from everwrite.storage.lsm import Lsm
 from everwrite.tools.doctor import salvage
 from tests.reference.model_store import USER
 from tests.reference.state_format import read_full_state
+from tests.support.sampling import examples
 
 START_MS = 1_700_000_000_000
 BOARD, ITEMS = b"board", b"items"
@@ -548,9 +549,13 @@ class RankMachine(RuleBasedStateMachine):
 
 
 def test_every_way_to_change_the_order_keeps_it() -> None:
-    run_state_machine_as_test(RankMachine, settings=settings(max_examples=12, stateful_step_count=15, deadline=None))
+    run_state_machine_as_test(
+        RankMachine, settings=settings(max_examples=examples(12), stateful_step_count=15, deadline=None)
+    )
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_every_way_to_change_the_order_keeps_it_in_many_runs() -> None:
-    run_state_machine_as_test(RankMachine, settings=settings(max_examples=150, stateful_step_count=30, deadline=None))
+    run_state_machine_as_test(
+        RankMachine, settings=settings(max_examples=examples(150), stateful_step_count=30, deadline=None)
+    )

@@ -14,11 +14,12 @@ from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.crdt.positions import between
 from everwrite.errors import InsufficientRightsError, ProtocolError, ReadOnlyError, WrongTypeError
 from tests.reference import positions as twin
+from tests.support.sampling import examples
 from tests.support.stores import exchange, open_store
 
 
 @given(st.integers(0, 2**32), st.integers(1, 60))
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_it_is_a_list(seed: int, steps: int) -> None:
     random = Random(seed)
     model: list[bytes] = []
@@ -165,7 +166,7 @@ def test_what_is_refused_changes_nothing(db: Database) -> None:
 
 
 @given(st.integers(0, 2**32))
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_positions_are_those_of_the_twin(seed: int) -> None:
     random = Random(seed)
     names: list[bytes] = []

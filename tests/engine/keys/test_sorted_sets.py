@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.api.database import Database
 from everwrite.errors import OverflowError, TooLargeError, WrongTypeError
+from tests.support.sampling import examples
 from tests.support.stores import exchange, open_store
 
 SCORES = st.floats(allow_nan=False)
@@ -43,7 +44,7 @@ def test_members_come_by_score_then_by_bytes(db: Database) -> None:
 
 
 @given(st.dictionaries(st.binary(max_size=3), SCORES, max_size=30), SCORES, SCORES)
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 def test_ranges_are_those_of_a_sorted_list(scores: dict[bytes, float], low: float, high: float) -> None:
     with open_store(1, memtable_bytes=4096) as db:
         db.sorted_set(b"\x05").update({b"x": 1.0})

@@ -19,6 +19,7 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.digest_rebuild import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.engine.replica.test_purge import ALL, START_MS, reconcile
+from tests.support.sampling import examples
 
 STORES = 3
 PARTITIONS = [0, 1, 2, 3]
@@ -193,7 +194,7 @@ class Region:
 STEP = st.tuples(st.integers(0, 13), st.integers(0, STORES - 1), st.integers(0, 11), st.integers(1, 24))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(st.lists(STEP, max_size=40))
 def test_each_ends_with_what_a_store_of_everything_has_there(
     steps: list[tuple[int, int, int, int]],

@@ -23,6 +23,7 @@ from tests.reference.model import join, normal
 from tests.reference.workload import make_request
 from tests.simulation.engine_store import EngineStore
 from tests.support import ROOT
+from tests.support.sampling import examples, seeds
 
 START_MS = 1_700_000_000_000
 KEYS = (b"k", b"q", b"")
@@ -118,12 +119,12 @@ def run(steps: Iterable[tuple[int, str, int]]) -> None:
 
 
 @given(STEPS)
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 def test_asking_joins_these_keys_and_nothing_else(steps: list[tuple[int, str, int]]) -> None:
     run(steps)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12, 3))
 def test_long_runs_with_questions_converge(seed: int) -> None:
     random = Random(seed)
     kinds = ["write"] * 8 + ["changes", "ask", "ask", "wait", "restart"]
@@ -300,7 +301,7 @@ def test_an_answer_that_breaks_off_leaves_nothing_behind() -> None:
 
 
 @given(st.data())
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_a_malformed_question_is_refused_or_answered_but_changes_nothing(data: st.DataObject) -> None:
     store = open_store(1)
     store[b"k"] = b"value"
@@ -343,7 +344,7 @@ def test_questions_that_no_store_asks_are_refused(question: bytes) -> None:
 
 
 @given(st.data())
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_malformed_states_are_refused_whole(data: st.DataObject) -> None:
     one, other = open_store(1), open_store(2)
     other[b"k"] = b"value"

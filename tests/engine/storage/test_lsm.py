@@ -16,6 +16,7 @@ from everwrite.fs.files import PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.storage.lsm import Lsm
 from everwrite.storage.lsm_cursor import LsmCursor
+from tests.support.sampling import examples
 
 keys = st.binary(min_size=1, max_size=3) | st.sampled_from([b"x" * 30 + bytes([i]) for i in range(20)])
 values = st.binary(max_size=50) | st.builds(bytes, st.sampled_from([300, 5_000, 40_000]))
@@ -212,7 +213,7 @@ class MappedLsmMachine(LsmMachine):
 
 
 TestLsm = LsmMachine.TestCase
-TestLsm.settings = settings(max_examples=150, stateful_step_count=50, deadline=None)
+TestLsm.settings = settings(max_examples=examples(150), stateful_step_count=50, deadline=None)
 TestMappedLsm = MappedLsmMachine.TestCase
 TestMappedLsm.settings = TestLsm.settings
 

@@ -20,8 +20,9 @@ from everwrite.server.admin.etcd_view import View
 from everwrite.server.conf.global_config import Document
 from everwrite.server.failover.health import State
 from tests.server.admin.test_config_agent import PLACES, World, weight
-from tests.support import eventually_async, seeds
+from tests.support import eventually_async
 from tests.support.fake_etcd import FakeEtcd, Line
+from tests.support.sampling import seeds
 
 PREFIX = "/everwrite/shop/"
 LEASE_SECONDS = 6

@@ -20,18 +20,20 @@ from everwrite.server.conf.global_config import (
     voter,
 )
 from tests.simulation.config_world import EPOCH_MS, Node, World, check_leaders, storm
+from tests.support.sampling import sized
 
 
 def test_two_leaders_never_both_have_a_configuration_chosen() -> None:
     figures: Counter[str] = Counter()
-    for seed in range(300):
+    runs = sized(40, 300)
+    for seed in range(runs):
         world = storm(seed)
         check_leaders(world)
         last = max(world.chosen.values(), key=lambda document: document.epoch)
         figures += Counter(wishes=world.wishes, versions=last.version, terms=last.term)
     # It does go on, leaders do change, and many a wish is void.
-    assert figures["versions"] > 300 * 3
-    assert figures["terms"] > 300 * 2
+    assert figures["versions"] > runs * 3
+    assert figures["terms"] > runs * 2
     assert figures["wishes"] > figures["versions"]
 
 

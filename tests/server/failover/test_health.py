@@ -157,7 +157,7 @@ def test_after_any_storm_all_regions_are_healthy() -> None:
         storm(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_after_any_of_many_storms_all_regions_are_healthy() -> None:
     for seed in range(10, 150):
         storm(seed)

@@ -13,6 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from everwrite.server.placement.plan import Change, Plan, advance, changed_nodes, left_to_move, plan, retarget
 from everwrite.server.placement.ring import Phase, Ring, RingNode, initial_ring
 from tests.simulation.ring_model import PARTITIONS, Model
+from tests.support.sampling import examples
 
 NODES = "abcdefg"
 SOME_NODES = st.sets(st.sampled_from(NODES), min_size=1)
@@ -87,7 +88,7 @@ class Changing(RuleBasedStateMachine):
 
 
 TestChanging = Changing.TestCase
-TestChanging.settings = settings(max_examples=60, stateful_step_count=60)
+TestChanging.settings = settings(max_examples=examples(60), stateful_step_count=60)
 
 
 def run(seed: int, steps: int = 1500, *, thorough: bool = True) -> Model:
@@ -183,7 +184,7 @@ def copied(rings: list[Ring]) -> int:
     )
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(SOME_NODES, SOME_NODES, st.sampled_from([1, 2, 3]))
 def test_a_change_moves_no_more_than_it_has_to(before: set[str], after: set[str], factor: int) -> None:
     ring = ring_of("".join(before), factor=factor)
@@ -216,7 +217,7 @@ def test_three_to_five_to_four_nodes_move_what_their_shares_say() -> None:
     assert four[-1].data_nodes() == ("a", "b", "c", "e")
 
 
-@settings(max_examples=30)
+@settings(max_examples=examples(30))
 @given(st.lists(st.tuples(SOME_NODES, st.integers(0, 12)), min_size=1, max_size=5), st.randoms(use_true_random=False))
 def test_a_change_of_mind_at_any_time_ends_where_the_last_one_says(
     minds: list[tuple[set[str], int]], chance: random.Random

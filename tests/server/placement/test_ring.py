@@ -27,6 +27,7 @@ from everwrite.server.placement.ring import (
     place,
 )
 from tests.support import ROOT
+from tests.support.sampling import examples
 
 NAMES = st.from_regex(r"[a-z][a-z0-9]{0,7}", fullmatch=True)
 PARTITIONS = st.sampled_from([16, 32, 64, 256, 4096])
@@ -62,7 +63,7 @@ def rings(draw: st.DrawFn) -> Ring:
     return replace(ring, epoch=epoch, assignments=tuple(assignments), target=target)
 
 
-@settings(max_examples=40)
+@settings(max_examples=examples(40))
 @given(node_lists(racks=False), PARTITIONS, st.integers(1, 6))
 def test_each_partition_has_as_many_replicas_as_there_can_be(
     nodes: list[RingNode], partitions: int, factor: int
@@ -86,7 +87,7 @@ def test_replicas_are_of_as_many_racks_as_there_can_be(nodes: list[RingNode], fa
                 assert max(used.values()) <= used[rack] + 1
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(st.sets(NAMES, min_size=3, max_size=12))
 def test_equal_nodes_hold_about_equally_many(names: set[str]) -> None:
     counts = Counter(name for replicas in place(map(RingNode, names), 4096, 3) for name in replicas)

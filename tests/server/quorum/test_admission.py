@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.server.quorum.admission import IDLE_TURNS, LIMIT_MIN, Admission, Entry, Place
+from tests.support.sampling import examples
 
 # A request has a few steps, each in its own turn of the loop, with a wait for other nodes between them.
 STEPS = 4
@@ -150,7 +151,7 @@ def test_so_it_does_while_others_have_the_processor(share: float) -> None:
     assert server.counted(2, 8)["good"] >= 0.8 * 6 * CAPACITY * share
 
 
-@settings(max_examples=20)
+@settings(max_examples=examples(20))
 @given(st.integers(0, 2**32), st.lists(st.floats(0.5, 3), max_size=5).map(sorted))
 def test_a_node_that_has_little_to_do_refuses_nothing_after_it_stood_still(seed: int, stalls: list[float]) -> None:
     rng, server = random.Random(seed), Server(remote_seconds=0.15, stalls=stalls)
@@ -173,7 +174,7 @@ def test_who_comes_at_one_moment_is_not_measured_by_how_few_came_before() -> Non
     assert {admission.enter(now).place for _ in range(100)} == {Place.BEGUN, Place.WAITS}
 
 
-@settings(max_examples=20)
+@settings(max_examples=examples(20))
 @given(st.integers(0, 2**32), st.sampled_from([0.2, 0.5, 0.8]), st.sampled_from([0.0005, 0.003, 0.4]))
 def test_nothing_is_refused_below_capacity_however_slow_others_are(seed: int, load: float, remote: float) -> None:
     rng, server = random.Random(seed), Server(remote_seconds=remote)
@@ -181,7 +182,7 @@ def test_nothing_is_refused_below_capacity_however_slow_others_are(seed: int, lo
     assert not {"refused", "expired"} & server.counted(0, math.inf).keys()
 
 
-@settings(max_examples=20)
+@settings(max_examples=examples(20))
 @given(st.integers(0, 2**32))
 def test_a_burst_waits_and_is_served(seed: int) -> None:
     rng, server = random.Random(seed), Server()

@@ -11,10 +11,11 @@ from everwrite.server.quorum import global_quorum
 from everwrite.server.services import causal_sessions
 from tests.simulation.global_world import World
 from tests.simulation.history_soak import check
+from tests.support.sampling import sized
 
 
 def test_registers_are_linearizable() -> None:
-    outcomes = check(range(20), 100, "GLOBAL_QUORUM")
+    outcomes = check(range(sized(5, 20)), 100, "GLOBAL_QUORUM")
     assert outcomes["done"] > 0.7 * outcomes.total()
     assert outcomes["unknown"] < 0.15 * outcomes.total()
 
@@ -62,7 +63,7 @@ def test_what_becomes_too_large_by_a_write_has_an_unknown_outcome(monkeypatch: p
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("start", range(1000, 1060, 20))
 def test_registers_are_linearizable_in_long_histories(start: int) -> None:
     check(range(start, start + 20), 1000, "GLOBAL_QUORUM")

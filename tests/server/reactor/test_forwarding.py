@@ -18,6 +18,7 @@ from everwrite.errors import ProtocolError
 from everwrite.server.reactor.frontend import TICK_MORE
 from everwrite.server.util.consistency import Level
 from tests.support import eventually
+from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, ticking
 
 BITS = 4
@@ -431,7 +432,7 @@ COMMANDS = st.one_of(
 )
 
 
-@settings(deadline=None, max_examples=20)
+@settings(deadline=None, max_examples=examples(20))
 @given(st.lists(COMMANDS, min_size=1, max_size=40))
 def test_a_pipeline_is_answered_as_by_one_node(
     tmp_path_factory: pytest.TempPathFactory, commands: list[tuple[str, ...]]

@@ -29,6 +29,7 @@ from everwrite.server.reactor.latency import LATENCY_BOUNDS
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
 from tests.faults.full_disk import Space
 from tests.support import eventually, eventually_async
+from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served, serving, ticking
 
 MIB = 1 << 20
@@ -576,7 +577,7 @@ PIECES = st.one_of(
 )
 
 
-@settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=examples(150), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(PIECES, max_size=10), st.booleans())
 def test_garbage_never_takes_the_server_down(shared: Serving, pieces: list[bytes], reset: bool) -> None:
     with shared.connect() as peer:

@@ -20,6 +20,7 @@ from everwrite.replica.read_repair import question
 from everwrite.server.util.consistency import Level
 from tests.support import eventually
 from tests.support.leveled import HELD, Leveled, silent
+from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, ticking
 
 
@@ -484,7 +485,7 @@ COMMANDS = st.one_of(
 )
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(40), deadline=None)
 @given(commands=st.lists(COMMANDS, min_size=1, max_size=30), seed=st.integers(0, 1 << 32))
 def test_replies_are_those_of_a_single_node(
     tmp_path_factory: pytest.TempPathFactory, commands: list[tuple[str | int, ...]], seed: int

@@ -16,6 +16,7 @@ from everwrite.crdt.digest import partition_of
 from everwrite.server.util.consistency import Level
 from tests.server.reactor.test_forwarding import BITS, PARTITIONS, UNAVAILABLE, Batch, Node, silent
 from tests.support import eventually
+from tests.support.sampling import examples
 from tests.support.serving import Peer, request, ticking
 
 OWN, FIRST, SECOND = {0, 1, 2, 3}, {4, 5, 6, 7, 8, 9}, {10, 11, 12, 13, 14, 15}
@@ -286,7 +287,7 @@ class Targets:
         self.node.frontend.expire()
 
 
-@settings(deadline=None, max_examples=20)
+@settings(deadline=None, max_examples=examples(20))
 @given(st.lists(st.integers(0, 11), min_size=1, max_size=60), st.integers(0, 2**32))
 def test_commands_of_one_key_keep_their_order_whatever_is_refused(
     tmp_path_factory: pytest.TempPathFactory, keys: list[int], seed: int

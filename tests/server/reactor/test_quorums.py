@@ -15,6 +15,7 @@ from everwrite.replica.read_repair import question
 from everwrite.server.reactor.quorums import Quorums
 from everwrite.server.util.consistency import Level
 from tests.support.leveled import HELD, Leveled, silent
+from tests.support.sampling import examples
 from tests.support.serving import Serving, request, ticking
 
 BITS = 4
@@ -341,7 +342,7 @@ def test_rings_that_do_not_fit_are_refused(ring: FakeRing) -> None:
     assert ring.host.frontend.quorums.epoch == ring.epoch
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_replies_are_those_of_a_single_node_whatever_the_ring_does(
     tmp_path_factory: pytest.TempPathFactory, seed: int

@@ -13,6 +13,7 @@ import everwrite
 from everwrite.server.redis.commands import TABLE
 from everwrite.server.redis.glob import matches
 from tests.reference.resp_twin import children
+from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served
 
 
@@ -115,7 +116,7 @@ def test_scan_returns_every_key_once(peer: Peer) -> None:
     assert scan_all(peer, "TYPE", "hash", "MATCH", "key:*") == [b"key:map"]
 
 
-@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=examples(40), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(
     st.sets(st.binary(min_size=1, max_size=3), max_size=40),
     st.lists(st.tuples(st.booleans(), st.binary(min_size=1, max_size=3)), max_size=30),

@@ -14,6 +14,7 @@ from everwrite.replica.read_repair import question
 from everwrite.server.redis.commands import TABLE
 from tests.server.reactor.test_levels import Region
 from tests.support.leveled import HELD, Leveled
+from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served, ticking
 
 SLOT = b"slot-names"
@@ -199,7 +200,7 @@ STEPS = st.tuples(
 
 
 @given(st.lists(STEPS, max_size=30))
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(40), deadline=None)
 def test_answers_as_a_model_does(shared: Peer, steps: list[tuple[int, int, bytes, tuple[object, ...]]]) -> None:
     shared.ask("DEL", "n", "m", "text")
     RUNS.append(len(RUNS))

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from tests.reference.resp_twin import children, split_words
 from tests.support import eventually, free_port
+from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served
 
 REDIS_SERVER = shutil.which("redis-server")
@@ -289,7 +290,7 @@ STEPS = st.one_of(
 )
 
 
-@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=examples(60), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(STEPS, min_size=1, max_size=40))
 def test_random_histories(both: Both, steps: list[tuple[bytes, ...]]) -> None:
     both.clear()

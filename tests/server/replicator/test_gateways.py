@@ -13,9 +13,9 @@ from everwrite.server.peers import codec
 from everwrite.server.peers.messages import Batch
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.topology import Place, gateway_of
-from tests.support import seeds
 from tests.support.fake_store import Envelope
 from tests.support.replication import Network, Node, converged, errors, regions_of
+from tests.support.sampling import seeds
 
 REGIONS = ("us", "eu", "ap")
 LETTERS = "abc"

@@ -8,8 +8,8 @@ import pytest
 
 from everwrite.server.placement.region_paths import Topology
 from tests.server.replicator.test_gateways import complaints, cut_regions, members, passages, settled, storm
-from tests.support import seeds
 from tests.support.replication import Network, Node, errors, regions_of
+from tests.support.sampling import seeds
 
 FIVE = ("us", "eu", "ap", "sa", "af")
 

@@ -9,8 +9,8 @@ from everwrite.server.peers.messages import Relayed, Route, Taken
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.topology import Place, gateway_of
 from tests.server.replicator.test_shards import batches, cluster, exact, holders, receiver_of
-from tests.support import seeds
 from tests.support.replication import Network, Node, errors, messages
+from tests.support.sampling import seeds
 
 
 def region(network: Network, name: str) -> list[Node]:
@@ -172,7 +172,7 @@ def test_only_nodes_of_the_region_relay_and_nobody_takes_more_than_it_was_sent()
     assert errors(one)["illegal_message"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", seeds(6, 3))
 def test_after_any_storm_each_node_has_the_keys_of_its_partitions(seed: int) -> None:
     network = cluster({"us": 4, "eu": 4}, seed=seed, fragment=True)

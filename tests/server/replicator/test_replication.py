@@ -23,6 +23,7 @@ from tests.support.replication import (
     three_regions,
     two_regions,
 )
+from tests.support.sampling import seeds
 
 SETTINGS = ReplicationSettings()
 
@@ -99,7 +100,7 @@ def test_bytes_may_arrive_in_any_division() -> None:
     assert set(errors(us)) <= {"unreachable"}
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20, 3))
 def test_resets_cuts_and_crashes_lose_nothing_and_double_nothing(seed: int) -> None:
     network = three_regions(seed=seed, fragment=True)
     rng = random.Random(seed)

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from everwrite.server.web.adapter import ClientDisconnected, HttpServer
 from everwrite.server.web.limits import Limits
 from tests.support.http import CHUNKED, GET, PUT, App, echo, headers_of, one, parse, read_body, respond, serve_bytes
+from tests.support.sampling import examples
 
 TE = b"Transfer-Encoding: chunked\r\n\r\n"
 
@@ -40,7 +41,7 @@ def test_pipelined_requests_are_answered_in_order() -> None:
     assert [json.loads(body)["body"] for _, body in responses] == [str(i) for i in range(9)]
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(
     bodies=st.lists(st.binary(max_size=40), min_size=1, max_size=5),
     cuts=st.lists(st.integers(0, 600), max_size=30),
@@ -61,7 +62,7 @@ def test_any_split_of_the_bytes_gives_the_same_answers(bodies: list[bytes], cuts
     assert [json.loads(body)["body"].encode("latin-1") for _, body in responses] == bodies
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(
     garbage=st.binary(min_size=1, max_size=200)
     | st.from_regex(rb"[A-Z]{1,9} [!-~]{1,20} HTTP/1\.[01]\r\n.*", fullmatch=True)

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.server.web.connection_slots import EXTRA_MAX, IDLE_SECONDS, Place, Places, Standing
+from tests.support.sampling import examples
 
 MOST = 3
 
@@ -64,7 +65,7 @@ STEPS = st.tuples(st.sampled_from(["enter", "begin", "admit", "always", "rest", 
 
 
 @given(st.lists(STEPS, max_size=150))
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 def test_there_are_never_more_than_may_be(steps: list[tuple[str, int]]) -> None:
     async def main() -> None:
         places, known = Places(MOST), list[Place]()

@@ -56,8 +56,8 @@ def test_what_one_region_has_acknowledged_all_others_see(healed: Lab) -> None:
 
 def test_two_regions_of_three_go_on_and_one_refuses_at_once(healed: Lab) -> None:
     alone, *others = (globally(healed, region) for region in REGIONS)
-    healed.command("cut", FIRST, SECOND)
-    healed.command("cut", FIRST, THIRD)
+    healed.control("cut", FIRST, SECOND)
+    healed.control("cut", FIRST, THIRD)
     others[0].set("divided", "1")
     assert others[1].get("divided") == b"1"
 
@@ -82,7 +82,7 @@ def test_the_python_client_asks_for_it(healed: Lab) -> None:
         assert there.get(b"by client", consistency="GLOBAL_QUORUM") == b"1"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_regions_of_several_nodes(tmp_path: Path) -> None:
     with running_lab(tmp_path, nodes=3) as lab:
         eventually(lambda: are_connected(lab), what="all are connected")

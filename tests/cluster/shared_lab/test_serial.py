@@ -134,8 +134,8 @@ def test_http_has_preconditions(healed: Lab) -> None:
 
 def test_two_regions_of_three_go_on_and_one_refuses(healed: Lab) -> None:
     alone, *others = (serially(healed, region) for region in REGIONS)
-    healed.command("cut", FIRST, SECOND)
-    healed.command("cut", FIRST, THIRD)
+    healed.control("cut", FIRST, SECOND)
+    healed.control("cut", FIRST, THIRD)
     eventually(lambda: succeeds(others[0], "divided"), what="the others go on")
     assert others[1].get("divided") == b"1"
 
@@ -219,7 +219,7 @@ def test_a_bucket_may_be_serial(tmp_path: Path) -> None:
             assert client.get("lock:n") == b"1"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_an_order_explains_all_answers_whatever_nodes_go_through(tmp_path: Path, nodes: int) -> None:
     with running_lab(tmp_path, nodes=nodes) as lab:

@@ -43,23 +43,23 @@ def test_all_regions_are_proven_equal_also_beside_writes(lab: Lab) -> None:
 
 
 def test_a_region_that_is_cut_off_is_named(lab: Lab) -> None:
-    lab.command("cut", FIRST, SECOND)
+    lab.control("cut", FIRST, SECOND)
     eventually(lambda: f"region {SECOND}" in converged(lab, FIRST).stderr, what="the node knows it")
     assert converged(lab, FIRST).returncode == 1
-    lab.command("heal")
+    lab.control("heal")
     eventually(lambda: converged(lab, FIRST).returncode == 0, seconds=30, what="all are connected again")
 
 
 def test_while_a_region_is_away_the_others_get_what_one_of_them_has_of_it(lab: Lab) -> None:
     first, second, third = lab.clients()
-    lab.command("cut", SECOND, THIRD)
+    lab.control("cut", SECOND, THIRD)
     third.set("half:way", "there")
     eventually(lambda: first.get("half:way") == b"there", what="one region has it")
-    lab.command("kill", THIRD)
+    lab.control("kill", THIRD)
     try:
         lab.heal()
         assert second.get("half:way") is None
         eventually(lambda: f"region {THIRD}" in converged(lab, SECOND).stderr, what="the node knows it")
         assert second.get("half:way") == b"there"
     finally:
-        lab.command("start", THIRD)
+        lab.control("start", THIRD)

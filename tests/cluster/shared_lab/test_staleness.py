@@ -44,7 +44,7 @@ def test_a_read_with_a_bound_sees_what_was_written_before_it(lab: Lab) -> None:
 def test_what_is_cut_off_is_refused_and_another_region_asked(lab: Lab) -> None:
     lab.client(FIRST).set("seen", "by all")
     eventually(lambda: lab.client(THIRD).get("seen"), what="the log brings it")
-    lab.command("cut", FIRST, SECOND)
+    lab.control("cut", FIRST, SECOND)
     client = lab.client(SECOND)
     eventually(lambda: f"{FIRST} " in str(fresh(client, 300, "GET", "seen")), what="the node knows it")
     assert client.get("seen") == b"by all"
@@ -70,7 +70,7 @@ def test_what_a_session_has_seen_is_fetched_where_its_link_is_cut(lab: Lab) -> N
     here, there = lab.client(FIRST), lab.client(SECOND)
     here.set("ready", "yes")
     eventually(lambda: here.wait(2, 1000) == 2, what="all regions are connected")
-    lab.command("cut", FIRST, SECOND)
+    lab.control("cut", FIRST, SECOND)
     assert here.execute_command("EW.TOKEN", "") == b"OK"
     for number in range(20):
         here.set("fetched", number)
