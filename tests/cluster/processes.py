@@ -5,13 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn, Self
@@ -30,14 +28,13 @@ from everwrite.server.labs import control as lab_control
 from everwrite.server.labs.plan import REGIONS as ALL_REGIONS
 from tests.cluster.links import Links
 from tests.support import eventually
+from tests.support.ports import free_base
 
 HOST = "127.0.0.1"
 REGIONS = ALL_REGIONS[:3]
 PAIRS = (("us-east", "eu-west"), ("eu-west", "apac"), ("us-east", "apac"))
 # The command `everwrite`, wherever its script lies.
 EVERWRITE = [sys.executable, "-P", "-m", "everwrite"]
-# Below the ports that Linux hands out by itself.
-BASE_PORTS = range(20_000, 32_000, 10)
 LAB_OFFSETS = [100 * region + 10 * node + port for region in range(8) for node in range(3) for port in (1, 2, 3)]
 NODE_OFFSETS = [1, 2, 3]
 # Bounds of a hang, far above what anything takes.
@@ -51,23 +48,6 @@ def environment() -> dict[str, str]:
     if paths := os.environ.get("PYTHONPATH"):
         changed["PYTHONPATH"] = os.pathsep.join(str(Path(path).resolve()) for path in paths.split(os.pathsep))
     return os.environ | changed
-
-
-def is_free(port: int) -> bool:
-    """Whether nothing listens on the port."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((HOST, port))
-        except OSError:
-            return False
-        return True
-
-
-def free_base(offsets: list[int]) -> int:
-    """A base port of which all offsets are free."""
-    candidates = random.sample(BASE_PORTS, len(BASE_PORTS))
-    return next(base for base in candidates if all(is_free(base + offset) for offset in offsets))
 
 
 def lacks(message: str) -> NoReturn:
@@ -195,12 +175,11 @@ class Background:
 
 
 class Node:
-    """`everwrite serve` on free ports, other than those of `avoid`; without peers unless `options` name some."""
+    """`everwrite serve` on free ports; without peers unless `options` name some."""
 
-    def __init__(self, folder: Path, *options: str, region: str = "local", avoid: Iterable[Node] = ()) -> None:
+    def __init__(self, folder: Path, *options: str, region: str = "local") -> None:
         self.region = region
-        taken = {node.redis_port for node in avoid}
-        base = next(base for base in iter(lambda: free_base(NODE_OFFSETS), None) if base + 1 not in taken)
+        base = free_base(NODE_OFFSETS)
         self.folder = folder
         self.name = folder.name
         self.redis_port, self.http_port, self.peer_port = (base + offset for offset in NODE_OFFSETS)
@@ -289,9 +268,8 @@ class Region:
         files = certs.make_node(self._folder / "certs", region=self.name, node=name)
         keys = [f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"]
         keys.append(f"--token-keys={self._folder / 'certs' / 'tokens.key'}")
-        avoid = [*self.nodes, *self.api, *self._retired, *self._far]
         options = [f"--region={self.name}", f"--node={name}", *keys, *self._options]
-        return Node(self._folder / name, *options, region=self.name, avoid=avoid)
+        return Node(self._folder / name, *options, region=self.name)
 
     def token(self, positions: Mapping[int, int]) -> bytes:
         """A session's token for these positions, signed as the nodes do it."""

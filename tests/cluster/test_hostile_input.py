@@ -18,7 +18,8 @@ import pytest
 import trustme
 
 from everwrite.server.conf.certs import client_context, init_authority, make_node, node_certs
-from tests.cluster.processes import HOST, Node, everwrite, free_base, http_get, running_node
+from tests.cluster.processes import HOST, Node, everwrite, http_get, running_node
+from tests.support import free_port
 
 TIMEOUT_SECONDS = 30.0
 GROWTH_BYTES_MAX = 24 << 20
@@ -44,7 +45,7 @@ def live(tmp_path_factory: pytest.TempPathFactory, certificates: Path) -> Iterat
     configuration.write_text(
         f"""
 region = "home"
-peers = [{{ region = "guest", node = "guest-0", address = "{HOST}:{free_base([0])}" }}]
+peers = [{{ region = "guest", node = "guest-0", address = "{HOST}:{free_port()}" }}]
 
 [certs]
 ca = "{certificates / "ca.pem"}"

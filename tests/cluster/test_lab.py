@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.processes import HOST, PAIRS, REGIONS, Lab, client, everwrite, http_get, is_free, running_lab
+from tests.cluster.processes import HOST, PAIRS, REGIONS, Lab, client, everwrite, http_get, running_lab
 from tests.support import eventually
+from tests.support.ports import is_free
 
 
 def value_everywhere(lab: Lab, key: str, expected: bytes | None) -> None:

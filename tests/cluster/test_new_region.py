@@ -16,7 +16,7 @@ def _node(folder: Path, region: str, others: list[Node]) -> Node:
     files = certs.make_node(folder / "certs", region=region, node=f"{region}-0")
     keys = [f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"]
     peers = [f"--peer={other.region}={HOST}:{other.peer_port}" for other in others]
-    return Node(folder / region, f"--region={region}", f"--node={region}-0", *keys, *peers, region=region, avoid=others)
+    return Node(folder / region, f"--region={region}", f"--node={region}-0", *keys, *peers, region=region)
 
 
 def test_a_region_joins_by_knowing_one_node(tmp_path: Path) -> None:

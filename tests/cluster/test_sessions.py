@@ -33,7 +33,7 @@ class TwoRegions:
             (folder / name).mkdir()
             files = certs.make_node(folder / "certs", region=region, node=name)
             keys = [f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"]
-            self.nodes.append(Node(folder / name, f"--region={region}", f"--node={name}", *keys, avoid=self.nodes))
+            self.nodes.append(Node(folder / name, f"--region={region}", f"--node={name}", *keys))
         for node in self.nodes:
             others = [other for other in self.nodes if other is not node]
             node.options += [

@@ -6,10 +6,11 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
-import pytest
 import trio
+
+from tests.support.ports import free_port as free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 POLL_SECONDS = 0.02
@@ -42,15 +43,6 @@ async def eventually_async(condition: Callable[[], T], *, seconds: float = 30.0,
         if trio.current_time() > deadline:
             raise AssertionError(f"still not true after {seconds:g} s: {what or condition.__name__}; last: {result!r}")
         await trio.sleep(POLL_SECONDS)
-
-
-def free_port(*, host: str = "127.0.0.1") -> int:
-    """A TCP port that nothing listens on at the moment."""
-    with socket.socket() as probe:
-        probe.bind((host, 0))
-        port = probe.getsockname()[1]
-        assert isinstance(port, int)
-        return port
 
 
 def has_ipv6() -> bool:

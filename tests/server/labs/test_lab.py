@@ -28,8 +28,9 @@ from everwrite.server.labs.plan import TOPOLOGIES, Plan
 from everwrite.server.labs.settings import settings_for
 from everwrite.server.labs.view import PlainView, columns, status_text
 from everwrite.server.placement.region_paths import Topology
-from tests.cluster.processes import LAB_OFFSETS, REGIONS, free_base
+from tests.cluster.processes import LAB_OFFSETS, REGIONS
 from tests.support import ROOT, eventually_async
+from tests.support.ports import free_base
 
 pytestmark = pytest.mark.usefixtures("no_new_processes")
 NODE = Path(__file__).with_name("fake_node.py")
