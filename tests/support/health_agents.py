@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+import trio
+
 from everwrite.server.failover.alert_delivery import Alerts
-from everwrite.server.failover.health_agent import HealthAgent
+from everwrite.server.failover.health_agent import DiskProbe, HealthAgent
 from everwrite.server.failover.listeners import Listeners
 from everwrite.server.quorum.remote import Outcome
 
@@ -49,6 +51,13 @@ class FakeEvidence:
         return True
 
 
+class IdleDisk(DiskProbe):
+    """Never syncs, so that neither the real disk nor a thread has a say in a test on a mock clock."""
+
+    async def run(self) -> None:
+        await trio.sleep_forever()
+
+
 def agent(
     folder: Path,
     evidence: FakeEvidence,
@@ -63,5 +72,6 @@ def agent(
         cluster="shop", region="us", node="us-0", data=folder, evidence=evidence,
         regions=lambda: regions or {"us": [], "eu": ["eu/eu-0"]}, call=call, alerts=alerts,
     )  # fmt: skip
+    made._disk = IdleDisk(folder, evidence.commit)
     made.addresses.own = Listeners(clients="db1:7379")
     return made

@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -48,7 +49,7 @@ def test_people_are_told_once_and_again_when_it_is_over(tmp_path: Path) -> None:
             nursery.cancel_scope.cancel()
         assert node.codes()["us"] == 0
 
-    trio.run(run, clock=MockClock(rate=30.0))
+    trio.run(run, clock=MockClock(autojump_threshold=0))
     assert [(each["status"], each["key"], each["after"]) for each in told.alerts if each["region"] == "us"] == [
         ("firing", "everwrite/shop/us", "unhealthy"),
         ("resolved", "everwrite/shop/us", "healthy"),
@@ -153,7 +154,8 @@ def test_what_couldnt_be_told_is_tried_again() -> None:
     assert [each["status"] for each in told.alerts] == ["firing"]
 
 
-def test_alerts_go_to_a_command_and_to_a_web_server(tmp_path: Path) -> None:
+def test_alerts_go_to_a_command_and_to_a_web_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("everwrite.server.failover.alert_delivery.PAUSE_SECONDS", 0.01)
     bodies: list[bytes] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -170,13 +172,13 @@ def test_alerts_go_to_a_command_and_to_a_web_server(tmp_path: Path) -> None:
             """Nothing for the terminal."""
 
     server = HTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever)
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
     try:
         alerts = Alerts(f"tee {tmp_path / 'told'}", f"http://127.0.0.1:{server.server_port}/alerts")
         trio.run(alerts.send, {"status": "firing"})
         nobody = Alerts("false", "")
-        trio.run(nobody.send, {"status": "firing"}, clock=MockClock(rate=5.0))
+        trio.run(nobody.send, {"status": "firing"})
     finally:
         server.shutdown()
         thread.join()

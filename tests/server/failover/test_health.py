@@ -375,7 +375,7 @@ def test_a_node_learns_where_clients_reach_the_others(tmp_path: Path) -> None:
             assert silent[:4] == ("eu", "eu-0", "db2:7379", "unhealthy"), "where to return to isn't forgotten"
             nursery.cancel_scope.cancel()
 
-    trio.run(run, clock=MockClock(autojump_threshold=0.05))
+    trio.run(run, clock=MockClock(autojump_threshold=0))
 
 
 def test_a_node_without_data_hears_of_other_regions_from_its_neighbours(tmp_path: Path) -> None:
@@ -415,7 +415,7 @@ def test_what_makes_no_sense_changes_nothing(answer: bytes, tmp_path: Path) -> N
             nursery.cancel_scope.cancel()
         assert [each["nodes"] for each in node.status()["regions"] if each["region"] == "eu"] == [[]]
 
-    trio.run(run)
+    trio.run(run, clock=MockClock(autojump_threshold=0))
 
 
 def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
@@ -448,15 +448,18 @@ def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
 
 
 def test_a_disk_is_tried(tmp_path: Path) -> None:
+    async def probed(folder: Path) -> tuple[Finding, str]:
+        committed = threading.Event()
+        probe = DiskProbe(folder, committed.set)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(probe.run)
+            await eventually_async(committed.is_set, what="the probe has written")
+            nursery.cancel_scope.cancel()
+        return probe.finding()
+
     async def run() -> None:
-        probe = DiskProbe(tmp_path, lambda: None)
-        with trio.move_on_after(0.5):
-            await probe.run()
-        assert probe.finding() == (Finding.WELL, "")
-        probe = DiskProbe(tmp_path / "missing", lambda: None)
-        with trio.move_on_after(0.5):
-            await probe.run()
-        assert probe.finding()[0] is Finding.PARTIAL
+        assert await probed(tmp_path) == (Finding.WELL, "")
+        assert (await probed(tmp_path / "missing"))[0] is Finding.PARTIAL
 
     trio.run(run)
 
@@ -464,6 +467,8 @@ def test_a_disk_is_tried(tmp_path: Path) -> None:
 def test_a_store_that_hangs_alone_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("everwrite.server.failover.health_agent.HANGING_SECONDS", 0.1)
     monkeypatch.setattr("everwrite.server.failover.health_agent.PROBE_SECONDS", 0.01)
+    # Other tests' writes can hold a real sync up for longer than that.
+    monkeypatch.setattr(DiskProbe, "_write", lambda probe: None)
     well = threading.Event()
 
     async def run() -> None:

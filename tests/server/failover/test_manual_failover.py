@@ -101,7 +101,7 @@ def test_people_are_told_unless_they_were_long_ago(seconds_ago: int, tmp_path: P
         [event] = node.status()["events"]
         assert event["lag"] == [{"node": "us/us-0", "seconds": 0.25, "changes": 3}]
 
-    trio.run(run, clock=MockClock(rate=10.0))
+    trio.run(run, clock=MockClock(autojump_threshold=0))
     assert [each["signal"] for each in told.alerts] == ([] if seconds_ago else [Signal.BY_HAND.value])
     assert ended == ([] if seconds_ago else ["eu"])
 

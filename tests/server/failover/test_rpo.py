@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -165,6 +165,17 @@ def test_malformed_batches_are_left_to_the_store(body: bytes) -> None:
     assert (account.missed.count, account.missed.positions[origin]) == (0, held)
 
 
+@pytest.fixture
+def inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run thread work in the calling task: a mock clock would jump ahead while a thread writes."""
+
+    async def run_sync(function: Callable[[], object]) -> object:
+        await trio.lowlevel.checkpoint()
+        return function()
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
+
+
 class Follower:
     """The shell, with a region that is heard when the test says so."""
 
@@ -187,6 +198,7 @@ class Follower:
                 assert not handle(trio.current_time(), None, Batch(1, 1, 1, batch))
 
 
+@pytest.mark.usefixtures("inline_threads")
 def test_a_node_remembers_it_across_restarts_and_looks_at_nothing_when_all_is_well(tmp_path: Path) -> None:
     async def run() -> None:
         regions = Regions()
@@ -217,9 +229,10 @@ def test_a_node_remembers_it_across_restarts_and_looks_at_nothing_when_all_is_we
         assert (shown["state"], shown["exact"], shown["writes"]) == ("complete", True, 1)
         assert [(each["key"], each["node"]) for each in shown["keys"]] == [({"text": "late"}, "far-0")]
 
-    trio.run(run, clock=MockClock(rate=20.0))
+    trio.run(run, clock=MockClock(autojump_threshold=0))
 
 
+@pytest.mark.usefixtures("inline_threads")
 def test_a_region_that_is_given_up_is_waited_for_no_more(tmp_path: Path) -> None:
     async def run() -> None:
         regions = Regions()
@@ -234,7 +247,7 @@ def test_a_region_that_is_given_up_is_waited_for_no_more(tmp_path: Path) -> None
         assert (follower.handlers, follower.complete) == ([], [])
         assert [each["state"] for each in follower.agent.shown()] == [Phase.GIVEN_UP.value]
 
-    trio.run(run, clock=MockClock(rate=20.0))
+    trio.run(run, clock=MockClock(autojump_threshold=0))
 
 
 def test_a_damaged_file_is_begun_anew(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -20,10 +20,10 @@ def test_redis_commands_of_low_priority_go_first(tmp_path: Path) -> None:
         shedding = host.frontend.shedding
         done = 0
 
-        def answers(*commands: bytes) -> list[bytes]:
+        def answers(*commands: bytes, waited: float = 0.03) -> list[bytes]:
             nonlocal done
             peer.send(b"".join(commands))
-            time.sleep(0.03)
+            time.sleep(waited)
             done += len(commands)
             eventually(lambda: (host.frontend.tick(), host.frontend.statistics()["commands_processed"])[1] >= done)
             return [peer.reply()[:11] for _ in commands]
@@ -36,10 +36,10 @@ def test_redis_commands_of_low_priority_go_first(tmp_path: Path) -> None:
         assert answers(*written) == [b"-OVERLOADED", b"+OK\r\n", b"+PONG\r\n"]
         both = request("MGET", "report:1", "cart:1"), request("GET", "report:daily:1"), request("DEL", "report:1")
         assert answers(*both) == [b"*2\r\n$1\r\nv\r\n"[:11], b"$-1\r\n", b"-OVERLOADED"]
-        shedding.after_seconds = 0.2
-        assert answers(request("GET", "report:1")) == [b"$1\r\nv\r\n"]
+        shedding.after_seconds = 3.0
+        assert answers(request("GET", "report:1"), waited=0.35) == [b"$1\r\nv\r\n"]
         shedding.hurried = True
-        assert answers(request("GET", "report:1")) == [b"-OVERLOADED"]
+        assert answers(request("GET", "report:1"), waited=0.35) == [b"-OVERLOADED"]
         assert shedding.refused == 3
         shedding.set_priorities({})
         assert answers(request("GET", "report:1")) == [b"$1\r\nv\r\n"]
