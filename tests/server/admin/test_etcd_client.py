@@ -139,7 +139,7 @@ class Other(http.server.BaseHTTPRequestHandler):
 
 def test_endpoints_that_are_something_else_are_passed_over(settings: Settings) -> None:
     with http.server.HTTPServer((HOST, 0), Other) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         wrong = f"http://{HOST}:{free_port()}", f"http://{HOST}:{server.server_port}/"
 
@@ -221,7 +221,7 @@ def test_files_that_are_replaced_count_from_the_next_call_on(tmp_path: Path, cap
     authority.issue_cert(HOST).configure_cert(context)
     with http.server.ThreadingHTTPServer((HOST, 0), Gateway) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
             trio.run(main, server.server_port)

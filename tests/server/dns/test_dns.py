@@ -277,7 +277,7 @@ def nodes_that_tell(states: dict[str, str]) -> Iterator[tuple[str, int]]:
             """Nothing for the terminal."""
 
     server = HTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever)
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
     try:
         yield "127.0.0.1", server.server_port

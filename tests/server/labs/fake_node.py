@@ -36,7 +36,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN if arguments.mode == "stubborn" else lambda *_: stop.set())
     with ThreadingHTTPServer(("127.0.0.1", config.http_port), handler(config, stop)) as server:
         if arguments.mode != "silent":
-            threading.Thread(target=server.serve_forever, daemon=True).start()
+            threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         stop.wait()
         (config.data / "drained").touch()
         if arguments.mode != "silent":

@@ -168,7 +168,7 @@ def test_documents_of_a_node_are_asked_for_at_the_same_time() -> None:
             """Nothing."""
 
     with http.server.ThreadingHTTPServer((HOST, 0), Slow) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
             assert trio.run(ask, (HOST, server.server_port), "/a", "/b", "/c") == ["/a", "/b", "/c"]

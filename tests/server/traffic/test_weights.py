@@ -31,7 +31,7 @@ def node_that_tells(answers: list[Any]) -> Iterator[tuple[str, int]]:
             """Nothing for the terminal."""
 
     server = HTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever)
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
     try:
         yield "127.0.0.1", server.server_port
