@@ -1,1 +1,1 @@
-"""Tests that share one lab. Each uses its own keys, and leaves all nodes running and the settings unchanged."""
+"""Tests that share one lab, and thus one keyspace: each module uses keys of its own."""

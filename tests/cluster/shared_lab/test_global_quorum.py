@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,13 +12,6 @@ from tests.cluster.processes import HOST, REGIONS, Lab, http_get, running_lab
 from tests.support import eventually
 
 FIRST, SECOND, THIRD = REGIONS
-
-
-@pytest.fixture
-def healed(lab: Lab) -> Iterator[Lab]:
-    eventually(lambda: all(client.wait(2, 1000) == 2 for client in written(lab)), what="all regions are connected")
-    yield lab
-    lab.heal()
 
 
 def written(lab: Lab) -> list[redis.Redis]:
@@ -44,20 +36,20 @@ def globally(lab: Lab, region: str) -> redis.Redis:
     return client
 
 
-def test_what_one_region_has_acknowledged_all_others_see(healed: Lab) -> None:
-    clients = [globally(healed, region) for region in REGIONS]
+def test_what_one_region_has_acknowledged_all_others_see(connected_lab: Lab) -> None:
+    clients = [globally(connected_lab, region) for region in REGIONS]
     for number in range(30):
         clients[number % 3].set("seen", number)
         assert [client.get("seen") for client in clients] == [b"%d" % number] * 3
     assert [client.incr("counted") for client in clients] == [1, 2, 3]
     url = "/v1/keys/seen?consistency=GLOBAL_QUORUM"
-    assert http_get(healed.port(SECOND, "http"), url) == (200, b"29")
+    assert http_get(connected_lab.port(SECOND, "http"), url) == (200, b"29")
 
 
-def test_two_regions_of_three_go_on_and_one_refuses_at_once(healed: Lab) -> None:
-    alone, *others = (globally(healed, region) for region in REGIONS)
-    healed.control("cut", FIRST, SECOND)
-    healed.control("cut", FIRST, THIRD)
+def test_two_regions_of_three_go_on_and_one_refuses_at_once(connected_lab: Lab) -> None:
+    alone, *others = (globally(connected_lab, region) for region in REGIONS)
+    connected_lab.control("cut", FIRST, SECOND)
+    connected_lab.control("cut", FIRST, THIRD)
     others[0].set("divided", "1")
     assert others[1].get("divided") == b"1"
 
@@ -71,12 +63,12 @@ def test_two_regions_of_three_go_on_and_one_refuses_at_once(healed: Lab) -> None
     assert refused("SET", "divided", "2")
     assert alone.execute_command("EW.CONSISTENCY", "LOCAL_QUORUM") == b"OK"
     assert alone.get("divided") is None
-    healed.heal()
+    connected_lab.heal()
     eventually(lambda: alone.get("divided") == b"1", what="the log brings it")
 
 
-def test_the_python_client_asks_for_it(healed: Lab) -> None:
-    here, there = (everwrite.Client(f"{HOST}:{healed.port(region)}") for region in (FIRST, THIRD))
+def test_the_python_client_asks_for_it(connected_lab: Lab) -> None:
+    here, there = (everwrite.Client(f"{HOST}:{connected_lab.port(region)}") for region in (FIRST, THIRD))
     with here, there:
         here.put(b"by client", b"1", consistency="GLOBAL_QUORUM")
         assert there.get(b"by client", consistency="GLOBAL_QUORUM") == b"1"

@@ -20,6 +20,7 @@ from everwrite.errors import LockLostError, ReadTimeout
 from tests.cluster.processes import HOST, REGIONS, Lab, running_lab, running_node
 from tests.cluster.serial_soak import run as soak
 from tests.support import eventually
+from tests.support.sampling import sized
 
 FIRST, SECOND, THIRD = REGIONS
 
@@ -118,30 +119,31 @@ def http(lab: Lab, method: str, key: str, body: bytes | None = None, **headers: 
 
 
 def test_http_has_preconditions(healed: Lab) -> None:
-    assert http(healed, "GET", "page")[0] == 404
-    status, tag, _ = http(healed, "PUT", "page", b"one", If_None_Match="*")
+    assert http(healed, "GET", "document")[0] == 404
+    status, tag, _ = http(healed, "PUT", "document", b"one", If_None_Match="*")
     assert status == 204
-    status, _, text = http(healed, "PUT", "page", b"two", If_None_Match="*")
+    status, _, text = http(healed, "PUT", "document", b"two", If_None_Match="*")
     assert (status, json.loads(text)["error"]["code"]) == (412, "precondition_failed")
-    assert http(healed, "GET", "page") == (200, tag, b"one")
+    assert http(healed, "GET", "document") == (200, tag, b"one")
     assert tag is not None
-    assert http(healed, "PUT", "page", b"two", If_Match=tag)[0] == 204
-    assert http(healed, "PUT", "page", b"three", If_Match=tag)[0] == 412
-    assert http(healed, "DELETE", "page", If_Match=tag)[0] == 412
-    assert http(healed, "DELETE", "page", If_Match="*")[0] == 204
-    assert http(healed, "PUT", "page", b"three", If_Match="*")[0] == 412
+    assert http(healed, "PUT", "document", b"two", If_Match=tag)[0] == 204
+    assert http(healed, "PUT", "document", b"three", If_Match=tag)[0] == 412
+    assert http(healed, "DELETE", "document", If_Match=tag)[0] == 412
+    assert http(healed, "DELETE", "document", If_Match="*")[0] == 204
+    assert http(healed, "PUT", "document", b"three", If_Match="*")[0] == 412
 
 
+@pytest.mark.slow
 def test_two_regions_of_three_go_on_and_one_refuses(healed: Lab) -> None:
     alone, *others = (serially(healed, region) for region in REGIONS)
     healed.control("cut", FIRST, SECOND)
     healed.control("cut", FIRST, THIRD)
-    eventually(lambda: succeeds(others[0], "divided"), what="the others go on")
-    assert others[1].get("divided") == b"1"
+    eventually(lambda: succeeds(others[0], "serial:divided"), what="the others go on")
+    assert others[1].get("serial:divided") == b"1"
 
     def refused() -> bool:
         with pytest.raises(redis.ResponseError) as caught:
-            alone.set("divided", "2", nx=True)
+            alone.set("serial:divided", "2", nx=True)
         return str(caught.value).startswith("UNAVAILABLE")
 
     eventually(refused, what="the region that is alone knows it")
@@ -219,11 +221,11 @@ def test_a_bucket_may_be_serial(tmp_path: Path) -> None:
             assert client.get("lock:n") == b"1"
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_an_order_explains_all_answers_whatever_nodes_go_through(tmp_path: Path, nodes: int) -> None:
     with running_lab(tmp_path, nodes=nodes) as lab:
         eventually(lambda: succeeds(serially(lab, FIRST), "ready"), what="the regions take part")
-        history = soak(lab, 30.0, nodes)
+        history = soak(lab, sized(8.0, 30.0), nodes)
     assert not history.unexplained()
     assert history.outcomes["done"] > 100

@@ -12,6 +12,7 @@ import everwrite
 from everwrite.errors import Stale
 from tests.cluster.processes import HOST, REGIONS, Lab
 from tests.support import eventually
+from tests.support.sampling import sized
 
 FIRST, SECOND, THIRD = REGIONS
 
@@ -23,40 +24,44 @@ def fresh(client: redis.Redis, *words: object) -> object:
         return str(error)
 
 
+@pytest.mark.usefixtures("connected_lab")
 def test_a_read_with_a_bound_sees_what_was_written_before_it(lab: Lab) -> None:
     here, there = lab.client(FIRST), lab.client(SECOND)
     eventually(lambda: isinstance(fresh(there, 500), dict), what="all regions are connected")
-    for number in range(20):
-        here.set("seen", number)
+    rounds = sized(4, 20)
+    for number in range(rounds):
+        here.set("bounded", number)
         time.sleep(0.3)  # the bound
-        assert there.execute_command("EW.FRESH", 300, "GET", "seen") == b"%d" % number
+        assert there.execute_command("EW.FRESH", 300, "GET", "bounded") == b"%d" % number
     ages = there.execute_command("EW.FRESH", 500)
     assert {name.decode() for name in ages} == set(REGIONS)
     assert all(0 <= age <= 500 for age in ages.values())
     connection = http.client.HTTPConnection(HOST, lab.port(SECOND, "http"), timeout=10)
-    connection.request("GET", "/v1/keys/seen?max_staleness=500")
+    connection.request("GET", "/v1/keys/bounded?max_staleness=500")
     response = connection.getresponse()
-    assert (response.status, response.read()) == (200, b"19")
+    assert (response.status, response.read()) == (200, b"%d" % (rounds - 1))
     assert f"{FIRST}=" in response.headers["x-everwrite-age"]
     connection.close()
 
 
+@pytest.mark.usefixtures("connected_lab")
 def test_what_is_cut_off_is_refused_and_another_region_asked(lab: Lab) -> None:
-    lab.client(FIRST).set("seen", "by all")
-    eventually(lambda: lab.client(THIRD).get("seen"), what="the log brings it")
+    writer = lab.client(FIRST)
+    writer.set("bounded", "by all")
+    assert writer.wait(2, 30_000) == 2
     lab.control("cut", FIRST, SECOND)
     client = lab.client(SECOND)
-    eventually(lambda: f"{FIRST} " in str(fresh(client, 300, "GET", "seen")), what="the node knows it")
-    assert client.get("seen") == b"by all"
+    eventually(lambda: f"{FIRST} " in str(fresh(client, 300, "GET", "bounded")), what="the node knows it")
+    assert client.get("bounded") == b"by all"
     with everwrite.Client(f"{HOST}:{lab.port(SECOND)}", learn_nodes=False) as alone:
         with pytest.raises(Stale) as caught:
-            alone.get(b"seen", max_staleness=0.3, timeout=1.0)
+            alone.get(b"bounded", max_staleness=0.3, timeout=1.0)
         assert set(caught.value.ages) == {FIRST}
         with pytest.raises(ValueError, match="SET isn't one"):
-            alone.put(b"seen", b"", max_staleness=0.3)
+            alone.put(b"bounded", b"", max_staleness=0.3)
     regions = {region: [f"{HOST}:{lab.port(region)}"] for region in (SECOND, THIRD)}
     with everwrite.Client(regions=regions, home=SECOND) as client_of_two:
-        assert client_of_two.get(b"seen", max_staleness=0.5) == b"by all"
+        assert client_of_two.get(b"bounded", max_staleness=0.5) == b"by all"
 
 
 def test_what_isnt_a_read_is_refused(lab: Lab) -> None:
@@ -66,10 +71,9 @@ def test_what_isnt_a_read_is_refused(lab: Lab) -> None:
         assert isinstance(answer, str), words
 
 
+@pytest.mark.usefixtures("connected_lab")
 def test_what_a_session_has_seen_is_fetched_where_its_link_is_cut(lab: Lab) -> None:
     here, there = lab.client(FIRST), lab.client(SECOND)
-    here.set("ready", "yes")
-    eventually(lambda: here.wait(2, 1000) == 2, what="all regions are connected")
     lab.control("cut", FIRST, SECOND)
     assert here.execute_command("EW.TOKEN", "") == b"OK"
     for number in range(20):
