@@ -13,7 +13,7 @@ import redis
 from tests.cluster.processes import Node, Region, client, http_get
 from tests.support import eventually
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

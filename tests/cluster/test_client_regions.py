@@ -13,7 +13,7 @@ from everwrite.errors import Behind, Outcome
 from tests.cluster.processes import HOST, REGIONS, Lab
 from tests.support import eventually
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 TIMEOUT = 30.0  # a bound, far above what anything takes
 
@@ -62,6 +62,7 @@ class Shopper:
         return self.statistics()["nodes_known"] == nodes
 
 
+@pytest.mark.soak
 def test_a_client_goes_to_another_region_and_back_with_all_it_has_written(lab: Lab) -> None:
     home = REGIONS[0]
     with ExitStack() as stack:

@@ -249,6 +249,7 @@ def _get(client: redis.Redis, *keys: str) -> Any:
         return None
 
 
+@pytest.mark.slow
 def test_nodes_that_share_keys_out_pass_contexts_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import http.client
 
@@ -336,6 +337,7 @@ def test_every_loser_is_in_the_journal_and_comes_back(regions: Regions) -> None:
                 eventually(lambda client=client, key=each["key"]["text"], wanted=wanted: client.get(key) == wanted)
 
 
+@pytest.mark.slow
 def test_a_policy_changes_while_everybody_writes(regions: Regions) -> None:
     stop = threading.Event()
     failures: list[str] = []
@@ -380,6 +382,7 @@ def test_a_policy_changes_while_everybody_writes(regions: Regions) -> None:
         eventually(lambda: _get(clients[2], "live:1"), what="the newest one shows")
 
 
+@pytest.mark.slow
 def test_stock_is_never_oversold(regions: Regions) -> None:
     sold = [0, 0, 0]
     with ExitStack() as stack:

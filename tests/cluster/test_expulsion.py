@@ -39,6 +39,7 @@ def collecting(lab: Lab, name: str) -> bool:
     return b"\neverwrite_collection_lacking 0.0\n" in text
 
 
+@pytest.mark.slow
 def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         clients = lab.clients()
@@ -116,6 +117,7 @@ def test_a_region_is_expelled_and_comes_back_anew(tmp_path: Path) -> None:
         assert clients[1].get("count") == b"7"
 
 
+@pytest.mark.soak
 def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path: Path) -> None:
     shares = "--replication-factor=2"
     here = Region(tmp_path, 1, name="here")
@@ -174,6 +176,3 @@ def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path:
 
 def test_the_command_is_listed() -> None:
     assert "region" in cli.commands
-
-
-pytestmark = pytest.mark.soak

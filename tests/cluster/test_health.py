@@ -26,6 +26,7 @@ def resolve(port: int) -> str:
         return str(DNSRecord.parse(packets.recv(4096)).rr[0].rdata)
 
 
+@pytest.mark.slow
 def test_clients_are_sent_elsewhere_when_a_region_is_killed(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         port, status = free_port(), lab.status()["nodes"]
@@ -49,7 +50,7 @@ def test_clients_are_sent_elsewhere_when_a_region_is_killed(tmp_path: Path) -> N
         assert server.returncode == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_region_that_is_killed_is_known_as_down_and_comes_back(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         here, _, dead = REGIONS

@@ -20,6 +20,8 @@ from tests.cluster.processes import everwrite as everwrite_command
 from tests.cluster.quorum_load import Client
 from tests.support import eventually
 
+pytestmark = pytest.mark.slow
+
 BUCKETS = ("--bucket=orders:=@home", "--bucket=orders:here:=LOCAL_QUORUM@away", "--bucket=carts:=ONE@home")
 
 

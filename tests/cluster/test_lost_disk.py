@@ -12,7 +12,7 @@ from tests.support import eventually
 FIRST, SECOND, THIRD = REGIONS
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_what_one_region_has_of_a_lost_disk_gets_to_all(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         first, second, third = lab.clients()

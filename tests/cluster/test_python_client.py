@@ -46,6 +46,7 @@ def test_reads_and_puts_go_on_elsewhere_and_come_back(pair: tuple[Node, Node]) -
         assert client.statistics()["nodes_suspected"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_many_tasks_lose_a_node_and_none_is_left_waiting(pair: tuple[Node, Node], backend: str) -> None:
     home, away = pair
@@ -110,6 +111,7 @@ class Killer:
             until()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["blocking", "trio", "asyncio"])
 def test_increments_are_exact_while_their_node_is_killed(tmp_path: Path, backend: str) -> None:
     workers, each, amount = 8, 100, 3
@@ -172,6 +174,7 @@ def test_levels_of_a_region_and_what_is_told_when_it_has_no_quorum(tmp_path: Pat
             assert client.get(b"k", consistency="ONE") == b"19"
 
 
+@pytest.mark.slow
 def test_increments_are_exact_while_nodes_of_a_region_are_killed(tmp_path: Path) -> None:
     workers, each, amount = 6, 100, 3
     # What nodes wait for each other at most: not what this is about, and machines may be slow.

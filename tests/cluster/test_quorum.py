@@ -19,6 +19,7 @@ SECONDS_AT_LENGTH = 120.0
 ACKNOWLEDGED, UNKNOWN, NOT_APPLIED = Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("durability", "faults"), [("always", ["kill"]), ("os", ["kill", "freeze", "kill all"])])
 def test_no_acknowledged_write_is_lost_or_missed_while_nodes_are_killed(
     tmp_path: Path, durability: str, faults: list[str]

@@ -15,7 +15,7 @@ from tests.cluster.quorum_history import violations
 from tests.cluster.quorum_load import Load, check_end
 from tests.support import eventually
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 KEYS = 3000
 VALUE = "v" * 200
@@ -66,6 +66,7 @@ def fill(node: Node) -> None:
         pipeline.execute()
 
 
+@pytest.mark.soak
 def test_no_more_than_a_little_is_moved_in_vain(region: Region) -> None:
     first = region.nodes[0]
     fill(first)
@@ -82,6 +83,7 @@ def test_no_more_than_a_little_is_moved_in_vain(region: Region) -> None:
     assert taken <= 1.2 * json.loads(planned.stdout)["bytes"]
 
 
+@pytest.mark.soak
 def test_a_region_grows_and_shrinks_under_load(region: Region) -> None:
     first, second, _ = region.nodes
     fill(first)
