@@ -50,6 +50,8 @@ class Collection:
         self._next_at = float("-inf")
         self._seen: tuple[Mapping[int, int], Mapping[int, int]] = {}, {}
         self._candidate: _Candidate | None = None
+        # A raised horizon is in the log. Senders pass it after a commit, and report it as lag until then.
+        self.uncommitted = False
         self._raised = 0
         self._lacking = 0
         self._behind_ms = 0
@@ -106,7 +108,9 @@ class Collection:
         stability = self._collect(database, counted, epochs)
         self._lacking = len(stability.silent)
         self._behind_ms = max(stability.behind_ms.values(), default=0)
-        self._raised += database.horizon != before
+        if database.horizon != before:
+            self._raised += 1
+            self.uncommitted = True
 
     def _collect(self, database: Database, counted: Members[int], epochs: Mapping[str, int]) -> Stability:
         others = self._partial()

@@ -589,8 +589,9 @@ class Replicator:
             self._dialler.arrange(now)
         if self._committing is None and not self._failed:
             marks = {n: one.progress for n, one in self._links.items() if isinstance(one, Receiver) and one.uncommitted}
-            if marks or self.region.uncommitted or self.filling.reconciliations.uncommitted:
-                self.region.uncommitted = self.filling.reconciliations.uncommitted = False
+            region, reconciliations, collection = self.region, self.filling.reconciliations, self._collection
+            if marks or region.uncommitted or reconciliations.uncommitted or collection.uncommitted:
+                region.uncommitted = reconciliations.uncommitted = collection.uncommitted = False
                 self._committing = (dict(self._store.applied), marks)
                 self._effects.append(Persist())
         self.region.note_changes(now)

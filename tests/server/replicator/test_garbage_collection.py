@@ -40,6 +40,16 @@ def test_a_region_forgets_what_was_deleted() -> None:
         assert node.replicator.statistics()["collection_lacking"] == 0
 
 
+def test_a_collection_leaves_no_replication_lag_on_idle_nodes() -> None:
+    network = FillingNetwork(3, 3)
+    delete_all(network)
+    network.run(25.0)
+    for node in network.alive():
+        assert node.replicator.statistics()["collections"] > 0
+        node.store.commit()  # as the disk probe does every second
+        assert [peer["lag_changes"] for peer in node.replicator.statuses(network.now)] == [0, 0]
+
+
 def test_a_node_that_is_alone_forgets_at_once() -> None:
     network = FillingNetwork(1, 1)
     [node] = network.alive()
