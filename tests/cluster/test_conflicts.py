@@ -65,6 +65,13 @@ class Regions:
             for other in self.nodes:
                 self.links.cut(one.name, other.name)
 
+    def wait_replicated(self) -> None:
+        """Wait until every region has all that the others have written so far."""
+        with ExitStack() as stack:
+            for client in self.clients(stack):
+                client.set("of", "")
+                eventually(lambda client=client: client.wait(2, 500) == 2, what="both other regions have it")
+
     def clients(self, stack: ExitStack) -> list[redis.Redis]:
         return [stack.enter_context(closing(node.client())) for node in self.nodes]
 
@@ -88,12 +95,7 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
         try:
             for region in regions.regions:
                 region.start()
-            with ExitStack() as stack:
-                clients = regions.clients(stack)
-                eventually(
-                    lambda: all(client.set("of", "") and client.wait(2, 500) == 2 for client in clients),
-                    what="all are connected",
-                )
+            regions.wait_replicated()
             yield regions
         finally:
             for region in regions.regions:
@@ -125,6 +127,7 @@ def test_carts_lose_nothing_where_all_values_are_kept(regions: Regions) -> None:
                     before = client.get(b"%s:%d" % (prefix, number)) or b""
                     client.put(b"%s:%d" % (prefix, number), before + b",item-%d" % at)
         regions.links.heal()
+        regions.wait_replicated()
         whole = b"bread,item-0,item-1,item-2"
         for client in clients:
             eventually(lambda client=client: len(client.siblings(b"kept:19").values) == 3, what="all siblings came")
@@ -135,6 +138,7 @@ def test_carts_lose_nothing_where_all_values_are_kept(regions: Regions) -> None:
                     client.get(b"kept:%d" % number)
         for number in range(20):
             assert clients[number % 3].reconcile(b"kept:%d" % number, shop["everything"]) == whole
+        regions.wait_replicated()
         for client in clients:
             eventually(lambda client=client: len(client.siblings(b"kept:19").values) == 1, what="one value is left")
             assert all(client.get(b"kept:%d" % number) == whole for number in range(20))
@@ -424,6 +428,7 @@ def test_stock_is_never_oversold(regions: Regions) -> None:
 
 
 def test_a_quota_holds_for_all_regions_together(regions: Regions) -> None:
+    regions.wait_replicated()
     with ExitStack() as stack:
         clients = regions.python(stack)
         granted = 0
@@ -449,10 +454,13 @@ def test_a_set_that_a_string_has_hidden_comes_back(regions: Regions) -> None:
         for number in range(3):
             clients[1].set(f"type:{number}", "text")
         regions.links.heal()
+        regions.wait_replicated()
         for client in clients:
             eventually(lambda client=client: client.type("type:2") == b"string", what="the newest shows everywhere")
         clients[2].set("type:1", "more text")
         clients[2].delete("type:2")
+        # The restore must follow these writes: concurrent with them, it may lose.
+        regions.wait_replicated()
         found = eventually(
             lambda: (
                 len(lost := json.loads(regions.command("conflicts", "list", "--rule=type", "--output=json"))) == 3
