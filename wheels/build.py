@@ -15,6 +15,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -77,9 +78,11 @@ def main() -> None:
     output = parser.parse_args().output.resolve()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        tools = make_environment(folder / "tools", *TOOLS)
+        requires = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["build-system"]["requires"]
+        tools = make_environment(folder / "tools", *TOOLS, *requires)
         # Not from the repository's root, where a folder `build/` hides the tool of that name.
-        run(tools / "python", "-m", "build", "--outdir", folder / "raw", ROOT, cwd=folder)
+        # One environment for the sdist and the wheel: Cython's cache keys include its own installation path.
+        run(tools / "python", "-m", "build", "--no-isolation", "--outdir", folder / "raw", ROOT, cwd=folder)
         raw = only(folder / "raw", "*.whl")
         check_contents(raw)
         run(tools / "auditwheel", "repair", "--wheel-dir", folder / "repaired", raw, cwd=folder, path=tools)
