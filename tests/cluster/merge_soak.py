@@ -12,6 +12,7 @@ import argparse
 import os
 import random
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -211,7 +212,7 @@ def _disturb(lab: Lab, fault: str, choice: random.Random, seconds: float) -> Non
             os.kill(pid, signal.SIGCONT)
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=SECONDS)
@@ -227,7 +228,8 @@ def main() -> None:
             for each in faults:
                 print(f"run {number} ({fault}): {each}", flush=True)
     print(dict(done))
+    return int(done["anomalies"] > 0)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

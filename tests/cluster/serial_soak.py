@@ -10,6 +10,7 @@ import argparse
 import math
 import random
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -154,7 +155,7 @@ def run(lab: Lab, seconds: float, seed: int) -> History:
     return history
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--nodes", type=int, default=1)
@@ -166,7 +167,8 @@ def main() -> None:
         eventually(lambda: client.wait(2, 1000) == 2, what="all regions are connected")
         wrong = run(lab, arguments.seconds, arguments.seed).unexplained()
         print(f"{len(wrong)} keys about which clients were told what can't be: {wrong}")
+    return int(bool(wrong))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import sys
 import tempfile
 import threading
 import time
@@ -146,7 +147,7 @@ def hop(lab: Lab, operations: int, *, tokens: bool = True, threads: int = 4, see
     return outcome
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--operations", type=int, default=1_000_000)
     parser.add_argument("--threads", type=int, default=4)
@@ -164,7 +165,9 @@ def main() -> None:
         )  # fmt: skip
         print(f"{dict(outcome.done)} in {time.monotonic() - begun:.0f} s; {len(outcome.violations)} violations")
         print("\n".join([*outcome.violations[:10], *outcome.errors[:10]]))
+    # Without tokens, violations are expected.
+    return int(bool(outcome.errors or (outcome.violations and not arguments.without_tokens)))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
