@@ -132,6 +132,8 @@ def test_what_others_write_meanwhile_wins() -> None:
     other = open_store(3)
     exchange(here, other)
     lost.update({b"same": b"lost", b"overtaken": b"lost"})
+    # The replay writes in the millisecond of the newest write here, which a fast run has not left yet.
+    other.set_time(lost.now_ms() + 1)
     other[b"same"] = b"newer"
     del other[b"overtaken"]
     list(replay([Part(lost)], [Part(here)]))
