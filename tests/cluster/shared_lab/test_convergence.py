@@ -126,9 +126,19 @@ def test_concurrent_sets_have_one_winner_and_every_region_can_say_why(lab: Lab) 
     lab.heal()
     value = agreed(lab, lambda client: client.get("colour"))
     assert value in {f"from {region}".encode() for region in REGIONS}
-    why = agreed(lab, lambda client: client.execute_command("EW.WHY", "colour"))
-    winner = value.decode().removeprefix("from ")
-    assert winner.encode() in flat(why)
+    winner = value.removeprefix(b"from ")
+
+    def replicated(client: redis.Redis) -> dict[bytes, Any]:
+        # A node notes only the losers that it met itself; a repair can bring it the outcome without them.
+        why = client.execute_command("EW.WHY", "colour")
+        return {name: field for name, field in why.items() if name not in (b"lost", b"rule")}
+
+    assert winner in flat(agreed(lab, replicated)[b"visible"])
+    answers = [client.execute_command("EW.WHY", "colour") for client in clients]
+    assert all(why[b"rule"].startswith(b"lww: ") for why in answers)
+    losers = {dot[b"region"] for why in answers for dot in why[b"lost"]}
+    assert losers
+    assert losers <= {region.encode() for region in REGIONS} - {winner}
 
 
 def flat(reply: Any) -> list[Any]:
