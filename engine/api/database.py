@@ -16,21 +16,39 @@ from __future__ import annotations
 import operator
 import os
 import re
-from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, Sequence, ValuesView
+from collections.abc import (
+    Callable,
+    Collection,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    MutableMapping,
+    Sequence,
+    ValuesView,
+)
 from itertools import islice
-from typing import Any, NoReturn, SupportsIndex
+from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
+from everwrite.api import garbage_collection
 from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
 from everwrite.api.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
-from everwrite.api.upkeep import Upkeep
 from everwrite.bindings import access, contents, explain, siblings
+from everwrite.bindings.mapping import StoreMapping
 from everwrite.bindings.write_batch import WriteBatch
 from everwrite.crdt.clock import merge
+from everwrite.crdt.stability import Stability
 from everwrite.crdt.version_vector import VersionVector
 from everwrite.errors import LogCutError, NotAnIntegerError, OverflowError, ProtocolError, shown_key
 from everwrite.fs.files import Files
 from everwrite.replica import read_repair
 from everwrite.replica.store import Store
+
+if TYPE_CHECKING:
+    from everwrite.api.snapshot import Snapshot
+    from everwrite.integrity.backup import BackupInfo
+    from everwrite.integrity.report import Report
 
 __all__ = ["Counter", "Database", "MapView", "SetView", "open_database"]
 
@@ -192,6 +210,8 @@ class MapView(MutableMapping[bytes, bytes]):
         """Add `n` to a field (absent: 0); returns the new value. Raises as `Counter.increment`."""
         return access.map_increment(self._store, self.key, _key(field), _int64(n))
 
+    _reported_changes = -1
+
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
         """Fields and values in byte order of the fields. Writing and deleting meanwhile is allowed."""
         return _elements(self._store, self.key, "map")
@@ -235,7 +255,7 @@ def _elements(store: Store, key: bytes, of: str) -> Iterator[tuple[bytes, bytes]
         start = page[-1][0] + b"\0"
 
 
-class Database(Upkeep, MutableMapping[bytes, bytes]):
+class Database(StoreMapping, MutableMapping[bytes, bytes]):
     """An open store as a mutable mapping of bytes to bytes. Opened by `everwrite.open`.
 
     As a mapping it shows registers and counters (a counter's value is its decimal text). Sets and
@@ -257,6 +277,8 @@ class Database(Upkeep, MutableMapping[bytes, bytes]):
     b'eu'
     >>> db.close()
     """
+
+    _reported_changes = -1
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
         """What `scan` yields of all keys."""
@@ -525,6 +547,122 @@ class Database(Upkeep, MutableMapping[bytes, bytes]):
     def system_items(self, prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
         """System registers whose name begins with `prefix`."""
         return access.system_items(self, prefix)
+
+    def snapshot(self) -> Snapshot:
+        """A read-only mapping of what the store holds now; see `Snapshot`. Costs the same for any amount of data.
+
+        >>> import everwrite
+        >>> db = everwrite.open("example of a snapshot")
+        >>> db[b"key"] = b"before"
+        >>> with db.snapshot() as then:
+        ...     db[b"key"] = b"after"
+        ...     then[b"key"]
+        b'before'
+        >>> db.close()
+        """
+        from everwrite.api.snapshot import Snapshot
+
+        return Snapshot(self)
+
+    def backup(
+        self, path: str | os.PathLike[str], *, progress: Callable[[int, int], object] | None = None
+    ) -> BackupInfo:
+        """Write a copy of what the store holds now to the folder `path`, which must not be there.
+
+        Writing goes on meanwhile; what is written from now on isn't in it. The copy is read back and checked whole.
+        `everwrite.restore` makes a store of it; opened as it stands it becomes one, too. Either way a new origin
+        begins, since this store goes on with its own.
+
+        `progress` is called with bytes done and bytes in all. Raises BackupError when `path` is there already,
+        CorruptionError when a table of this store is damaged, StorageError; `path` is removed again then.
+
+        >>> import everwrite
+        >>> db = everwrite.open("example of a backup")
+        >>> db[b"key"] = b"value"
+        >>> info = db.backup("backup")
+        >>> db.close()
+        >>> info = everwrite.restore("backup", "restored")
+        >>> with everwrite.open("restored") as restored:
+        ...     dict(restored)
+        {b'key': b'value'}
+        """
+        from everwrite.integrity.backup import back_up
+
+        return back_up(self, path, progress)
+
+    def verify(self, *, progress: Callable[[int], object] | None = None) -> Report:
+        """Read every file whole and check every checksum and invariant. Writing goes on meanwhile.
+
+        Damage is named in the report, not raised. `progress` is called with the bytes read so far.
+
+        >>> import everwrite
+        >>> db = everwrite.open("example of an inspection")
+        >>> db[b"key"] = b"value"
+        >>> db.verify().ok
+        True
+        >>> db.close()
+        """
+        from everwrite.integrity.verify import verify
+
+        return verify(self, progress)
+
+    def report(self) -> bool:
+        """Write into this store's own log how far it holds what others wrote: what `collect` goes by, here and there.
+
+        Durable on return. False: nothing has changed since the last report. `sync` does this for both stores.
+        """
+        changes = self.user_changes
+        if not garbage_collection.write_report(self, changed=changes != self._reported_changes):
+            return False
+        self._reported_changes = changes
+        return True
+
+    def collect(
+        self, members: Collection[int] = (), *, wait: bool = True, upto: Mapping[int, int] | None = None
+    ) -> Stability:
+        """Raise the horizon to what all of `members` are known to hold: what is deleted before it may be dropped.
+
+        `members`: the store ids (`store_id`) of all stores that share this one's keys; this one counts as one of them.
+        Each of the others must have reported (`report`), and its report must have come here in its changes. From then
+        on, merging all tables (`compact`, or in the background) leaves out keys that were deleted, expired or emptied
+        behind the horizon, and what members have counted that was reset; counts of other stores keep a few bytes.
+
+        A store that isn't named, or was restored from an old backup, may come back later: its changes are taken in, it
+        gets a resync instead of the log, and what it still has of what was collected is dropped there. An older write
+        of its own may show then where a newer delete, which it hadn't seen, would have won.
+
+        Without `wait` it goes by what is on the device already, and the horizon isn't when this returns. If there is a
+        version vector `upto`, the horizon isn't raised beyond that.
+
+        Returns what is stable, and what keeps it from being more. The horizon never goes back.
+
+        >>> import everwrite
+        >>> db = everwrite.open("example of a collection")
+        >>> db[b"key"] = b"value"
+        >>> del db[b"key"]
+        >>> db.collect().silent
+        ()
+        >>> db.compact()
+        >>> db.close()
+        """
+        return garbage_collection.collect(self, members, wait, upto)
+
+    @property
+    def horizon(self) -> dict[int, int]:
+        """The version vector of what may have been collected here: an update behind it that isn't there is over."""
+        return self.horizon_dict()
+
+    def stats(self) -> dict[str, int]:
+        """Counters and sizes by name: keys, tables, bytes of memory, log and files, conflicts, and more."""
+        return self.statistics()
+
+    def compact(self, *, keep_log: bool = False) -> None:
+        """Merge all tables into one, without what is overwritten or removed, and cut the log to what recovery needs.
+
+        With `keep_log` the log stays as long as `log_keep_bytes` says, for other stores to catch up from.
+        Writing goes on meanwhile. Raises StorageError; the store is then as it was.
+        """
+        self.compact_all(keep_log)
 
 
 def open_database(

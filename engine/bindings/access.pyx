@@ -8,16 +8,19 @@ from libc.stdint cimport int64_t
 from libc.stdlib cimport free
 
 from everwrite.crdt.change cimport put_register
-from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, SPACE_SYSTEM
-from everwrite.crdt.state cimport Head, head_decode, head_free, head_init
-from everwrite.keys.datatypes cimport (
-    KIND_MAP,
-    KIND_SET,
-    SET_KEEPTTL,
-    SET_NX,
-    SET_XX,
+from everwrite.crdt.state cimport (
+    KIND_MAP, KIND_SET, MAX_KEY, MAX_VALUE, SPACE_SYSTEM, Head, head_decode, head_free, head_init,
 )
-from everwrite.keys.scans cimport Elements, Keys
+from everwrite.keys.collections cimport (
+    op_cardinality, op_map_get, op_map_increment, op_map_set, op_remove_elements, op_set_add, op_set_contains,
+)
+from everwrite.keys.deltas cimport delta_begin, delta_end
+from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
+from everwrite.keys.keyspace cimport SET_KEEPTTL, SET_NX, SET_XX
+from everwrite.keys.scans cimport (
+    Elements, Keys, elements_close, elements_next, elements_open_from, keys_close, keys_next, keys_open,
+)
+from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
@@ -44,7 +47,7 @@ def get(Store store not None, bytes key not None):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_get(name, &value)
+        status = op_get(store.keyspace, name, &value)
     return released(store, status, value)
 
 
@@ -69,9 +72,9 @@ def put(Store store not None, bytes key not None, bytes value not None, int64_t 
         flags |= SET_KEEPTTL
     with nogil:
         store.lock()
-        status = store.op_set(name, text, flags, deadline_ms, &old, &found)
-        committed = store.commit_held()
-    return store._settle(status, committed) == 1
+        status = op_set(store.keyspace, name, text, flags, deadline_ms, &old, &found)
+        committed = store.committer.commit_held()
+    return store.committer.settle(status, committed) == 1
 
 
 def delete(Store store not None, bytes key not None):
@@ -81,9 +84,9 @@ def delete(Store store not None, bytes key not None):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_delete(name)
-        committed = store.commit_held()
-    return store._settle(status, committed) == 1
+        status = op_delete(store.keyspace, name)
+        committed = store.committer.commit_held()
+    return store.committer.settle(status, committed) == 1
 
 
 def kind(Store store not None, bytes key not None):
@@ -92,7 +95,7 @@ def kind(Store store not None, bytes key not None):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_type(name)
+        status = op_type(store.keyspace, name)
         store.unlock()
     return KIND_NAMES[store._check(status)]
 
@@ -103,7 +106,7 @@ def deadline(Store store not None, bytes key not None):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        at = store.op_deadline(name)
+        at = op_deadline(store.keyspace, name)
         store.unlock()
     if at < -100:
         store._check(<int>(at + 100))
@@ -117,9 +120,9 @@ def expire_at(Store store not None, bytes key not None, int64_t deadline_ms):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_expire_at(name, deadline_ms) if deadline_ms else store.op_persist(name)
-        committed = store.commit_held()
-    return store._settle(status, committed) == 1
+        status = op_expire_at(store.keyspace, name, deadline_ms) if deadline_ms else op_persist(store.keyspace, name)
+        committed = store.committer.commit_held()
+    return store.committer.settle(status, committed) == 1
 
 
 def increment(Store store not None, bytes key not None, int64_t amount):
@@ -133,9 +136,9 @@ def increment(Store store not None, bytes key not None, int64_t amount):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_increment(name, amount, &result)
-        committed = store.commit_held()
-    store._settle(status, committed)
+        status = op_increment(store.keyspace, name, amount, &result)
+        committed = store.committer.commit_held()
+    store.committer.settle(status, committed)
     return result
 
 
@@ -150,14 +153,14 @@ cdef int64_t _add_elements(Store store, bytes key, items, int kind) except? -1:
     with nogil:
         store.lock()
         if count == 0:
-            status = Status.ERR_FAILED if store.failed else Status.OK
+            status = Status.ERR_FAILED if store.errors.failed else Status.OK
         elif kind == KIND_SET:
-            status = store.op_set_add(name, slices, count, &added)
+            status = op_set_add(store.keyspace, name, slices, count, &added)
         else:
-            status = store.op_map_set(name, slices, count // 2, &added)
-        committed = store.commit_held()
+            status = op_map_set(store.keyspace, name, slices, count // 2, &added)
+        committed = store.committer.commit_held()
     free(slices)
-    store._settle(status, committed)
+    store.committer.settle(status, committed)
     return added
 
 
@@ -175,10 +178,10 @@ def remove_elements(Store store not None, bytes key not None, str of, names not 
     cdef Slice* slices = bytes_slices(names)
     with nogil:
         store.lock()
-        status = store.op_remove_elements(name, kind, slices, count, &removed)
-        committed = store.commit_held()
+        status = op_remove_elements(store.keyspace, name, kind, slices, count, &removed)
+        committed = store.committer.commit_held()
     free(slices)
-    store._settle(status, committed)
+    store.committer.settle(status, committed)
     return removed
 
 
@@ -194,7 +197,7 @@ def set_contains(Store store not None, bytes key not None, bytes element not Non
     cdef Slice item = bytes_slice(element)
     with nogil:
         store.lock()
-        status = store.op_set_contains(name, item)
+        status = op_set_contains(store.keyspace, name, item)
         store.unlock()
     return store._check(status) == 1
 
@@ -207,7 +210,7 @@ def cardinality(Store store not None, bytes key not None, str of):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_cardinality(name, wanted, &count)
+        status = op_cardinality(store.keyspace, name, wanted, &count)
         store.unlock()
     store._check(status)
     return count
@@ -225,15 +228,15 @@ def elements(Store store not None, bytes key not None, str of, bytes start=b"", 
     found = []
     with nogil:
         store.lock()
-        status = store.elements_open_from(name, wanted, first, &it)
+        status = elements_open_from(store.keyspace, name, wanted, first, &it)
     try:
         while status == 1 and len(found) < limit:
             with nogil:
-                status = store.elements_next(it, &item, &value)
+                status = elements_next(store.keyspace, it, &item, &value)
             if status == 1:
                 found.append((item.data[: item.size], value.data[: value.size]))
     finally:
-        store.elements_close(it)
+        elements_close(store.keyspace, it)
         store.unlock()
     store._check(status)
     return found
@@ -252,7 +255,7 @@ def map_get(Store store not None, bytes key not None, bytes field not None):
     cdef Slice item = bytes_slice(field)
     with nogil:
         store.lock()
-        status = store.op_map_get(name, item, &value)
+        status = op_map_get(store.keyspace, name, item, &value)
     return released(store, status, value)
 
 
@@ -265,9 +268,9 @@ def map_increment(Store store not None, bytes key not None, bytes field not None
     cdef Slice item = bytes_slice(field)
     with nogil:
         store.lock()
-        status = store.op_map_increment(name, item, amount, &result)
-        committed = store.commit_held()
-    store._settle(status, committed)
+        status = op_map_increment(store.keyspace, name, item, amount, &result)
+        committed = store.committer.commit_held()
+    store.committer.settle(status, committed)
     return result
 
 
@@ -281,17 +284,17 @@ def keys(Store store not None, bytes start=b"", size_t limit=1000):
     found = []
     with nogil:
         store.lock()
-        it = store.keys_open(first)
+        it = keys_open(store.keyspace, first)
     try:
         if it == NULL:
             raise MemoryError("out of memory for a scan")
         while status == 1 and len(found) < limit:
             with nogil:
-                status = store.keys_next(it, &key, &what)
+                status = keys_next(store.keyspace, it, &key, &what)
             if status == 1:
                 found.append((key.data[: key.size], KIND_NAMES[what]))
     finally:
-        store.keys_close(it)
+        keys_close(store.keyspace, it)
         store.unlock()
     store._check(status)
     return found
@@ -302,9 +305,9 @@ def key_count(Store store not None):
     cdef int64_t count
     with nogil:
         store.lock()
-        count = store.op_count()
+        count = op_count(store.keyspace)
         store.unlock()
-    store._check(store.failed)
+    store._check(store.errors.failed)
     return count
 
 
@@ -317,10 +320,10 @@ def system_get(Store store not None, bytes name not None):
     found = None
     with nogil:
         store.lock()
-        status = Status.ERR_FAILED if store.failed else store.load(SPACE_SYSTEM, key)
+        status = Status.ERR_FAILED if store.errors.failed else store.keyspace.load(SPACE_SYSTEM, key)
     try:
-        if status == 1 and store.head.has_register and not store.head.tombstone:
-            found = store.head.value.data[: store.head.value.size]
+        if status == 1 and store.keyspace.head.has_register and not store.keyspace.head.tombstone:
+            found = store.keyspace.head.value.data[: store.keyspace.head.value.size]
     finally:
         store.unlock()
     store._check(status)
@@ -337,13 +340,13 @@ def system_set(Store store not None, bytes name not None, bytes value not None):
         raise TooLargeError(f"system register {name[:40]!r}: its name or value is over the limit")
     with nogil:
         store.lock()
-        status = Status.ERR_FAILED if store.failed else store.load(SPACE_SYSTEM, key)
+        status = Status.ERR_FAILED if store.errors.failed else store.keyspace.load(SPACE_SYSTEM, key)
         if status >= 0:
-            status = store.delta_begin() | put_register(&store.delta, 0, store.head.dot, text)
+            status = delta_begin(store.keyspace) | put_register(&store.keyspace.delta, 0, store.keyspace.head.dot, text)
         if status == Status.OK:
-            status = store.delta_end()
-        committed = store.commit_held()
-    store._settle(status, committed)
+            status = delta_end(store.keyspace)
+        committed = store.committer.commit_held()
+    store.committer.settle(status, committed)
 
 
 def system_items(Store store not None, bytes prefix=b""):
@@ -359,25 +362,25 @@ def system_items(Store store not None, bytes prefix=b""):
     with nogil:
         store.lock()
     try:
-        store._check(store.failed)
-        it = store.lsm.iterator()
+        store._check(store.errors.failed)
+        it = store.keyspace.lsm.iterator()
         if it == NULL:
             raise MemoryError("out of memory for a scan")
         with nogil:
-            status = store.lsm.seek(it, first)
+            status = store.keyspace.lsm.seek(it, first)
         while status == 1:
-            stored = store.lsm.key(it)
+            stored = store.keyspace.lsm.key(it)
             name = stored.data[: stored.size]
             if not name.startswith(start):
                 break
-            status = head_decode(&head, store.lsm.value(it))
+            status = head_decode(&head, store.keyspace.lsm.value(it))
             if status == Status.OK and head.has_register and not head.tombstone:
                 found.append((name[1:], head.value.data[: head.value.size]))
             with nogil:
-                status = status if status < 0 else store.lsm.next(it)
+                status = status if status < 0 else store.keyspace.lsm.next(it)
     finally:
         if it != NULL:
-            store.lsm.iterator_free(it)
+            store.keyspace.lsm.iterator_free(it)
         store.unlock()
         head_free(&head)
     store._check(status)

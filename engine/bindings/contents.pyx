@@ -8,6 +8,7 @@ from everwrite.crdt.state cimport (
     KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_SORTED_SET, Element, element_live,
     head_count,
 )
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.elements cimport JOINED_KINDS
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, check_bytes
@@ -24,7 +25,7 @@ _NAME_BYTES = {KIND_MULTI: 0, KIND_FLAG: 0, KIND_MAX: 0, KIND_MIN: 0, KIND_HYPER
 
 
 def decoded_content(int kind, bytes data not None):
-    """What `ElementStore.content` has made, as `reinstate` takes it: (name, value) of each element, of some kinds
+    """What `kind_content` has made, as `reinstate` takes it: (name, value) of each element, of some kinds
     of each write that is left of it; scores are text."""
     cdef Reader r = reader_of(bytes_slice(data))
     cdef Slice name
@@ -87,7 +88,7 @@ def reinstate(Store store not None, bytes key not None, str kind not None, conte
         store.unlock()
     if status == Status.ERR_DECODE:
         raise ProtocolError(f"the content isn't one of a {kind}; nothing was changed")
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return status > 0
 
 
@@ -98,29 +99,29 @@ cdef int _reinstate(Store store, Slice key, int kind, list elements) except? -1:
     cdef Slice written
     cdef size_t begun
     cdef bint joined = (1 << kind & JOINED_KINDS) != 0
-    cdef int status = store.begin(key)
+    cdef int status = store.keyspace.begin(key)
     if status < 0:
         return status
-    if not elements and (store.expired or not head_count(&store.head, kind)):
+    if not elements and (store.keyspace.expired or not head_count(&store.keyspace.head, kind)):
         return 0
-    status = store.delta_begin()
-    begun = store.delta.size
+    status = delta_begin(store.keyspace)
+    begun = store.keyspace.delta.size
     if status == Status.OK:
-        status = store._put_removals(kind)
+        status = put_removals(store.keyspace, kind)
     for element, value in elements:
         if status < 0:
             return status
         name, written = bytes_slice(element), bytes_slice(value)
-        status = store.load_element(kind, name)
+        status = store.keyspace.load_element(kind, name)
         # What the key still has is as new, or newer.
-        if status >= 0 and (store.expired or not _has(&store.element, written, joined)):
-            status = store._put_element(kind, name, ELEMENT_WRITE, written, 0, not joined)
-    if status >= 0 and store.delta.size > begun:
-        status = change_parse(buffer_slice(&store.delta), &change)
+        if status >= 0 and (store.keyspace.expired or not _has(&store.keyspace.element, written, joined)):
+            status = put_element(store.keyspace, kind, name, ELEMENT_WRITE, written, 0, not joined)
+    if status >= 0 and store.keyspace.delta.size > begun:
+        status = change_parse(buffer_slice(&store.keyspace.delta), &change)
         if status >= 0:
             status = change_check(&change)
         if status >= 0:
-            status = store.delta_end()
+            status = delta_end(store.keyspace)
     return status if status < 0 else 1
 
 

@@ -37,13 +37,13 @@ def keep_notes(Store store not None, bint wanted=True):
     """From now on note what joins discard, or don't."""
     with nogil:
         store.lock()
-    store.notes.wanted = wanted
+    store.keyspace.notes.wanted = wanted
     store.unlock()
 
 
 def notes_bytes(Store store not None):
     """How much `take_notes` would take now, in bytes."""
-    return store.notes.taken.size
+    return store.keyspace.notes.taken.size
 
 
 def take_notes(Store store not None):
@@ -53,9 +53,12 @@ def take_notes(Store store not None):
     with nogil:
         store.lock()
     try:
-        data = store.notes.taken.data[: store.notes.taken.size] if store.notes.taken.size else b""
-        store.notes.taken.size = 0
-        left_out, store.notes.left_out = store.notes.left_out, 0
+        data = (
+            store.keyspace.notes.taken.data[: store.keyspace.notes.taken.size]
+            if store.keyspace.notes.taken.size else b""
+        )
+        store.keyspace.notes.taken.size = 0
+        left_out, store.keyspace.notes.left_out = store.keyspace.notes.left_out, 0
     finally:
         store.unlock()
     return _decoded(data), left_out

@@ -23,8 +23,11 @@ from everwrite.crdt.state cimport (
     rows_sum,
     wide_t,
 )
-from everwrite.keys.registers cimport extreme_shown
+from everwrite.keys.registers cimport extreme_shown, op_register_load
+from everwrite.keys.siblings cimport op_siblings
+from everwrite.keys.strings cimport op_get
 from everwrite.replica.store cimport Store
+from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
 
@@ -73,14 +76,14 @@ def why(Store store not None, bytes key not None):
     cdef size_t i
     with nogil:
         store.lock()
-        status = store.begin(name)
+        status = store.keyspace.begin(name)
     try:
         store._check(status)
         what = status
-        head = store.head
+        head = store.keyspace.head
         visible = None
-        expired = store.expired
-        context = head_context_dict(&store.head)
+        expired = store.keyspace.expired
+        context = head_context_dict(&store.keyspace.head)
         live = rows_sum(head.rows, head.size, &total, &newest)
         written = bool(head.has_register and not head.tombstone)
         substates = {
@@ -116,7 +119,7 @@ def why(Store store not None, bytes key not None):
             "visible": visible,
             "rule": _rule(
                 what, written, live, bool(head.has_register), expired, bool(head.has_lost), substates,
-                store.has_policies,
+                store.keyspace.has_policies,
             ),
             "context": context,
             "lost": [_dot(head.lost)] if head.has_lost else [],
@@ -125,23 +128,23 @@ def why(Store store not None, bytes key not None):
         }
         if what == KIND_MAX or what == KIND_MIN:
             with nogil:
-                status = store.op_register_load(name, what)
+                status = op_register_load(store.keyspace, name, what)
             if store._check(status):
-                answer["value"] = extreme_shown(&store.element, what)
+                answer["value"] = extreme_shown(&store.keyspace.element, what)
         elif what == KIND_FLAG:
             answer["value"] = True
         elif what == KIND_HYPERLOGLOG:
             with nogil:
-                status = store.op_sketch_count(&name, 1, &number)
+                status = store.sketches.count(&name, 1, &number)
             store._check(status)
             answer["value"] = number
         elif what == KIND_BOUNDED:
             with nogil:
-                status = store.bounded_read(name)
-            answer["value"] = store.bounded_value() if store._check(status) else 0
+                status = store.bounded_counters.read(name)
+            answer["value"] = store.bounded_counters.value() if store._check(status) else 0
         elif what == KIND_STRING:
             with nogil:
-                status = store.op_get(name, &value)
+                status = op_get(store.keyspace, name, &value)
             if status == Status.ERR_SIBLINGS:
                 what = KIND_MULTI
             else:
@@ -150,7 +153,10 @@ def why(Store store not None, bytes key not None):
         if what == KIND_MULTI:
             with nogil:
                 # Where there are buckets, a register is one of the values.
-                status = store.op_siblings(name) if store.has_policies else store.op_register_load(name, what)
+                status = (
+                    op_siblings(store.keyspace, name)
+                    if store.keyspace.has_policies else op_register_load(store.keyspace, name, what)
+                )
             # Its deadline may have passed since it was looked at.
             answer |= {"type": KIND_NAMES[KIND_MULTI], "value": _values(store) if store._check(status) else []}
         return answer
@@ -160,7 +166,7 @@ def why(Store store not None, bytes key not None):
 
 cdef list _values(Store store):
     cdef size_t i
-    return [store.element.dots[i].value.data[: store.element.dots[i].value.size] for i in range(store.element.size)]
+    return [slice_bytes(store.keyspace.element.dots[i].value) for i in range(store.keyspace.element.size)]
 
 
 cdef object _difference(int64_t total, int64_t floor):

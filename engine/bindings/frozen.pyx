@@ -1,13 +1,14 @@
 """A frozen moment of a store; see frozen.pxd."""
 
-import errno
 from dataclasses import replace
 
 from everwrite.bindings.mapping cimport StoreMapping
-from everwrite.crdt.clock cimport HybridClock, vector_merge
+from everwrite.crdt.clock cimport vector_merge
 from everwrite.crdt.digest cimport leaves_bytes
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
-from everwrite.replica.durable cimport SET_ASIDE_URGENT
+from everwrite.replica.checkpoint cimport encode_checkpoint
+from everwrite.replica.commit cimport Committer
+from everwrite.replica.maintenance cimport SET_ASIDE_URGENT
 from everwrite.replica.store cimport Store
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport merge_to_table
@@ -15,8 +16,6 @@ from everwrite.storage.lsm cimport Lsm
 from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_free, merge_init
 from everwrite.storage.versions cimport PinnedVersions, Version, pin_current
 from everwrite.util.status cimport Status, check
-
-from everwrite.errors import ClosedError, ReadOnlyError
 
 
 cdef Lsm _view(Lsm lsm, PinnedVersions pinned):
@@ -33,11 +32,29 @@ cdef Lsm _view(Lsm lsm, PinnedVersions pinned):
     return view
 
 
+cdef class _NoCommits(Committer):
+    """A snapshot appends nothing, and must not commit the log that it shares with its store."""
+
+    cdef int commit(self) noexcept nogil:
+        return Status.OK
+
+    cdef int commit_held(self) noexcept nogil:
+        self.keys.unlock()
+        return Status.OK
+
+    cdef int settle(self, int status, int committed) except? -1:
+        return self.keys.errors.check(status)
+
+
 cdef class FrozenStore(StoreMapping):
     """A store that shows what `parent` held when it was made. Everything that reads works on it; writes are refused.
 
     It is no store of its own: no files, no log, no threads. Let go of it with `let_go`.
     """
+
+    def __cinit__(self, *args, **kwargs):
+        self.errors.snapshot = True
+        self.committer = _NoCommits(self.keyspace, self.maintenance)
 
     def __init__(self, *args, **kwargs):
         raise TypeError("a snapshot is made by Database.snapshot")
@@ -54,17 +71,17 @@ cdef class FrozenStore(StoreMapping):
 
     @classmethod
     def _with_files(cls, Store parent, bint with_digest):
-        cdef Lsm lsm = parent.lsm
+        cdef Lsm lsm = parent.keyspace.lsm
         cdef FrozenStore self
         cdef int status
-        parent._check(Status.ERR_FAILED if parent.failed else Status.OK)
+        parent.errors.check_usable()
         # The manifest changes a moment after the version: neither does while its lock is held.
         with lsm.manifest_lock:
             self = cls.of(parent, True, with_digest)
             self.manifest = replace(lsm.manifest, next_number=lsm.next_number)
-        self.identity = parent.identity
+        self.identity_file.identity = parent.identity_file.identity
         with nogil:
-            status = parent._write_log(True)
+            status = parent.keyspace.write_log(True)
         try:
             parent._check(status)
         except BaseException:
@@ -84,45 +101,45 @@ cdef class FrozenStore(StoreMapping):
         with nogil:
             parent.lock()
         try:
-            parent._check(Status.ERR_FAILED if parent.failed else Status.OK)
-            if parent.lsm.active.count:
+            parent.errors.check_usable()
+            if parent.keyspace.lsm.active.count:
                 # Without a checkpoint: many snapshots must not become many table files.
-                parent.lsm.freeze(None)
+                parent.keyspace.lsm.freeze(None)
             if with_checkpoint:
-                self.checkpoint = parent._checkpoint(parent.wal.end)
-                self.log_end = parent.wal.end
+                self.checkpoint = encode_checkpoint(parent.keyspace, parent.log.wal.end)
+                self.log_end = parent.log.wal.end
             if with_digest:
-                self.digest_at_start = leaves_bytes(parent.leaves)
-            pinned = pin_current(parent.lsm.versions)
-            self.clock = HybridClock(parent.clock.max_drift_ms)
+                self.digest_at_start = leaves_bytes(parent.keyspace.leaves)
+            pinned = pin_current(parent.keyspace.lsm.versions)
+            self.clock.max_drift_ms = parent.clock.max_drift_ms
             self.clock.last = parent.clock.last
             self.clock.manual_ms = parent.clock.now_ms()
-            self.live_keys = parent.live_keys
-            self.policies, self.has_policies = parent.policies, parent.has_policies
-            self.own_origin = parent.own_origin
-            copied = vector_merge(&self.applied, &parent.applied)
+            self.keyspace.live_keys = parent.keyspace.live_keys
+            self.keyspace.policies, self.keyspace.has_policies = parent.keyspace.policies, parent.keyspace.has_policies
+            self.keyspace.own_origin = parent.keyspace.own_origin
+            copied = vector_merge(&self.keyspace.applied, &parent.keyspace.applied)
             check(copied)
-            copied = vector_merge(&self.horizon, &parent.horizon)
+            copied = vector_merge(&self.keyspace.horizon, &parent.keyspace.horizon)
             check(copied)
-            leaf_set_load(&self.unfilled, leaf_set_bytes(&parent.unfilled))
+            leaf_set_load(&self.keyspace.unfilled, leaf_set_bytes(&parent.keyspace.unfilled))
             self.pinned = pinned
-            self.lsm = _view(parent.lsm, pinned)
+            self.keyspace.lsm = _view(parent.keyspace.lsm, pinned)
             self.parent = parent
-            self.path = parent.path
+            self.keyspace.mutex_owner = parent.keyspace
+            self.keyspace.mutex = parent.keyspace.mutex
+            self.errors.path = parent.path
             self.durability = parent.durability
             self.store_id = parent.store_id
             self.files = parent.files
-            self.wal = parent.wal
-            self.refused = Status.ERR_READ_ONLY
-            self.log_index = []
-            self.durable_vector = {}
-            self.closed = False
-            self.failed = Status.OK
+            self.log.wal = parent.log.wal
+            self.errors.refused = Status.ERR_READ_ONLY
+            self.errors.closed = False
+            self.errors.failed = Status.OK
             parent.snapshots.add(self)
         finally:
             parent.unlock()
-        if parent.wake is not None and parent.lsm.set_aside > SET_ASIDE_URGENT:
-            parent.wake.set()
+        if parent.maintenance.wake is not None and parent.keyspace.lsm.set_aside > SET_ASIDE_URGENT:
+            parent.maintenance.wake.set()
         return self
 
     def write_memory(self, str path, number):
@@ -149,12 +166,12 @@ cdef class FrozenStore(StoreMapping):
 
     def let_go(self):
         """Answer ClosedError from here on, and let go of the memory and files. Idempotent."""
-        if self.closed:
+        if self.errors.closed:
             return
-        self.closed = True
+        self.errors.closed = True
         with nogil:
             self.lock()
-        self.failed = Status.ERR_CLOSED
+        self.errors.failed = Status.ERR_CLOSED
         try:
             self.parent.snapshots.discard(self)
         finally:
@@ -162,35 +179,7 @@ cdef class FrozenStore(StoreMapping):
             self.unlock()
             with nogil:
                 self.pinned.unpin()
-                self.parent.lsm.versions.bury()
-
-    cdef void lock(self) noexcept nogil:
-        self.parent.lock()
-
-    cdef bint trylock(self) noexcept nogil:
-        return self.parent.trylock()
-
-    cdef void unlock(self) noexcept nogil:
-        self.parent.unlock()
-
-    cdef int commit(self) noexcept nogil:
-        return Status.OK
-
-    cdef int commit_held(self) noexcept nogil:
-        self.unlock()
-        return Status.OK
-
-    cdef int _check(self, int status) except? -1:
-        if status < 0 and self.failed:
-            raise ClosedError(f"{self.path}: the snapshot is closed, or the store that it is of")
-        if status == Status.ERR_READ_ONLY:
-            raise ReadOnlyError(
-                errno.EROFS, "a snapshot is for reading only: write to the store that it is of", self.path
-            )
-        return check(status)
-
-    cdef int _checked_commit(self, int status) except? -1:
-        return self._check(status)
+                self.parent.keyspace.lsm.versions.bury()
 
     def maintain(self):
         """Nothing: the store that this is of maintains itself."""
@@ -200,6 +189,6 @@ cdef class FrozenStore(StoreMapping):
 
     def _forked(self):
         """In the child of a fork it is closed, as the store is that it is of."""
-        self.failed = Status.ERR_CLOSED
-        self.closed = True
-        self.forked = True
+        self.errors.failed = Status.ERR_CLOSED
+        self.errors.closed = True
+        self.errors.forked = True

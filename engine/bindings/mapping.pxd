@@ -5,11 +5,11 @@ Thread safety: as the store's. How methods deal with the lock and the GIL is tol
 
 from libc.stdint cimport int64_t
 
-from everwrite.bindings.groups cimport GroupedStore
+from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Slice
 
 
-cdef class StoreMapping(GroupedStore):
+cdef class StoreMapping(Store):
     cdef object lookup(self, object key)                                     # the value, or None
     cdef int write(self, Slice key, Slice value, int64_t deadline_ms) except -1
     cdef bint erase(self, Slice key) except -1                               # whether it existed

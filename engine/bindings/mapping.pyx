@@ -6,8 +6,12 @@ from libc.stdint cimport int64_t
 
 import operator
 
-from everwrite.bindings.groups cimport GroupedStore
+from everwrite.bindings.groups cimport delete_many, get_many, put_many
 from everwrite.bindings.scan_iterator cimport count_strings, open_scan
+from everwrite.keys.fast_path cimport delete_quick, get_quick, set_quick
+from everwrite.keys.generic cimport op_deadline, op_delete, op_expire_at, op_persist
+from everwrite.keys.strings cimport op_get, op_set
+from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
 from everwrite.util.status cimport Status
@@ -28,7 +32,7 @@ cdef inline object _take(PyObject* raw):
     return found
 
 
-cdef class StoreMapping(GroupedStore):
+cdef class StoreMapping(Store):
     """An open store as a mapping of bytes to bytes, without what Python adds to it in `Database`."""
 
     # ---- the lock and the operations under it ----
@@ -42,7 +46,7 @@ cdef class StoreMapping(GroupedStore):
             check_bytes(key)
         name = bytes_slice(key)
         if self.trylock():
-            status = self.get_quick(name, 0, &value)
+            status = get_quick(self.keyspace, name, 0, &value)
             if status == 1:
                 raw = raw_bytes(<const char*>value.data, value.size)
             self.unlock()
@@ -65,17 +69,17 @@ cdef class StoreMapping(GroupedStore):
         buffer_init(&copy)
         with nogil:
             self.lock()
-            status = self.op_get(name, &value)
+            status = op_get(self.keyspace, name, &value)
             if status == 1 and put_bytes(&copy, value.data, value.size) != 0:
                 status = Status.ERR_MEMORY
             if not erase:
                 self.unlock()
             else:
                 if status == 1:
-                    status = self.op_delete(name)
-                committed = self.commit_held()
+                    status = op_delete(self.keyspace, name)
+                committed = self.committer.commit_held()
         try:
-            if self._settle(status, committed) if erase else self._check(status):
+            if self.committer.settle(status, committed) if erase else self._check(status):
                 return slice_bytes(buffer_slice(&copy))
             return None
         finally:
@@ -87,31 +91,31 @@ cdef class StoreMapping(GroupedStore):
         cdef int status
         cdef int committed
         if deadline_ms == 0 and self.trylock():
-            status = self.set_quick(key, 0, value)
+            status = set_quick(self.keyspace, key, 0, value)
             if status != Status.WOULD_BLOCK:
-                self._checked_release(status)
+                self.committer.checked_release(status)
                 return 0
             self.unlock()
         with nogil:
             self.lock()
-            status = self.op_set(key, value, 0, deadline_ms, &old, &found)
-            committed = self.commit_held()
-        self._settle(status, committed)
+            status = op_set(self.keyspace, key, value, 0, deadline_ms, &old, &found)
+            committed = self.committer.commit_held()
+        self.committer.settle(status, committed)
         return 0
 
     cdef bint erase(self, Slice key) except -1:
         cdef int status
         cdef int committed
         if self.trylock():
-            status = self.delete_quick(key, 0)
+            status = delete_quick(self.keyspace, key, 0)
             if status != Status.WOULD_BLOCK:
-                return self._checked_release(status) == 1
+                return self.committer.checked_release(status) == 1
             self.unlock()
         with nogil:
             self.lock()
-            status = self.op_delete(key)
-            committed = self.commit_held()
-        return self._settle(status, committed) == 1
+            status = op_delete(self.keyspace, key)
+            committed = self.committer.commit_held()
+        return self.committer.settle(status, committed) == 1
 
     # ---- one key ----
 
@@ -135,12 +139,12 @@ cdef class StoreMapping(GroupedStore):
         check_bytes(key)
         name = bytes_slice(key)
         if self.trylock():
-            status = self.get_quick(name, 0, &value)
+            status = get_quick(self.keyspace, name, 0, &value)
             self.unlock()
         if status == Status.WOULD_BLOCK:
             with nogil:
                 self.lock()
-                status = self.op_get(name, &value)
+                status = op_get(self.keyspace, name, &value)
                 self.unlock()
         if status == Status.ERR_SIBLINGS:
             return True
@@ -203,17 +207,39 @@ cdef class StoreMapping(GroupedStore):
         buffer_init(&copy)
         with nogil:
             self.lock()
-            status = self.op_get(name, &value)
+            status = op_get(self.keyspace, name, &value)
             if status == 1 and put_bytes(&copy, value.data, value.size) != 0:
                 status = Status.ERR_MEMORY
             elif status == 0:
-                status = self.op_set(name, text, 0, 0, &old, &found)
+                status = op_set(self.keyspace, name, text, 0, 0, &old, &found)
                 status = 0 if status == 1 else status
-            committed = self.commit_held()
+            committed = self.committer.commit_held()
         try:
-            return slice_bytes(buffer_slice(&copy)) if self._settle(status, committed) else default
+            return slice_bytes(buffer_slice(&copy)) if self.committer.settle(status, committed) else default
         finally:
             buffer_free(&copy)
+
+    # ---- many keys ----
+
+    def get_many(self, keys, /):
+        """The values of `keys` (an iterable of bytes), as a list: None for each that doesn't exist.
+
+        Quicker than as many `get`: keys are looked up in groups, while the memory of others is on its way.
+        Raises WrongTypeError as `get`.
+        """
+        return get_many(self, keys)
+
+    def put_many(self, pairs, /):
+        """Write many registers: `pairs` is a mapping, or an iterable of (key, value).
+
+        Quicker than as many writes, but not atomic as `batch` is: pairs are written in groups, and when one is
+        refused (TypeError, TooLargeError) those before it stay written.
+        """
+        put_many(self, pairs)
+
+    def delete_many(self, keys, /):
+        """Delete keys (an iterable of bytes) of any type; returns how many existed. In groups, as `put_many`."""
+        return delete_many(self, keys)
 
     # ---- deadlines ----
 
@@ -233,9 +259,9 @@ cdef class StoreMapping(GroupedStore):
         name = bytes_slice(key)
         with nogil:
             self.lock()
-            status = self.op_expire_at(name, deadline_ms) if deadline_ms else self.op_persist(name)
-            committed = self.commit_held()
-        return self._settle(status, committed) == 1
+            status = op_expire_at(self.keyspace, name, deadline_ms) if deadline_ms else op_persist(self.keyspace, name)
+            committed = self.committer.commit_held()
+        return self.committer.settle(status, committed) == 1
 
     def expire(self, key, ttl, /):
         """Let a key of any type expire `ttl` seconds from now; returns whether there was such a key.
@@ -257,7 +283,7 @@ cdef class StoreMapping(GroupedStore):
         name = bytes_slice(key)
         with nogil:
             self.lock()
-            deadline_ms = self.op_deadline(name)
+            deadline_ms = op_deadline(self.keyspace, name)
             left_ms = deadline_ms - self.clock.now_ms()
             self.unlock()
         if deadline_ms < -100:

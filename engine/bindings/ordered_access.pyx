@@ -10,8 +10,12 @@ from libc.stdlib cimport free, malloc
 from everwrite.bindings.access cimport released
 from everwrite.crdt.positions cimport place_name
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_SORTED_SET, SPACE_ELEMENT, element_key, wide_t
+from everwrite.keys.collections cimport op_remove_elements
 from everwrite.keys.sequences cimport AFTER_POSITION, AT_INDEX, BEFORE_POSITION, Items
-from everwrite.keys.sorted_sets cimport SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, Members
+from everwrite.keys.sorted_sets cimport (
+    SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, Members, members_close, members_next, members_open,
+    op_sorted_set_add, op_sorted_set_increment, op_sorted_set_score,
+)
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
@@ -60,12 +64,12 @@ def sorted_set_add(Store store not None, bytes key not None, scores not None, co
             values[i] = score
         with nogil:
             store.lock()
-            status = store.op_sorted_set_add(name, members, values, count, flags, &added, &changed)
+            status = op_sorted_set_add(store.keyspace, name, members, values, count, flags, &added, &changed)
             store.unlock()
     finally:
         free(values)
         free(members)
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return added, changed
 
 
@@ -76,9 +80,9 @@ def sorted_set_increment(Store store not None, bytes key not None, bytes member 
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sorted_set_increment(name, item, &amount)
+        status = op_sorted_set_increment(store.keyspace, name, item, &amount)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return amount
 
 
@@ -90,7 +94,7 @@ def sorted_set_score(Store store not None, bytes key not None, bytes member not 
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sorted_set_score(name, item, &score)
+        status = op_sorted_set_score(store.keyspace, name, item, &score)
         store.unlock()
     return score if store._check(status) else None
 
@@ -127,15 +131,15 @@ cdef list _members(
         edge = bytes_slice(after)
         behind = &edge
     with nogil:
-        status[0] = store.members_open(name, first, last, reverse, behind, False, &it)
+        status[0] = members_open(store.keyspace, name, first, last, reverse, behind, False, &it)
     try:
         while status[0] == 1 and len(found) < limit:
             with nogil:
-                status[0] = store.members_next(it, &member, &score)
+                status[0] = members_next(store.keyspace, it, &member, &score)
             if status[0] == 1:
                 found.append((member.data[: member.size], score))
     finally:
-        store.members_close(it)
+        members_close(store.keyspace, it)
     return found
 
 
@@ -156,11 +160,11 @@ def sorted_set_pop(Store store not None, bytes key not None, bint from_end, size
             members = [member for member, _ in found]
             slices = bytes_slices(members)
             with nogil:
-                status = store.op_remove_elements(name, KIND_SORTED_SET, slices, count, &removed)
+                status = op_remove_elements(store.keyspace, name, KIND_SORTED_SET, slices, count, &removed)
     finally:
         free(slices)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return found
 
 
@@ -173,9 +177,9 @@ def bounded_increment(Store store not None, bytes key not None, int64_t minimum,
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_bounded_increment(name, minimum, amount, &value)
+        status = store.bounded_counters.increment(name, minimum, amount, &value)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return value
 
 
@@ -186,7 +190,7 @@ def bounded_decrement(Store store not None, bytes key not None, uint64_t amount)
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_bounded_decrement(name, amount, &value)
+        status = store.bounded_counters.decrement(name, amount, &value)
     _end_spending(store, key, status, amount, "decrement by")
     return value
 
@@ -197,7 +201,7 @@ def bounded_transfer(Store store not None, bytes key not None, uint64_t target, 
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_bounded_transfer(name, target, amount)
+        status = store.bounded_counters.transfer(name, target, amount)
     _end_spending(store, key, status, amount, "transfer")
 
 
@@ -210,16 +214,17 @@ cdef int _end_spending(Store store, bytes key, int status, uint64_t amount, str 
     finally:
         store.unlock()
     if status == Status.ERR_NO_RIGHTS:
-        held = rights.pop(store.own_origin, 0)
+        held = rights.pop(store.keyspace.own_origin, 0)
         elsewhere = ", ".join(f"{n} at origin {origin:#018x}" for origin, n in rights.items()) or "none elsewhere"
         raise InsufficientRightsError(
-            f"bounded counter {shown_key(key)}: can't {what} {amount}: this store (origin {store.own_origin:#018x}) "
-            f"holds {held} of its rights; {elsewhere}: have them transferred to this store, or do it there",
+            f"bounded counter {shown_key(key)}: can't {what} {amount}: this store "
+            f"(origin {store.keyspace.own_origin:#018x}) holds {held} of its rights; {elsewhere}: "
+            "have them transferred to this store, or do it there",
             requested=amount,
             held=held,
             elsewhere=rights,
         )
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return 0
 
 
@@ -229,14 +234,14 @@ cdef dict _rights(Store store):
     cdef wide_t held
     cdef size_t generation
     rights = {}
-    origins = {store.own_origin}
-    for i in range(store.cell_count):
-        origins.add(store.cells[i].origin)
-        if store.cells[i].target:
-            origins.add(store.cells[i].target)
+    origins = {store.keyspace.own_origin}
+    for i in range(store.bounded_counters.cell_count):
+        origins.add(store.bounded_counters.cells[i].origin)
+        if store.bounded_counters.cells[i].target:
+            origins.add(store.bounded_counters.cells[i].target)
     for origin in sorted(origins):
-        for generation in range(store.generation_count):
-            held = store.bounded_rights(generation, origin)
+        for generation in range(store.bounded_counters.generation_count):
+            held = store.bounded_counters.rights(generation, origin)
             if held > 0:
                 rights[origin] = rights.get(origin, 0) + <uint64_t>held
     return rights
@@ -249,9 +254,9 @@ def bounded_reclaim(Store store not None, bytes key not None):
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_bounded_reclaim(name, &amount)
+        status = store.bounded_counters.reclaim(name, &amount)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return amount
 
 
@@ -262,10 +267,10 @@ def bounded_state(Store store not None, bytes key not None):
     state = None
     with nogil:
         store.lock()
-        status = store.bounded_read(name)
+        status = store.bounded_counters.read(name)
     try:
         if status > 0:
-            state = store.bounded_value(), store.bounded_minimum(), _rights(store)
+            state = store.bounded_counters.value(), store.bounded_counters.minimum(), _rights(store)
     finally:
         store.unlock()
     store._check(status)
@@ -286,11 +291,11 @@ def bounded_keys(Store store not None, bytes place=b"", int looks=100):
     buffer_init(&edge)
     with nogil:
         store.lock()
-        it = store.lsm.iterator()
+        it = store.keyspace.lsm.iterator()
     try:
         if it == NULL or put_bytes(&edge, bytes_slice(place).data, len(place)) < 0:
             raise MemoryError("out of memory for a scan")
-        status = Status.ERR_FAILED if store.failed else 1
+        status = Status.ERR_FAILED if store.errors.failed else 1
         while status == 1 and looks > 0:
             looks -= 1
             with nogil:
@@ -301,7 +306,7 @@ def bounded_keys(Store store not None, bytes place=b"", int looks=100):
         store._check(status)
         return found, edge.data[: edge.size] if status else None
     finally:
-        store.lsm.iterator_free(it)
+        store.keyspace.lsm.iterator_free(it)
         store.unlock()
         buffer_free(&edge)
 
@@ -311,10 +316,10 @@ cdef int _next_bounded(Store store, LsmIterator* it, Buffer* edge) noexcept nogi
     `edge` names, 1 when it hasn't, 0 at the end, or an error."""
     cdef Slice stored, key
     cdef int kind
-    cdef int status = store.lsm.seek(it, buffer_slice(edge))
+    cdef int status = store.keyspace.lsm.seek(it, buffer_slice(edge))
     if status <= 0:
         return status
-    stored = store.lsm.key(it)
+    stored = store.keyspace.lsm.key(it)
     if stored.data[0] != SPACE_ELEMENT:
         return 0
     key = slice_of(stored.data + 5, load_u32_big(stored.data + 1))
@@ -347,17 +352,17 @@ def sequence_insert(Store store not None, bytes key not None, values not None, u
     with nogil:
         store.lock()
         if count:
-            status = store.op_sequence_insert(name, where, place, index, slices, count)
+            status = store.sequences.insert(name, where, place, index, slices, count)
     try:
         if status == Status.OK:
             for i in range(count):
-                if place_name(&store.place, i, count, &store.item_name) != 0:
+                if place_name(&store.sequences.place, i, count, &store.sequences.item_name) != 0:
                     raise MemoryError("out of memory for a position")
-                made.append(store.item_name.data[: store.item_name.size])
+                made.append(store.sequences.item_name.data[: store.sequences.item_name.size])
     finally:
         store.unlock()
         free(slices)
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return made
 
 
@@ -376,15 +381,15 @@ def sequence_items(Store store not None, bytes key not None, size_t limit, bytes
         beyond = &at
     with nogil:
         store.lock()
-        status = store.items_open(name, reverse, beyond, True, &it)
+        status = store.sequences.items_open(name, reverse, beyond, True, &it)
     try:
         while status == 1 and len(found) < limit:
             with nogil:
-                status = store.items_next(it, &item, &value)
+                status = store.sequences.items_next(it, &item, &value)
             if status == 1:
                 found.append((item.data[: item.size], value.data[: value.size]))
     finally:
-        store.items_close(it)
+        store.sequences.items_close(it)
         store.unlock()
     store._check(status)
     return found
@@ -400,12 +405,12 @@ def sequence_at(Store store not None, bytes key not None, uint64_t index, bint f
     found = None
     with nogil:
         store.lock()
-        status = store.items_open_at(name, index, from_end, &it, &item, &value)
+        status = store.sequences.items_open_at(name, index, from_end, &it, &item, &value)
     try:
         if status == 1:
             found = item.data[: item.size], value.data[: value.size]
     finally:
-        store.items_close(it)
+        store.sequences.items_close(it)
         store.unlock()
     store._check(status)
     return found
@@ -419,7 +424,7 @@ def sequence_index(Store store not None, bytes key not None, bytes position not 
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sequence_index(name, at, &index)
+        status = store.sequences.index(name, at, &index)
         store.unlock()
     store._check(status)
     return index
@@ -433,7 +438,7 @@ def sequence_get(Store store not None, bytes key not None, bytes position not No
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sequence_get(name, at, &value)
+        status = store.sequences.get(name, at, &value)
     return released(store, status, value)
 
 
@@ -445,9 +450,9 @@ def sequence_set(Store store not None, bytes key not None, bytes position not No
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sequence_set(name, at, text)
+        status = store.sequences.set(name, at, text)
         store.unlock()
-    return store._checked_commit(status) == 1
+    return store.committer.checked_commit(status) == 1
 
 
 def sequence_set_at(Store store not None, bytes key not None, uint64_t index, bint from_end, bytes value not None):
@@ -457,9 +462,9 @@ def sequence_set_at(Store store not None, bytes key not None, uint64_t index, bi
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sequence_set_at(name, index, from_end, text)
+        status = store.sequences.set_at(name, index, from_end, text)
         store.unlock()
-    return store._checked_commit(status) == 1
+    return store.committer.checked_commit(status) == 1
 
 
 def sequence_pop(Store store not None, bytes key not None, uint64_t index, bint from_end):
@@ -470,11 +475,11 @@ def sequence_pop(Store store not None, bytes key not None, uint64_t index, bint 
     found = None
     with nogil:
         store.lock()
-        status = store.op_sequence_pop(name, index, from_end, &value)
+        status = store.sequences.pop(name, index, from_end, &value)
     try:
         if status == 1:
-            found = store.item_name.data[: store.item_name.size], value.data[: value.size]
+            found = store.sequences.item_name.data[: store.sequences.item_name.size], value.data[: value.size]
     finally:
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return found

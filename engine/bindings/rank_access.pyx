@@ -8,8 +8,11 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free
 
 from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, head_count
+from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.keys.sequences cimport Items
-from everwrite.keys.sorted_sets cimport Members
+from everwrite.keys.sorted_sets cimport (
+    Members, members_close, members_next, members_open, op_sorted_set_at, op_sorted_set_count, op_sorted_set_rank,
+)
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport Slice
@@ -30,9 +33,9 @@ def sorted_set_rank(Store store not None, bytes key not None, bytes member not N
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sorted_set_rank(name, item, &rank)
+        status = op_sorted_set_rank(store.keyspace, name, item, &rank)
         if status == 1 and reverse:
-            rank = head_count(&store.head, KIND_SORTED_SET) - 1 - rank
+            rank = head_count(&store.keyspace.head, KIND_SORTED_SET) - 1 - rank
         store.unlock()
     return rank if store._check(status) else None
 
@@ -44,7 +47,7 @@ def sorted_set_count(Store store not None, bytes key not None, double first, dou
     cdef int status
     with nogil:
         store.lock()
-        status = store.op_sorted_set_count(name, first, last, &count)
+        status = op_sorted_set_count(store.keyspace, name, first, last, &count)
         store.unlock()
     store._check(status)
     return count
@@ -69,7 +72,7 @@ cdef object _member_at(Store store, bytes key, uint64_t rank, bint from_end, int
     cdef Slice member
     cdef double score = 0.0
     with nogil:
-        status[0] = store.op_sorted_set_at(name, rank, from_end, &member, &score)
+        status[0] = op_sorted_set_at(store.keyspace, name, rank, from_end, &member, &score)
     return (member.data[: member.size], score) if status[0] == 1 else None
 
 
@@ -90,7 +93,7 @@ cdef list _slice(Store store, bytes key, int kind, index, bint remove):
         store.lock()
     try:
         with nogil:
-            status = store.op_cardinality(name, kind, &count)
+            status = op_cardinality(store.keyspace, name, kind, &count)
         if status >= 0:
             wanted = range(*index.indices(count))
             if kind == KIND_SORTED_SET:
@@ -102,12 +105,12 @@ cdef list _slice(Store store, bytes key, int kind, index, bint remove):
             slices = bytes_slices(names)
             taken = len(names)
             with nogil:
-                status = store.op_remove_elements(name, kind, slices, taken, &count)
+                status = op_remove_elements(store.keyspace, name, kind, slices, taken, &count)
     finally:
         free(slices)
         store.unlock()
     if remove:
-        store._checked_commit(status)
+        store.committer.checked_commit(status)
     else:
         store._check(status)
     return found
@@ -142,17 +145,17 @@ cdef list _members_in(Store store, bytes key, ranks, int* status):
     score = first[1]
     last = float("-inf") if reverse else float("inf")
     with nogil:
-        status[0] = store.members_open(name, score, last, reverse, &place, True, &it)
+        status[0] = members_open(store.keyspace, name, score, last, reverse, &place, True, &it)
     try:
         while status[0] == 1 and left:
             with nogil:
-                status[0] = store.members_next(it, &member, &score)
+                status[0] = members_next(store.keyspace, it, &member, &score)
             if status[0] == 1 and skipped == 0:
                 found.append((member.data[: member.size], score))
                 left -= 1
             skipped = skipped - 1 if skipped else apart - 1
     finally:
-        store.members_close(it)
+        members_close(store.keyspace, it)
     return found
 
 
@@ -169,10 +172,10 @@ def sorted_set_pop_at(Store store not None, bytes key not None, uint64_t rank, b
         if found is not None:
             member = bytes_slice(found[0])
             with nogil:
-                status = store.op_remove_elements(name, KIND_SORTED_SET, &member, 1, &removed)
+                status = op_remove_elements(store.keyspace, name, KIND_SORTED_SET, &member, 1, &removed)
     finally:
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return found
 
 
@@ -211,7 +214,7 @@ cdef int _items_along(
     if status[0] < 0:
         return 0
     with nogil:
-        status[0] = store.items_open_at(name, index, False, &it, &item, &value)
+        status[0] = store.sequences.items_open_at(name, index, False, &it, &item, &value)
     try:
         while status[0] == 1:
             found.append((item.data[: item.size], value.data[: value.size]))
@@ -220,9 +223,9 @@ cdef int _items_along(
                 break
             with nogil:
                 for _i in range(apart):
-                    status[0] = store.items_next(it, &item, &value)
+                    status[0] = store.sequences.items_next(it, &item, &value)
                     if status[0] != 1:
                         break
     finally:
-        store.items_close(it)
+        store.sequences.items_close(it)
     return 0

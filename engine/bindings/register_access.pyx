@@ -10,9 +10,11 @@ from libc.stdlib cimport free
 import operator
 
 from everwrite.crdt.state cimport KIND_FLAG, KIND_MAX, KIND_MIN, KIND_MULTI
-from everwrite.keys.registers cimport extreme_shown
+from everwrite.keys.registers cimport (
+    extreme_shown, op_extreme_update, op_flag_disable, op_register_load, op_register_write,
+)
 from everwrite.replica.store cimport Store
-from everwrite.util.arguments cimport bytes_slice, bytes_slices
+from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice
 
 from everwrite.errors import OverflowError
@@ -29,9 +31,9 @@ cdef int _write(Store store, bytes key, int kind, bytes value) except -1:
     cdef Slice text = bytes_slice(value)
     with nogil:
         store.lock()
-        status = store.op_register_write(name, kind, text)
+        status = op_register_write(store.keyspace, name, kind, text)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return 0
 
 
@@ -43,11 +45,11 @@ def multi_values(Store store not None, bytes key not None):
     found = ()
     with nogil:
         store.lock()
-        status = store.op_register_load(name, KIND_MULTI)
+        status = op_register_load(store.keyspace, name, KIND_MULTI)
     try:
         if status == 1:
             found = tuple([
-                store.element.dots[i].value.data[: store.element.dots[i].value.size] for i in range(store.element.size)
+                slice_bytes(store.keyspace.element.dots[i].value) for i in range(store.keyspace.element.size)
             ])
     finally:
         store.unlock()
@@ -66,9 +68,9 @@ def flag_disable(Store store not None, bytes key not None):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_flag_disable(name)
+        status = op_flag_disable(store.keyspace, name)
         store.unlock()
-    return store._checked_commit(status) == 1
+    return store.committer.checked_commit(status) == 1
 
 
 def flag_enabled(Store store not None, bytes key not None):
@@ -77,7 +79,7 @@ def flag_enabled(Store store not None, bytes key not None):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_register_load(name, KIND_FLAG)
+        status = op_register_load(store.keyspace, name, KIND_FLAG)
         store.unlock()
     return store._check(status) == 1
 
@@ -99,9 +101,9 @@ def extreme_update(Store store not None, bytes key not None, str of, value):
     wanted = value
     with nogil:
         store.lock()
-        status = store.op_extreme_update(name, kind, wanted, &shown)
+        status = op_extreme_update(store.keyspace, name, kind, wanted, &shown)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return shown
 
 
@@ -113,9 +115,9 @@ def extreme_value(Store store not None, bytes key not None, str of):
     cdef Slice name = bytes_slice(key)
     with nogil:
         store.lock()
-        status = store.op_register_load(name, kind)
+        status = op_register_load(store.keyspace, name, kind)
         if status == 1:
-            shown = extreme_shown(&store.element, kind)
+            shown = extreme_shown(&store.keyspace.element, kind)
         store.unlock()
     return shown if store._check(status) == 1 else None
 
@@ -139,12 +141,12 @@ cdef bint _grow(Store store, bytes key, items, bint merges) except? False:
     with nogil:
         store.lock()
         if merges:
-            status = store.op_sketch_merge(name, slices, count, &grew)
+            status = store.sketches.merge(name, slices, count, &grew)
         else:
-            status = store.op_sketch_add(name, slices, count, &grew)
+            status = store.sketches.add(name, slices, count, &grew)
         store.unlock()
     free(slices)
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
     return grew
 
 
@@ -156,7 +158,7 @@ def sketch_count(Store store not None, keys):
     cdef Slice* slices = bytes_slices(keys)
     with nogil:
         store.lock()
-        status = store.op_sketch_count(slices, count, &items)
+        status = store.sketches.count(slices, count, &items)
         store.unlock()
     free(slices)
     store._check(status)

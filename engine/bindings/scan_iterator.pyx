@@ -8,18 +8,10 @@ from libc.string cimport memcpy
 cimport cython
 
 from everwrite.crdt.state cimport (
-    KIND_MULTI,
-    SPACE_USER,
-    head_count,
-    head_decode,
-    head_expired,
-    head_free,
-    head_init,
-    head_is_plain,
-    head_kind,
-    head_plain_value,
+    KIND_MULTI, KIND_STRING, SPACE_USER, head_count, head_decode, head_expired, head_free, head_init, head_is_plain,
+    head_kind, head_plain_value,
 )
-from everwrite.keys.datatypes cimport KIND_STRING
+from everwrite.keys.strings cimport op_get
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer,
@@ -107,13 +99,13 @@ cdef class Scan:
 
     cdef void finish(self) noexcept:
         """Let go of what the iterator holds in memory and files."""
-        if self.it == NULL or self.store.forked:
+        if self.it == NULL or self.store.errors.forked:
             # In a forked child, other threads of the parent may have held the locks that this would need.
             return
         if not self.store.trylock():
             with nogil:
                 self.store.lock()
-        self.store.lsm.iterator_free(self.it)
+        self.store.keyspace.lsm.iterator_free(self.it)
         self.it = NULL
         self.store.unlock()
 
@@ -148,24 +140,24 @@ cdef class Scan:
     cdef int fill(self) except -1:
         """Read the next chunk, which may turn out empty, or find that there is none."""
         cdef int status
-        if self.store.failed:
+        if self.store.errors.failed:
             self.store._check(Status.ERR_FAILED)
         if not self.store.trylock():
             with nogil:
                 self.store.lock()
         self.at = self.chunk.size = 0
-        if not self.waits and self.store.lsm.active.pending_count <= UNORDERED_FEW:
-            self.store.lsm.set_cached_only(True)
+        if not self.waits and self.store.keyspace.lsm.active.pending_count <= UNORDERED_FEW:
+            self.store.keyspace.lsm.set_cached_only(True)
             status = self.read_chunk()
-            self.store.lsm.set_cached_only(False)
+            self.store.keyspace.lsm.set_cached_only(False)
         else:
             status = Status.WOULD_BLOCK
         if status == Status.WOULD_BLOCK:
-            self.waits = self.store.lsm.active.pending_count <= UNORDERED_FEW
+            self.waits = self.store.keyspace.lsm.active.pending_count <= UNORDERED_FEW
             with nogil:
                 status = self.read_chunk()
         if status != 1 and self.it != NULL:
-            self.store.lsm.iterator_free(self.it)
+            self.store.keyspace.lsm.iterator_free(self.it)
             self.it = NULL
         self.store.unlock()
         if status != 1:
@@ -182,20 +174,20 @@ cdef class Scan:
         cdef Slice bound
         cdef int status
         if self.it == NULL:
-            self.it = self.store.lsm.iterator()
+            self.it = self.store.keyspace.lsm.iterator()
             if self.it == NULL:
                 return Status.ERR_MEMORY
         if self.reverse:
             bound = buffer_slice(&self.resume if self.resume.size else &self.upper)
-            status = self.store.lsm.seek_for_prev(self.it, bound)
-            if status == 1 and slice_equal(self.store.lsm.key(self.it), bound):
-                status = self.store.lsm.prev(self.it)
+            status = self.store.keyspace.lsm.seek_for_prev(self.it, bound)
+            if status == 1 and slice_equal(self.store.keyspace.lsm.key(self.it), bound):
+                status = self.store.keyspace.lsm.prev(self.it)
             return status
         if not self.resume.size:
-            return self.store.lsm.seek(self.it, buffer_slice(&self.lower))
-        status = self.store.lsm.seek(self.it, buffer_slice(&self.resume))
-        if status == 1 and slice_equal(self.store.lsm.key(self.it), buffer_slice(&self.resume)):
-            status = self.store.lsm.next(self.it)
+            return self.store.keyspace.lsm.seek(self.it, buffer_slice(&self.lower))
+        status = self.store.keyspace.lsm.seek(self.it, buffer_slice(&self.resume))
+        if status == 1 and slice_equal(self.store.keyspace.lsm.key(self.it), buffer_slice(&self.resume)):
+            status = self.store.keyspace.lsm.next(self.it)
         return status
 
     cdef int read_chunk(self) noexcept nogil:
@@ -207,7 +199,7 @@ cdef class Scan:
         cdef int status
         cdef Slice key
         self.chunk.size = 0
-        if self.store.failed:
+        if self.store.errors.failed:
             return Status.ERR_FAILED
         if 0 <= self.left < <int64_t>wanted:
             wanted = self.left
@@ -216,12 +208,12 @@ cdef class Scan:
         if self.it == NULL or not self.standing:
             status = self.seek()
         elif self.reverse:
-            status = self.store.lsm.prev(self.it)
+            status = self.store.keyspace.lsm.prev(self.it)
         else:
-            status = self.store.lsm.next(self.it)
+            status = self.store.keyspace.lsm.next(self.it)
         self.standing = False
         while status == 1:
-            key = self.store.lsm.key(self.it)
+            key = self.store.keyspace.lsm.key(self.it)
             if self.reverse:
                 if slice_compare(key, buffer_slice(&self.lower)) < 0:
                     return 0
@@ -238,7 +230,7 @@ cdef class Scan:
                     return Status.ERR_MEMORY
                 self.standing = True
                 break
-            status = self.store.lsm.prev(self.it) if self.reverse else self.store.lsm.next(self.it)
+            status = self.store.keyspace.lsm.prev(self.it) if self.reverse else self.store.keyspace.lsm.next(self.it)
         if status < 0:
             return status
         if self.left > 0:
@@ -247,7 +239,7 @@ cdef class Scan:
 
     cdef int take(self, Slice key, int64_t now_ms) noexcept nogil:
         """Add an entry to the chunk, when it is a register or counter. Returns 1 or 0, or a negative status."""
-        cdef Slice stored = self.store.lsm.value(self.it)
+        cdef Slice stored = self.store.keyspace.lsm.value(self.it)
         cdef Slice value
         cdef int status
         if head_is_plain(stored):
@@ -257,15 +249,15 @@ cdef class Scan:
                 return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
             if head_expired(&self.head, now_ms):
                 return 0
-            if self.store.has_policies and head_count(&self.head, KIND_MULTI):
+            if self.store.keyspace.has_policies and head_count(&self.head, KIND_MULTI):
                 # Who only wants keys needn't choose between siblings.
-                status = self.store.op_get(slice_of(key.data + 1, key.size - 1), &value)
+                status = op_get(self.store.keyspace, slice_of(key.data + 1, key.size - 1), &value)
                 if status == Status.ERR_SIBLINGS and not self.with_values:
                     status = 1
                 elif status == Status.ERR_WRONG_TYPE:
                     status = 0
             elif head_kind(&self.head) == KIND_STRING:
-                status = self.store.show_string(&self.head, &value)
+                status = self.store.keyspace.show_string(&self.head, &value)
             else:
                 return 0
             if status != 1:

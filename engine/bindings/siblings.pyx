@@ -10,7 +10,8 @@ from typing import NamedTuple
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport row_live
-from everwrite.keys.datatypes cimport POLICY_CUSTOM, POLICY_LWW, POLICY_SIBLINGS, SetFlag
+from everwrite.keys.keyspace cimport POLICY_CUSTOM, POLICY_LWW, POLICY_SIBLINGS, SetFlag
+from everwrite.keys.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice
@@ -48,8 +49,8 @@ def set_policies(Store store not None, policies):
     buckets = Buckets({prefix: POLICIES[policy] for prefix, policy in policies.items()})
     with nogil:
         store.lock()
-    store.policies = buckets
-    store.has_policies = True
+    store.keyspace.policies = buckets
+    store.keyspace.has_policies = True
     store.unlock()
 
 
@@ -60,25 +61,27 @@ def siblings(Store store not None, bytes key not None):
     cdef int count
     with nogil:
         store.lock()
-        count = store.op_siblings(name)
+        count = op_siblings(store.keyspace, name)
     try:
         found = [] if count <= 0 else [
             Sibling(
-                store.element.dots[i].value.data[: store.element.dots[i].value.size],
-                store.element.dots[i].dot.origin, store.element.dots[i].dot.timestamp,
+                store.keyspace.element.dots[i].value.data[: store.keyspace.element.dots[i].value.size],
+                store.keyspace.element.dots[i].dot.origin, store.keyspace.element.dots[i].dot.timestamp,
             )
-            for i in range(store.element.size)
+            for i in range(store.keyspace.element.size)
         ]
         # Of these writes alone, not of all that the state includes: so another store that has them takes the context.
         context = {}
         for each in found:
             context[each.origin] = max(each.timestamp, context.get(each.origin, 0))
-        for i in range(store.head.size if found else 0):
-            if row_live(&store.head.rows[i]):
-                origin = store.head.rows[i].origin
-                context[origin] = max(store.head.rows[i].counter, context.get(origin, 0))
-        if found and store.head.has_register and not store.head.tombstone:
-            context[store.head.dot.origin] = max(store.head.dot.timestamp, context.get(store.head.dot.origin, 0))
+        for i in range(store.keyspace.head.size if found else 0):
+            if row_live(&store.keyspace.head.rows[i]):
+                origin = store.keyspace.head.rows[i].origin
+                context[origin] = max(store.keyspace.head.rows[i].counter, context.get(origin, 0))
+        if found and store.keyspace.head.has_register and not store.keyspace.head.tombstone:
+            context[store.keyspace.head.dot.origin] = max(
+                store.keyspace.head.dot.timestamp, context.get(store.keyspace.head.dot.origin, 0)
+            )
     finally:
         store.unlock()
     store._check(count)
@@ -98,7 +101,7 @@ def resolve(Store store not None, bytes key not None, bytes value not None, cont
         vector_load(&seen, context)
         with nogil:
             store.lock()
-            status = store.op_sibling_write(name, text, SetFlag.SET_KEEPTTL, 0, &seen, &old, &found)
+            status = op_sibling_write(store.keyspace, name, text, SetFlag.SET_KEEPTTL, 0, &seen, &old, &found)
             store.unlock()
     finally:
         vector_free(&seen)
@@ -107,4 +110,4 @@ def resolve(Store store not None, bytes key not None, bytes value not None, cont
             "this store lacks some of what the context names; nothing was changed: exchange changes first, or ask the "
             "store that gave the context"
         )
-    store._checked_commit(status)
+    store.committer.checked_commit(status)

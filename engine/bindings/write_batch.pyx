@@ -1,5 +1,6 @@
 """Batches: see write_batch.pxd."""
 
+from everwrite.bindings.groups cimport run_batch
 from everwrite.bindings.mapping cimport StoreMapping
 from everwrite.util.arguments cimport check_bytes
 
@@ -37,7 +38,7 @@ cdef class WriteBatch:
         self.over = True
         self.keys = self.values = []
         if kind is None and keys:
-            self.store.run_batch(keys, values)
+            run_batch(self.store, keys, values)
 
     def __len__(self):
         """How many operations are recorded."""

@@ -39,7 +39,7 @@ from everwrite.crdt.state cimport (
     head_kind,
     is_element_kind,
 )
-from everwrite.keys.keyspace cimport (
+from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
     FRAME_STATE,
 )
@@ -138,10 +138,10 @@ cdef class _Level:
         cdef int kind = entry.data[key_size + 5]
         cdef const Collection* held
         cdef int failed
-        cdef int status = self.store.load(SPACE_USER, key)
+        cdef int status = self.store.keyspace.load(SPACE_USER, key)
         if status < 0:
             return status
-        held = head_find(&self.store.head, kind) if status == 1 else NULL
+        held = head_find(&self.store.keyspace.head, kind) if status == 1 else NULL
         self.key_size = key_size
         self.number = entry.data[key_size + 6]
         self.highest = 0 if held == NULL else held.levels
@@ -157,10 +157,10 @@ cdef class _Level:
         else:
             failed |= element_key(&self.below, key, kind, slice_of(NULL, 0))
         if self.it == NULL:
-            self.it = self.store.lsm.iterator()
+            self.it = self.store.keyspace.lsm.iterator()
         if failed or self.it == NULL:
             return Status.ERR_MEMORY
-        self.standing = self.store.lsm.seek(self.it, buffer_slice(&self.below))
+        self.standing = self.store.keyspace.lsm.seek(self.it, buffer_slice(&self.below))
         return self.standing if self.standing < 0 else Status.OK
 
     cdef bint step(self, Slice* place) noexcept nogil:
@@ -168,7 +168,7 @@ cdef class _Level:
         cdef Slice key
         if self.standing != 1:
             return False
-        key = self.store.lsm.key(self.it)
+        key = self.store.keyspace.lsm.key(self.it)
         if key.size < self.below.size or memcmp(key.data, self.below.data, self.below.size) != 0:
             return False
         place[0] = slice_of(key.data + self.below.size, key.size - self.below.size)
@@ -182,10 +182,10 @@ cdef class _Level:
         cdef Slice value
         while self.step(&place) and (end == NULL or slice_compare(place, end[0]) < 0):
             steps += 1
-            value = self.store.lsm.value(self.it)
+            value = self.store.keyspace.lsm.value(self.it)
             # Damaged counts are blamed where their own level is checked.
             count += 1 if self.number == 1 else (load_u64(value.data) if value.size == 8 else 0)
-            self.standing = self.store.lsm.next(self.it)
+            self.standing = self.store.keyspace.lsm.next(self.it)
         if self.standing < 0:
             return self.standing
         if count != self.count or steps > SPAN_MAX:
@@ -218,7 +218,7 @@ cdef class _Level:
 
     cdef void close(self) noexcept nogil:
         if self.it != NULL:
-            self.store.lsm.iterator_free(self.it)
+            self.store.keyspace.lsm.iterator_free(self.it)
         self.it = NULL
 
 
@@ -287,13 +287,13 @@ cdef class _Census:
         if self.group.size == 0:
             return Status.OK
         kind = self.group.data[self.group.size - 1]
-        status = self.store.load(SPACE_USER, key)
+        status = self.store.keyspace.load(SPACE_USER, key)
         self.group.size = 0
         if status == 0:
             self.blame(key, Fault.NO_HEAD)
-        elif status == 1 and head_find(&self.store.head, kind) == NULL:
+        elif status == 1 and head_find(&self.store.keyspace.head, kind) == NULL:
             self.blame(key, Fault.NO_COLLECTION)
-        elif status == 1 and head_count(&self.store.head, kind) != self.group_live:
+        elif status == 1 and head_count(&self.store.keyspace.head, kind) != self.group_live:
             self.blame(key, Fault.WRONG_COUNT)
         return status if status < 0 else Status.OK
 
@@ -356,12 +356,17 @@ cdef class _Census:
             score = score << 8 | key.data[5 + size + i]
         name = slice_of(key.data + 5, size)
         self.ordered += 1
-        status = self.store.load(SPACE_USER, name)
+        status = self.store.keyspace.load(SPACE_USER, name)
         if status == 1:
-            status = self.store.load_element(KIND_SORTED_SET, slice_of(key.data + 13 + size, key.size - 13 - size))
+            status = self.store.keyspace.load_element(
+                KIND_SORTED_SET, slice_of(key.data + 13 + size, key.size - 13 - size)
+            )
         if status == 0 or (
             status == 1
-            and (not element_live(&self.store.element) or sortable(element_score(&self.store.element)) != score)
+            and (
+                not element_live(&self.store.keyspace.element)
+                or sortable(element_score(&self.store.keyspace.element)) != score
+            )
         ):
             self.blame(name, Fault.STRAY_ORDER)
         return status if status < 0 else Status.OK
@@ -405,16 +410,17 @@ cdef class _Census:
             deadline = (deadline << 8) | key.data[i]
         name = slice_of(key.data + 9, key.size - 9)
         self.indexed_deadlines += 1
-        status = self.store.load(SPACE_USER, name)
+        status = self.store.keyspace.load(SPACE_USER, name)
         if status == 0 or (
-            status == 1 and (not head_kind(&self.store.head) or head_deadline(&self.store.head) != deadline)
+            status == 1
+            and (not head_kind(&self.store.keyspace.head) or head_deadline(&self.store.keyspace.head) != deadline)
         ):
             self.blame(name, Fault.STRAY_DEADLINE)
         return status if status < 0 else Status.OK
 
     cdef int check_entry(self) noexcept nogil:
-        cdef Slice key = self.store.lsm.key(self.it)
-        cdef Slice value = self.store.lsm.value(self.it)
+        cdef Slice key = self.store.keyspace.lsm.key(self.it)
+        cdef Slice value = self.store.keyspace.lsm.value(self.it)
         cdef int status
         self.entries += 1
         if key.size == 0:
@@ -445,7 +451,7 @@ cdef class _Census:
             checked = self.check_entry()
             if checked < 0:
                 return checked
-            status = self.store.lsm.next(self.it)
+            status = self.store.keyspace.lsm.next(self.it)
         if status == 0:
             checked = self.end_group()
             if checked >= 0:
@@ -459,22 +465,22 @@ cdef class _Census:
         cdef Slice first = slice_of(<const uint8_t*>b"", 0)
         with nogil:
             self.store.lock()
-            self.it = self.store.lsm.iterator()
-            status = Status.ERR_MEMORY if self.it == NULL else self.store.lsm.seek(self.it, first)
+            self.it = self.store.keyspace.lsm.iterator()
+            status = Status.ERR_MEMORY if self.it == NULL else self.store.keyspace.lsm.seek(self.it, first)
             self.store.unlock()
         try:
             self.store._check(status)
             while status == 1:
                 with nogil:
                     self.store.lock()
-                    status = Status.ERR_CLOSED if self.store.failed else self.some(status)
+                    status = Status.ERR_CLOSED if self.store.errors.failed else self.some(status)
                     self.store.unlock()
                 self.store._check(status)
         finally:
             with nogil:
                 self.store.lock()
                 if self.it != NULL:
-                    self.store.lsm.iterator_free(self.it)
+                    self.store.keyspace.lsm.iterator_free(self.it)
                 self.level.close()
                 self.store.unlock()
         return 0
@@ -491,7 +497,7 @@ def check_entries(FrozenStore store not None):
     census.walk()
     if not census.faults:
         for what, found, counted in (
-            ("live keys", census.keys, store.live_keys),
+            ("live keys", census.keys, store.keyspace.live_keys),
             ("entries of the index of deadlines", census.indexed_deadlines, census.deadlines),
             ("live elements", census.live, census.claimed),
             ("entries of the order of sorted sets", census.ordered, census.members),

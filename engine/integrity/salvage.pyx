@@ -24,9 +24,12 @@ from everwrite.crdt.state cimport (
     head_row,
 )
 from everwrite.fs.files cimport Files
-from everwrite.keys.keyspace cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE, FRAME_STATE
-from everwrite.replica.frames cimport pieces_add, pieces_free, pieces_joined
-from everwrite.replica.holdings cimport FILLED
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE, FRAME_STATE
+from everwrite.keys.merge cimport check_guards, merge_change
+from everwrite.replica.frames cimport (
+    Pieces, join_begin, log_pieces, pieces_add, pieces_free, pieces_init, pieces_joined,
+)
+from everwrite.replica.holdings cimport FILLED, forget_key
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.checksum cimport crc32c
@@ -151,6 +154,7 @@ cdef class SalvageStore(StoreMapping):
 
     cdef dict contexts               # key -> origin -> timestamp: what `distrust` took away
     cdef dict purged                 # key -> where in the log it was purged last
+    cdef Pieces pieces               # those that were fed last
 
     cdef bint _feed_one(self, Slice body, uint64_t position, list incomplete) except -1
     cdef object _note(self, dict found, bytes key, int kind, uint64_t origin, uint64_t timestamp)
@@ -159,11 +163,13 @@ cdef class SalvageStore(StoreMapping):
         self.contexts = {}
         self.purged = {}
         # A part of an index may be lost, and whoever takes the states over makes his own.
-        self.ranks_off = True
+        self.keyspace.order.ranks_off = True
+        # `applied` may cover what is lost: only a key's own context counts.
+        self.keyspace.selective = True
+        pieces_init(&self.pieces)
 
-    cdef bint includes(self, uint64_t origin, uint64_t timestamp) noexcept nogil:
-        # What was applied may be lost.
-        return self.key_context(origin) >= timestamp
+    def __dealloc__(self):
+        pieces_free(&self.pieces)
 
     def let_go(self, absences):
         """Have nothing of what was purged, neither of the tables nor of the log that follows in `feed`."""
@@ -175,7 +181,7 @@ cdef class SalvageStore(StoreMapping):
             for key, position in self.purged.items():
                 # Of what was purged before, the tables have what came later.
                 if position >= absences.position:
-                    check(self.forget_key(_slice(key)))
+                    check(forget_key(self.keyspace, _slice(key)))
         finally:
             self.unlock()
 
@@ -214,7 +220,7 @@ cdef class SalvageStore(StoreMapping):
         finally:
             self.unlock()
             pieces_free(&self.pieces)
-        self._checked_commit(0)
+        self.committer.checked_commit(0)
         return incomplete if whole else None
 
     cdef bint _feed_one(self, Slice body, uint64_t position, list incomplete) except -1:
@@ -228,21 +234,21 @@ cdef class SalvageStore(StoreMapping):
             if self.purged.get(change.key.data[1 : change.key.size], 0) > position:
                 return True
         if body.size > FRAME_STATES_BYTES:
-            pieces = self.log_pieces([body.data[: body.size]])
+            pieces = log_pieces(self.keyspace, [body.data[: body.size]])
         with nogil:
-            status = self.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
+            status = self.keyspace.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
             if status >= 0:
-                status = self.guard(&change)
+                status = check_guards(self.keyspace, &change)
         if status == Status.ERR_GUARD:
             incomplete.append(change.key.data[1 : change.key.size])
         if status == Status.OK or status == Status.ERR_GUARD:
             with nogil:
-                status = self.merge(&change)
+                status = merge_change(self.keyspace, &change)
                 if status >= 0 and pieces:
-                    status = self.join_begin(pieces)
-                    status = self.log_group() if status >= 0 else status
+                    status = join_begin(self.keyspace, pieces)
+                    status = self.log.append_group() if status >= 0 else status
                 elif status >= 0:
-                    status = self.log_change(change.body)
+                    status = self.log.add_change(change.body, False)
         if change.dot.timestamp > self.clock.last:
             self.clock.last = change.dot.timestamp
         self._check(status)
@@ -263,34 +269,34 @@ cdef class SalvageStore(StoreMapping):
         self.contexts = {}
         with nogil:
             self.lock()
-        it = self.lsm.iterator()
+        it = self.keyspace.lsm.iterator()
         try:
             if it == NULL:
                 raise MemoryError("out of memory for a scan")
-            status = self.lsm.seek(it, first)
+            status = self.keyspace.lsm.seek(it, first)
             while check(status) == 1:
-                stored = self.lsm.key(it)
+                stored = self.keyspace.lsm.key(it)
                 if stored.data[0] != SPACE_USER:
                     break
-                if check(self.load(SPACE_USER, slice_of(stored.data + 1, stored.size - 1))) and (
-                    self.head.collection_count
+                if check(self.keyspace.load(SPACE_USER, slice_of(stored.data + 1, stored.size - 1))) and (
+                    self.keyspace.head.collection_count
                 ):
                     key = stored.data[1 : stored.size]
                     if may_lack(key):
-                        self.contexts[key] = head_context_dict(&self.head)
-                        for i in range(self.head.size):
-                            self.head.rows[i].context = 0
+                        self.contexts[key] = head_context_dict(&self.keyspace.head)
+                        for i in range(self.keyspace.head.size):
+                            self.keyspace.head.rows[i].context = 0
                         self._put_head()
-                status = self.lsm.next(it)
+                status = self.keyspace.lsm.next(it)
         finally:
             if it != NULL:
-                self.lsm.iterator_free(it)
+                self.keyspace.lsm.iterator_free(it)
             self.unlock()
 
     cdef int _put_head(self) except -1:
-        self.encoded.size = 0
-        check(head_encode(&self.head, &self.encoded))
-        return check(self.lsm.put(buffer_slice(&self.key), buffer_slice(&self.encoded)))
+        self.keyspace.encoded.size = 0
+        check(head_encode(&self.keyspace.head, &self.keyspace.encoded))
+        return check(self.keyspace.lsm.put(buffer_slice(&self.keyspace.key), buffer_slice(&self.keyspace.encoded)))
 
     def adopt_elements(self):
         """Give a head to the elements whose key's head is lost, and contexts to those that were distrusted.
@@ -316,31 +322,31 @@ cdef class SalvageStore(StoreMapping):
         element_init(&element)
         with nogil:
             self.lock()
-        it = self.lsm.iterator()
+        it = self.keyspace.lsm.iterator()
         try:
             if it == NULL:
                 raise MemoryError("out of memory for a scan")
-            status = self.lsm.seek(it, first)
+            status = self.keyspace.lsm.seek(it, first)
             while check(status) == 1:
-                stored = self.lsm.key(it)
+                stored = self.keyspace.lsm.key(it)
                 if stored.data[0] != SPACE_ELEMENT:
                     break
                 size = int.from_bytes(stored.data[1:5], "big") if stored.size > 5 else stored.size
-                if size + 6 <= stored.size and element_decode(&element, self.lsm.value(it)) == Status.OK:
+                if size + 6 <= stored.size and element_decode(&element, self.keyspace.lsm.value(it)) == Status.OK:
                     key = stored.data[5 : 5 + size]
                     kind = stored.data[5 + size]
                     if key not in present:
-                        present = {key: check(self.load(SPACE_USER, slice_of(stored.data + 5, size)))}
+                        present = {key: check(self.keyspace.load(SPACE_USER, slice_of(stored.data + 5, size)))}
                         absent.update(() if present[key] else (key,))
                     for i in range(element.size):
                         self._note(found, key, kind, element.dots[i].dot.origin, element.dots[i].dot.timestamp)
                     for i in range(element.row_count):
                         stamp = max(element.rows[i].counter, element.rows[i].floor)
                         self._note(found, key, kind, element.rows[i].origin, stamp)
-                status = self.lsm.next(it)
+                status = self.keyspace.lsm.next(it)
             for key, kinds in found.items():
                 name = key
-                check(self.load(SPACE_USER, _slice(name)))
+                check(self.keyspace.load(SPACE_USER, _slice(name)))
                 for each, dots in kinds.items():
                     for origin, timestamp in dots.items():
                         dot.origin = origin
@@ -350,9 +356,9 @@ cdef class SalvageStore(StoreMapping):
                 self._put_head()
             for key, held in self.contexts.items():
                 name = key
-                check(self.load(SPACE_USER, _slice(name)))
+                check(self.keyspace.load(SPACE_USER, _slice(name)))
                 for origin, timestamp in held.items():
-                    row = head_row(&self.head, origin)
+                    row = head_row(&self.keyspace.head, origin)
                     if row == NULL:
                         raise MemoryError("out of memory for a head")
                     if row.context < <uint64_t>timestamp:
@@ -360,20 +366,20 @@ cdef class SalvageStore(StoreMapping):
                 self._put_head()
         finally:
             if it != NULL:
-                self.lsm.iterator_free(it)
+                self.keyspace.lsm.iterator_free(it)
             self.unlock()
             element_free(&element)
         return [key for key in found if key in absent]
 
     cdef object _note(self, dict found, bytes key, int kind, uint64_t origin, uint64_t timestamp):
         """That an element of the loaded key tells of this update, unless the key's context does."""
-        if head_context(&self.head, origin) < timestamp:
+        if head_context(&self.keyspace.head, origin) < timestamp:
             dots = found.setdefault(key, {}).setdefault(kind, {})
             dots[origin] = max(dots.get(origin, 0), timestamp)
 
     cdef int _adopt(self, int kind, Dot dot, bint lacks) noexcept nogil:
-        cdef Collection* held = head_collection(&self.head, kind)
-        cdef Row* row = head_row(&self.head, dot.origin)
+        cdef Collection* held = head_collection(&self.keyspace.head, kind)
+        cdef Row* row = head_row(&self.keyspace.head, dot.origin)
         if held == NULL or row == NULL:
             return Status.ERR_MEMORY
         if row.context < dot.timestamp:

@@ -20,7 +20,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport wide_t
-from everwrite.keys.sorted_sets cimport SortedKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Slice
 
 
@@ -38,7 +38,8 @@ cdef struct Cell:
     Dot dot
 
 
-cdef class BoundedKeyspace(SortedKeyspace):
+cdef class BoundedCounters:
+    cdef Keyspace keys
     # Of the key that was read last.
     cdef Generation* generations
     cdef size_t generation_count
@@ -48,18 +49,18 @@ cdef class BoundedKeyspace(SortedKeyspace):
     cdef size_t cell_capacity
 
     # Fills generations and cells. KIND_NONE, KIND_BOUNDED, or an error.
-    cdef int bounded_read(self, Slice key) noexcept nogil
-    cdef int64_t bounded_value(self) noexcept nogil
-    cdef int64_t bounded_minimum(self) noexcept nogil
-    cdef wide_t bounded_rights(self, size_t generation, uint64_t origin) noexcept nogil
+    cdef int read(self, Slice key) noexcept nogil
+    cdef int64_t value(self) noexcept nogil
+    cdef int64_t minimum(self) noexcept nogil
+    cdef wide_t rights(self, size_t generation, uint64_t origin) noexcept nogil
 
     # Amounts are positive. Each is one change, or none when it fails.
-    cdef int op_bounded_increment(self, Slice key, int64_t minimum, uint64_t amount, int64_t* value) noexcept nogil
+    cdef int increment(self, Slice key, int64_t minimum, uint64_t amount, int64_t* value) noexcept nogil
     # ERR_NO_RIGHTS: this origin holds less; generations and cells tell who holds what.
-    cdef int op_bounded_decrement(self, Slice key, uint64_t amount, int64_t* value) noexcept nogil
-    cdef int op_bounded_transfer(self, Slice key, uint64_t target, uint64_t amount) noexcept nogil
+    cdef int decrement(self, Slice key, uint64_t amount, int64_t* value) noexcept nogil
+    cdef int transfer(self, Slice key, uint64_t target, uint64_t amount) noexcept nogil
     # What earlier incarnations of this store left becomes its present one's: *amount says how much.
-    cdef int op_bounded_reclaim(self, Slice key, uint64_t* amount) noexcept nogil
+    cdef int reclaim(self, Slice key, uint64_t* amount) noexcept nogil
 
     cdef int _add_generation(self, Dot dot, Slice value) noexcept nogil
     cdef int _add_cell(self, Slice name) noexcept nogil

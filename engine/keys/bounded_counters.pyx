@@ -6,28 +6,13 @@ from libc.stdlib cimport free, realloc
 from everwrite.crdt.change cimport ELEMENT_WRITE, PART_ELEMENT, put_dot
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    CREATION_NAME,
-    GIVEN_NAME,
-    KIND_BOUNDED,
-    USED_NAME,
-    element_decode,
-    element_live,
-    saturate,
-    wide_t,
+    CREATION_NAME, GIVEN_NAME, KIND_BOUNDED, USED_NAME, element_decode, element_live, saturate, wide_t,
 )
-from everwrite.keys.sorted_sets cimport SortedKeyspace
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer,
-    Slice,
-    buffer_slice,
-    load_u64,
-    put_bytes,
-    put_slice,
-    put_u8,
-    put_varint,
-    slice_of,
-    store_u64,
+    Buffer, Slice, buffer_slice, load_u64, put_bytes, put_slice, put_u8, put_varint, slice_of, store_u64,
 )
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -46,12 +31,11 @@ cdef uint64_t _load_big(const uint8_t* at) noexcept nogil:
     return value
 
 
-cdef Slice _empty() noexcept nogil:
-    return slice_of(NULL, 0)
+cdef class BoundedCounters:
+    """Bounded counter operations on a keyspace, and the counter that was read last."""
 
-
-cdef class BoundedKeyspace(SortedKeyspace):
-    """Bounded counters on top of the other types."""
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
 
     def __dealloc__(self):
         free(self.generations)
@@ -92,30 +76,30 @@ cdef class BoundedKeyspace(SortedKeyspace):
         cell.origin = _load_big(name.data + CREATION_NAME)
         cell.target = _load_big(name.data + USED_NAME) if name.size == GIVEN_NAME else 0
         cell.amount = 0
-        for i in range(self.element.size):
-            cell.amount = max(cell.amount, load_u64(self.element.dots[i].value.data))
-        cell.dot = self.element.dots[self.element.size - 1].dot
+        for i in range(self.keys.element.size):
+            cell.amount = max(cell.amount, load_u64(self.keys.element.dots[i].value.data))
+        cell.dot = self.keys.element.dots[self.keys.element.size - 1].dot
         self.cell_count += 1
         return Status.OK
 
-    cdef int bounded_read(self, Slice key) noexcept nogil:
+    cdef int read(self, Slice key) noexcept nogil:
         cdef Walk walk
         cdef Slice name
         cdef Dot dot
         cdef bint alive = False
-        cdef int status = self.begin_as(key, KIND_BOUNDED)
+        cdef int status = self.keys.begin_as(key, KIND_BOUNDED)
         self.generation_count = 0
         self.cell_count = 0
         if status <= 0:
             return status
-        status = self.walk_elements(KIND_BOUNDED, &walk)
+        status = self.keys.walk_elements(KIND_BOUNDED, &walk)
         dot.origin = 0
         dot.timestamp = 0
         while status >= 0:
-            status = walk_next(&walk, self.lsm, &name)
+            status = walk_next(&walk, self.keys.lsm, &name)
             if status <= 0:
                 break
-            if name.size < CREATION_NAME or element_decode(&self.element, self.lsm.value(walk.it)) < 0:
+            if name.size < CREATION_NAME or element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element of a bounded counter can't be decoded")
                 break
             if _load_big(name.data) != dot.origin or _load_big(name.data + 8) != dot.timestamp:
@@ -123,16 +107,16 @@ cdef class BoundedKeyspace(SortedKeyspace):
                 alive = False
                 dot.origin = _load_big(name.data)
                 dot.timestamp = _load_big(name.data + 8)
-            if element_live(&self.element) and self.element.size:
+            if element_live(&self.keys.element) and self.keys.element.size:
                 if name.size == CREATION_NAME:
                     alive = True
-                    status = self._add_generation(dot, self.element.dots[self.element.size - 1].value)
+                    status = self._add_generation(dot, self.keys.element.dots[self.keys.element.size - 1].value)
                 elif alive:
                     status = self._add_cell(name)
-        walk_free(&walk, self.lsm)
+        walk_free(&walk, self.keys.lsm)
         return status if status < 0 else KIND_BOUNDED
 
-    cdef wide_t bounded_rights(self, size_t generation, uint64_t origin) noexcept nogil:
+    cdef wide_t rights(self, size_t generation, uint64_t origin) noexcept nogil:
         cdef wide_t rights = 0
         cdef const Cell* cell
         cdef size_t i
@@ -149,7 +133,7 @@ cdef class BoundedKeyspace(SortedKeyspace):
                 rights = rights + cell.amount
         return rights
 
-    cdef int64_t bounded_minimum(self) noexcept nogil:
+    cdef int64_t minimum(self) noexcept nogil:
         """Of several generations, created without knowing of each other, the highest minimum binds."""
         cdef int64_t minimum = self.generations[0].minimum if self.generation_count else 0
         cdef size_t i
@@ -157,8 +141,8 @@ cdef class BoundedKeyspace(SortedKeyspace):
             minimum = max(minimum, self.generations[i].minimum)
         return minimum
 
-    cdef int64_t bounded_value(self) noexcept nogil:
-        cdef wide_t value = self.bounded_minimum()
+    cdef int64_t value(self) noexcept nogil:
+        cdef wide_t value = self.minimum()
         cdef wide_t left
         cdef size_t generation
         cdef size_t i
@@ -212,16 +196,16 @@ cdef class BoundedKeyspace(SortedKeyspace):
         cdef size_t count = 0
         cdef size_t i
         # What this origin wrote itself comes before whatever it writes now.
-        if self.generations[generation].dot.origin != self.own_origin and not self._takes_part(
-            generation, self.own_origin
+        if self.generations[generation].dot.origin != self.keys.own_origin and not self._takes_part(
+            generation, self.keys.own_origin
         ):
             count += 1
             if put:
-                put_dot(&self.delta, self.generations[generation].dot)
-        if origin != self.own_origin and made != NULL:
+                put_dot(&self.keys.delta, self.generations[generation].dot)
+        if origin != self.keys.own_origin and made != NULL:
             count += 1
             if put:
-                put_dot(&self.delta, made.dot)
+                put_dot(&self.keys.delta, made.dot)
         for i in range(self.cell_count):
             cell = &self.cells[i]
             if covered >= spent:
@@ -230,7 +214,7 @@ cdef class BoundedKeyspace(SortedKeyspace):
                 covered = covered + cell.amount
                 count += 1
                 if put:
-                    put_dot(&self.delta, cell.dot)
+                    put_dot(&self.keys.delta, cell.dot)
         return count
 
     cdef int _put_cell(
@@ -242,9 +226,9 @@ cdef class BoundedKeyspace(SortedKeyspace):
         cdef size_t guards
         cdef size_t i
         cdef int failed
-        cdef int status = self._put_cell_name(&self.encoded, self.generations[generation].dot, origin, target)
+        cdef int status = self._put_cell_name(&self.keys.encoded, self.generations[generation].dot, origin, target)
         if status == 0:
-            status = self.load_element(KIND_BOUNDED, buffer_slice(&self.encoded))
+            status = self.keys.load_element(KIND_BOUNDED, buffer_slice(&self.keys.encoded))
         if status < 0:
             return status
         if target != origin:
@@ -258,56 +242,60 @@ cdef class BoundedKeyspace(SortedKeyspace):
                     spent = spent + self.cells[i].amount
         store_u64(value, amount + more)
         guards = self._list_guards(generation, origin, spent, False)
-        failed = put_u8(&self.delta, PART_ELEMENT) | put_u8(&self.delta, <uint8_t>KIND_BOUNDED)
-        failed |= put_slice(&self.delta, self.element_name()) | put_u8(&self.delta, ELEMENT_WRITE)
-        failed |= put_slice(&self.delta, slice_of(value, 8)) | put_varint(&self.delta, self.element.size + guards)
-        for i in range(self.element.size):
-            failed |= put_dot(&self.delta, self.element.dots[i].dot)
+        failed = put_u8(&self.keys.delta, PART_ELEMENT) | put_u8(&self.keys.delta, <uint8_t>KIND_BOUNDED)
+        failed |= put_slice(&self.keys.delta, self.keys.element_name()) | put_u8(&self.keys.delta, ELEMENT_WRITE)
+        failed |= (
+            put_slice(&self.keys.delta, slice_of(value, 8))
+            | put_varint(&self.keys.delta, self.keys.element.size + guards)
+        )
+        for i in range(self.keys.element.size):
+            failed |= put_dot(&self.keys.delta, self.keys.element.dots[i].dot)
         self._list_guards(generation, origin, spent, True)
-        return Status.ERR_MEMORY if failed | put_varint(&self.delta, 0) else Status.OK
+        return Status.ERR_MEMORY if failed | put_varint(&self.keys.delta, 0) else Status.OK
 
     # ---- operations ----
 
-    cdef int op_bounded_increment(self, Slice key, int64_t minimum, uint64_t amount, int64_t* value) noexcept nogil:
+    cdef int increment(self, Slice key, int64_t minimum, uint64_t amount, int64_t* value) noexcept nogil:
         cdef const Cell* cell
         cdef Dot created
         cdef uint8_t number[8]
         cdef uint64_t before = 0
         cdef size_t newest = 0
         cdef size_t i
-        cdef int kind = self.bounded_read(key)
+        cdef int kind = self.read(key)
         cdef int status
         if kind < 0:
             return kind
-        value[0] = self.bounded_value() if self.generation_count else minimum
+        value[0] = self.value() if self.generation_count else minimum
         if amount > <uint64_t>INT64_MAX or (value[0] > 0 and <int64_t>amount > INT64_MAX - value[0]):
-            return fault_key(Status.ERR_OVERFLOW, self.loaded_key())
+            return fault_key(Status.ERR_OVERFLOW, self.keys.loaded_key())
         value[0] += <int64_t>amount
         for i in range(self.generation_count):
             if dot_compare(self.generations[i].dot, self.generations[newest].dot) > 0:
                 newest = i
         if self.generation_count:
-            cell = self._find_cell(newest, self.own_origin, self.own_origin)
+            cell = self._find_cell(newest, self.keys.own_origin, self.keys.own_origin)
             before = cell.amount if cell != NULL else 0
             if before > UINT64_MAX - amount:
-                return fault_key(Status.ERR_OVERFLOW, self.loaded_key())
-        status = self.delta_begin()
+                return fault_key(Status.ERR_OVERFLOW, self.keys.loaded_key())
+        status = delta_begin(self.keys)
         if status == Status.OK:
-            status = self._put_removals(KIND_BOUNDED)
+            status = put_removals(self.keys, KIND_BOUNDED)
         if status == Status.OK and not self.generation_count:
-            created.origin = self.own_origin
-            created.timestamp = self.clock.last
+            created.origin = self.keys.own_origin
+            created.timestamp = self.keys.clock.last
             store_u64(number, <uint64_t>minimum)
             status = self._add_generation(created, slice_of(number, 8))
             if status == Status.OK:
-                status = self._put_cell_name(&self.encoded, created, 0, 0)
+                status = self._put_cell_name(&self.keys.encoded, created, 0, 0)
             if status == Status.OK:
-                status = self._put_element(
-                    KIND_BOUNDED, buffer_slice(&self.encoded), ELEMENT_WRITE, slice_of(number, 8), 0, False
+                status = put_element(
+                    self.keys, KIND_BOUNDED, buffer_slice(&self.keys.encoded), ELEMENT_WRITE, slice_of(number, 8), 0,
+                    False
                 )
         if status == Status.OK:
-            status = self._put_cell(newest, self.own_origin, self.own_origin, before, amount)
-        return self.delta_end() if status == Status.OK else status
+            status = self._put_cell(newest, self.keys.own_origin, self.keys.own_origin, before, amount)
+        return delta_end(self.keys) if status == Status.OK else status
 
     cdef int _spend(self, uint64_t target, uint64_t amount) noexcept nogil:
         """Take rights of this origin, from as many generations as it needs. `target` 0: a decrement."""
@@ -319,46 +307,46 @@ cdef class BoundedKeyspace(SortedKeyspace):
         cdef size_t generation
         cdef int status
         for generation in range(self.generation_count):
-            rights = self.bounded_rights(generation, self.own_origin)
+            rights = self.rights(generation, self.keys.own_origin)
             if rights > 0:
                 held = held + rights
         if held < amount:
-            return fault_key(Status.ERR_NO_RIGHTS, self.loaded_key())
-        if target == self.own_origin:
+            return fault_key(Status.ERR_NO_RIGHTS, self.keys.loaded_key())
+        if target == self.keys.own_origin:
             return Status.OK       # handed over to itself: nothing changes
-        status = self.delta_begin()
+        status = delta_begin(self.keys)
         if status == Status.OK:
-            status = self._put_removals(KIND_BOUNDED)
+            status = put_removals(self.keys, KIND_BOUNDED)
         for generation in range(self.generation_count):
-            rights = self.bounded_rights(generation, self.own_origin)
+            rights = self.rights(generation, self.keys.own_origin)
             if status < 0 or amount == 0:
                 break
             if rights <= 0:
                 continue
             part = amount if rights > amount else <uint64_t>rights
-            cell = self._find_cell(generation, self.own_origin, target)
+            cell = self._find_cell(generation, self.keys.own_origin, target)
             before = cell.amount if cell != NULL else 0
             if before > UINT64_MAX - part:
-                return fault_key(Status.ERR_OVERFLOW, self.loaded_key())
-            status = self._put_cell(generation, self.own_origin, target, before, part)
+                return fault_key(Status.ERR_OVERFLOW, self.keys.loaded_key())
+            status = self._put_cell(generation, self.keys.own_origin, target, before, part)
             amount -= part
-        return self.delta_end() if status == Status.OK else status
+        return delta_end(self.keys) if status == Status.OK else status
 
-    cdef int op_bounded_decrement(self, Slice key, uint64_t amount, int64_t* value) noexcept nogil:
-        cdef int status = self.bounded_read(key)
+    cdef int decrement(self, Slice key, uint64_t amount, int64_t* value) noexcept nogil:
+        cdef int status = self.read(key)
         if status < 0:
             return status
-        value[0] = self.bounded_value()
+        value[0] = self.value()
         status = self._spend(0, amount)
         if status == Status.OK:
             value[0] -= <int64_t>amount
         return status
 
-    cdef int op_bounded_transfer(self, Slice key, uint64_t target, uint64_t amount) noexcept nogil:
-        cdef int status = self.bounded_read(key)
+    cdef int transfer(self, Slice key, uint64_t target, uint64_t amount) noexcept nogil:
+        cdef int status = self.read(key)
         return self._spend(target, amount) if status >= 0 else status
 
-    cdef int op_bounded_reclaim(self, Slice key, uint64_t* amount) noexcept nogil:
+    cdef int reclaim(self, Slice key, uint64_t* amount) noexcept nogil:
         cdef const Cell* cell
         cdef wide_t rights
         cdef uint64_t origin
@@ -368,7 +356,7 @@ cdef class BoundedKeyspace(SortedKeyspace):
         cdef size_t j
         cdef size_t counted = 0
         cdef bint begun = False
-        cdef int status = self.bounded_read(key)
+        cdef int status = self.read(key)
         amount[0] = 0
         if status < 0:
             return status
@@ -376,26 +364,26 @@ cdef class BoundedKeyspace(SortedKeyspace):
             # Every origin that holds anything has got it by its own increments or by a transfer, once or more often.
             generation = self.cells[i].generation
             origin = self.cells[i].target
-            if origin >> 16 != self.own_origin >> 16 or origin == self.own_origin:
+            if origin >> 16 != self.keys.own_origin >> 16 or origin == self.keys.own_origin:
                 continue
             counted = 0
             for j in range(i):
                 counted += self.cells[j].generation == generation and self.cells[j].target == origin
-            rights = self.bounded_rights(generation, origin)
+            rights = self.rights(generation, origin)
             if counted or rights <= 0:
                 continue
             if not begun:
                 begun = True
-                status = self.delta_begin()
+                status = delta_begin(self.keys)
                 if status == Status.OK:
-                    status = self._put_removals(KIND_BOUNDED)
-            cell = self._find_cell(generation, origin, self.own_origin)
+                    status = put_removals(self.keys, KIND_BOUNDED)
+            cell = self._find_cell(generation, origin, self.keys.own_origin)
             before = cell.amount if cell != NULL else 0
             if before > UINT64_MAX - <uint64_t>rights:
-                return fault_key(Status.ERR_OVERFLOW, self.loaded_key())
+                return fault_key(Status.ERR_OVERFLOW, self.keys.loaded_key())
             if status == Status.OK:
-                status = self._put_cell(generation, origin, self.own_origin, before, <uint64_t>rights)
+                status = self._put_cell(generation, origin, self.keys.own_origin, before, <uint64_t>rights)
             if status < 0:
                 return status
             amount[0] += <uint64_t>rights
-        return self.delta_end() if begun else Status.OK
+        return delta_end(self.keys) if begun else Status.OK

@@ -5,9 +5,9 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.join cimport Seen
-from everwrite.crdt.state cimport KIND_SEQUENCE, Head
-from everwrite.keys.elements cimport ElementStore
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.crdt.state cimport Head
+from everwrite.keys.keyspace cimport Keyspace, Notes
+from everwrite.util.coding cimport Slice
 
 cdef enum Rule:
     RULE_LWW = 1           # of two concurrent writes of a register the newer one
@@ -28,18 +28,6 @@ cdef struct Written:
     Slice value
 
 
-cdef struct Notes:
-    Buffer taken           # one after the other, see conflicts.pyx
-    bint wanted            # whether anybody keeps them
-    unsigned long long left_out
-    # For the change that is being joined: whether it removes something at a deadline that was taken away or moved here,
-    # and what stood there of each kind: how many elements, and their contents, one after the other.
-    bint moved
-    unsigned long long counts[KIND_SEQUENCE + 1]
-    size_t ends[KIND_SEQUENCE + 1]
-    Buffer standing
-
-
 cdef inline Written written_in(const Head* head) noexcept nogil:
     cdef Written found
     found.dot = head.dot
@@ -48,8 +36,6 @@ cdef inline Written written_in(const Head* head) noexcept nogil:
     return found
 
 
-cdef void notes_init(Notes* notes) noexcept nogil
-cdef void notes_free(Notes* notes) noexcept nogil
 # `entry`: of the key, with its space byte; only users' keys are noted.
 # Which of two registers a join has discarded: the one whose dot isn't in `head` now.
 cdef int note_register(
@@ -57,15 +43,11 @@ cdef int note_register(
 ) noexcept nogil
 # The kinds of the loaded key that don't show any more since another one was written concurrently. `known`: they were
 # noted before, so that only what the change has added to them is new.
-cdef int note_kinds(
-    Notes* notes, ElementStore keys, int64_t now_ms, const Change* change, bint known
-) noexcept nogil
+cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* change, bint known) noexcept nogil
 cdef int kinds_alive(const Head* head) noexcept nogil     # how many kinds have something alive
 # To be called when a change says which deadline was reached (`over`), before anything is removed.
-cdef int note_standing(Notes* notes, ElementStore keys, Dot over, int64_t now_ms) noexcept nogil
+cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) noexcept nogil
 # After the whole change was joined: the string that `note_standing` found and that is gone now.
 cdef int note_expired(Notes* notes, Slice entry, int64_t now_ms, const Head* head, Dot by) noexcept nogil
 # `sweep_kinds` for a clear. After `note_standing`, each kind that has lost something is noted as it was.
-cdef int clear_kinds(
-    Notes* notes, ElementStore keys, int mask, const Seen* seen, int64_t now_ms, Dot by
-) noexcept nogil
+cdef int clear_kinds(Notes* notes, Keyspace keys, int mask, const Seen* seen, int64_t now_ms, Dot by) noexcept nogil

@@ -3,7 +3,7 @@
 A note: the key (varint length, bytes), the rule and the kind that lost (1 byte each), Unix ms (8 bytes), the dots of
 the winner and of the loser (16 each), which of them deleted the key (1 byte: 1 the winner, 2 the loser; 4: the loser's
 value was too large), and their values (varint length and bytes each), the winner's first. The value of another kind
-than a string is its content: see `ElementStore.content`.
+than a string is its content: see `elements.kind_content`.
 """
 
 from libc.stdint cimport int64_t
@@ -16,23 +16,13 @@ from everwrite.crdt.state cimport (
     KIND_BOUNDED, KIND_MULTI, KIND_SEQUENCE, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count, head_deadline,
     head_find, head_kind, head_string_live, rows_sum, show, wide_t,
 )
-from everwrite.keys.elements cimport ElementStore, put_written
+from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
+from everwrite.keys.keyspace cimport Keyspace, Notes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, put_u64, reader_of,
     slice_equal, slice_of,
 )
 from everwrite.util.status cimport Status
-
-
-cdef void notes_init(Notes* notes) noexcept nogil:
-    notes.moved = False
-    buffer_init(&notes.taken)
-    buffer_init(&notes.standing)
-
-
-cdef void notes_free(Notes* notes) noexcept nogil:
-    buffer_free(&notes.taken)
-    buffer_free(&notes.standing)
 
 
 cdef int _note(
@@ -64,9 +54,7 @@ cdef int note_register(
     return _note(notes, entry, RULE_LWW, KIND_STRING, now_ms, one if first else other, other if first else one)
 
 
-cdef int note_kinds(
-    Notes* notes, ElementStore keys, int64_t now_ms, const Change* change, bint known
-) noexcept nogil:
+cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* change, bint known) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef Slice entry = buffer_slice(&keys.key)
     cdef Buffer content
@@ -112,7 +100,7 @@ cdef int note_kinds(
             loser.dot = change.dot
             status = _added(keys, change, kind, &content)
         else:
-            status = keys.content(kind, CONTENT_BYTES_MAX, &content)
+            status = kind_content(keys, kind, CONTENT_BYTES_MAX, &content)
         if status >= 0 and not (known and content.size == 0):
             loser.value = buffer_slice(&content)
             status = _note(notes, entry, RULE_TYPE, kind, now_ms, &winner, &loser, status == 0)
@@ -120,7 +108,7 @@ cdef int note_kinds(
     return min(status, 0)
 
 
-cdef int _added(ElementStore keys, const Change* change, int kind, Buffer* into) noexcept nogil:
+cdef int _added(Keyspace keys, const Change* change, int kind, Buffer* into) noexcept nogil:
     """What a change that was joined has written of a kind, as the elements are now: 1, 0 for too much, or an error."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
@@ -137,7 +125,7 @@ cdef int _added(ElementStore keys, const Change* change, int kind, Buffer* into)
     return min(status, 0) or 1
 
 
-cdef int note_standing(Notes* notes, ElementStore keys, Dot over, int64_t now_ms) noexcept nogil:
+cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) noexcept nogil:
     cdef const Head* head = &keys.head
     cdef int64_t deadline = head_deadline(head)
     cdef Buffer content
@@ -160,7 +148,7 @@ cdef int note_standing(Notes* notes, ElementStore keys, Dot over, int64_t now_ms
     for kind in range(KIND_SET, KIND_SEQUENCE + 1):
         notes.counts[kind] = head_count(head, kind)
         if notes.counts[kind]:
-            status = keys.content(kind, CONTENT_BYTES_MAX, &content)
+            status = kind_content(keys, kind, CONTENT_BYTES_MAX, &content)
             if status >= 0:
                 status = put_bytes(&notes.standing, content.data, content.size)
             if status < 0:
@@ -197,9 +185,7 @@ cdef int note_expired(Notes* notes, Slice entry, int64_t now_ms, const Head* hea
     return _note(notes, entry, RULE_EXPIRY, KIND_STRING, now_ms, &winner, &loser)
 
 
-cdef int clear_kinds(
-    Notes* notes, ElementStore keys, int mask, const Seen* seen, int64_t now_ms, Dot by
-) noexcept nogil:
+cdef int clear_kinds(Notes* notes, Keyspace keys, int mask, const Seen* seen, int64_t now_ms, Dot by) noexcept nogil:
     cdef Buffer left
     cdef Written winner
     cdef Written loser
@@ -207,7 +193,7 @@ cdef int clear_kinds(
     cdef int status = Status.OK
     cdef int kind
     if not notes.moved:
-        return keys.sweep_kinds(mask, seen, NULL)
+        return sweep_kinds(keys, mask, seen, NULL)
     winner.dot, winner.deleted, winner.value = by, True, slice_of(NULL, 0)
     loser.deleted = False
     buffer_init(&left)
@@ -216,9 +202,9 @@ cdef int clear_kinds(
             continue
         begin = notes.ends[kind - 1]
         loser.value = slice_of(notes.standing.data + begin, notes.ends[kind] - begin)
-        status = keys.sweep_kinds(1 << kind, seen, NULL)
+        status = sweep_kinds(keys, 1 << kind, seen, NULL)
         if status >= 0:
-            status = keys.content(kind, CONTENT_BYTES_MAX, &left)
+            status = kind_content(keys, kind, CONTENT_BYTES_MAX, &left)
         # What was written since the deadline was moved stays, and may be all that there was.
         if status >= 0 and notes.counts[kind] and (
             head_count(&keys.head, kind) < notes.counts[kind] or not slice_equal(loser.value, buffer_slice(&left))

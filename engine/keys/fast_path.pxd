@@ -6,11 +6,11 @@ bytes (tests/engine/keys/test_fast_path.py); whatever else a key holds takes the
 Thread safety: needs the lock. Nothing here reads a file, so that the GIL may be held meanwhile.
 """
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport DigestKey
-from everwrite.keys.datatypes cimport TypedKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.memtable cimport Entry
 from everwrite.util.coding cimport Slice
 
@@ -27,18 +27,12 @@ cdef struct Plain:
     uint64_t anew                # the timestamp under which they began anew with a floor of 0; 0: they didn't
 
 
-cdef class QuickKeyspace(TypedKeyspace):
-    # `key_hash` is what `prefetch` answered; 0: unknown. All of them answer WOULD_BLOCK for keys that
-    # aren't plain or can't be told without reading a file: take the operation of the same name then.
-    cdef int get_quick(self, Slice key, uint64_t key_hash, Slice* value) noexcept nogil      # as op_get
-    cdef int set_quick(self, Slice key, uint64_t key_hash, Slice value) noexcept nogil       # 1
-    cdef int delete_quick(self, Slice key, uint64_t key_hash) noexcept nogil                 # 1, or 0 no such key
-    # An increment that would overflow is left to op_increment, too.
-    cdef int increment_quick(self, Slice key, int64_t amount, int64_t* result) noexcept nogil
-
-    cdef int _get_short(self, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil
-    cdef int _find_plain(self, Plain* plain, uint8_t* room, Slice key, uint64_t key_hash) noexcept nogil
-    cdef int _write_register(self, Plain* plain, Slice value, bint tombstone) noexcept nogil
-    # What delta_begin, a part, merge and log_change come to: 1 or an error.
-    cdef int _write_plain(self, Plain* plain, Dot dot, Slice head, Slice part, Slice value, bint live) noexcept nogil
-    cdef void _replace_item(self, const Plain* plain, Dot dot, Slice head) noexcept nogil
+# `key_hash` is what `prefetch` answered; 0: unknown. All of them answer WOULD_BLOCK for keys that
+# aren't plain or can't be told without reading a file: take the operation of the same name then.
+cdef int get_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice* value) noexcept nogil  # as op_get
+cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil  # 1
+cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil  # 1, or 0 no such key
+# An increment that would overflow is left to op_increment, too.
+cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil
+# As `get_quick`; unless `cached_only`, it may read a file.
+cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil

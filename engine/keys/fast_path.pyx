@@ -9,23 +9,12 @@ from everwrite.crdt.digest cimport (
     DigestKey, counter_item, digest_key, leaf_of, leaf_prefetch, leaf_replace, no_sum, register_item,
 )
 from everwrite.crdt.state cimport (
-    ANEW_COUNTER_BYTES,
-    KIND_MULTI,
-    PLAIN_BYTES,
-    PLAIN_COUNTER,
-    PLAIN_COUNTER_BYTES,
-    PLAIN_REGISTER,
-    PLAIN_TOMBSTONE,
-    SPACE_USER,
-    Sum,
-    head_count,
-    head_decode,
-    head_expired,
-    head_is_plain,
-    head_plain_value,
+    ANEW_COUNTER_BYTES, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER, PLAIN_TOMBSTONE,
+    SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
 )
-from everwrite.keys.datatypes cimport TypedKeyspace
-from everwrite.keys.keyspace cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
+from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
+from everwrite.keys.deltas cimport begins_anew_in
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, load_u64, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
@@ -61,267 +50,248 @@ cdef inline uint8_t* _put_dot(uint8_t* at, Dot dot) noexcept nogil:
     return at + 16
 
 
-cdef class QuickKeyspace(TypedKeyspace):
-    """A keyspace that takes the quick way where it can."""
+cdef int get_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice* value) noexcept nogil:
+    return get_short(keys, key, key_hash, True, value)
 
-    cdef int get_quick(self, Slice key, uint64_t key_hash, Slice* value) noexcept nogil:
-        return self._get_short(key, key_hash, True, value)
 
-    cdef int _get_short(self, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil:
-        cdef uint8_t room[SHORT_KEY + 1]
-        cdef Slice name = slice_of(room, key.size + 1)
-        cdef Slice stored
-        cdef Entry* e
-        cdef int found
-        if self.failed:
-            return Status.ERR_FAILED
-        if key.size > SHORT_KEY:
-            return Status.WOULD_BLOCK
-        room[0] = <uint8_t>SPACE_USER
-        memcpy(&room[1], key.data, key.size)
-        self.lsm.set_cached_only(cached_only)
-        found = self.lsm.find(
-            name, key_hash if key_hash else hash64(name, self.lsm.seed), 0, &e, &self.pin, &stored
-        )
-        self.lsm.set_cached_only(False)
-        if found <= 0:
-            return found
-        if head_is_plain(stored):
-            value[0] = head_plain_value(stored)
-            return 1
-        if head_decode(&self.head, stored) != Status.OK:
-            return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
-        if self.head.has_expiry and head_expired(&self.head, self.clock.now_ms()):
-            return 0
-        if self.has_policies and head_count(&self.head, KIND_MULTI):
-            return Status.WOULD_BLOCK
-        found = self.show_string(&self.head, value)
-        return fault_key(found, key) if found < 0 else found
+cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil:
+    cdef uint8_t room[SHORT_KEY + 1]
+    cdef Slice name = slice_of(room, key.size + 1)
+    cdef Slice stored
+    cdef Entry* e
+    cdef int found
+    if keys.errors.failed:
+        return Status.ERR_FAILED
+    if key.size > SHORT_KEY:
+        return Status.WOULD_BLOCK
+    room[0] = <uint8_t>SPACE_USER
+    memcpy(&room[1], key.data, key.size)
+    keys.lsm.set_cached_only(cached_only)
+    found = keys.lsm.find(
+        name, key_hash if key_hash else hash64(name, keys.lsm.seed), 0, &e, &keys.pin, &stored
+    )
+    keys.lsm.set_cached_only(False)
+    if found <= 0:
+        return found
+    if head_is_plain(stored):
+        value[0] = head_plain_value(stored)
+        return 1
+    if head_decode(&keys.head, stored) != Status.OK:
+        return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+    if keys.head.has_expiry and head_expired(&keys.head, keys.clock.now_ms()):
+        return 0
+    if keys.has_policies and head_count(&keys.head, KIND_MULTI):
+        return Status.WOULD_BLOCK
+    found = keys.show_string(&keys.head, value)
+    return fault_key(found, key) if found < 0 else found
 
-    cdef int _find_plain(self, Plain* plain, uint8_t* room, Slice key, uint64_t key_hash) noexcept nogil:
-        """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, this store's, in memory, and to be written."""
-        cdef Slice stored
-        cdef int found
-        if self.failed or self.refused or key.size > SHORT_KEY:
+
+cdef int _find_plain(Keyspace keys, Plain* plain, uint8_t* room, Slice key, uint64_t key_hash) noexcept nogil:
+    """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, this store's, in memory, and to be written."""
+    cdef Slice stored
+    cdef int found
+    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY:
+        return Status.WOULD_BLOCK
+    room[0] = <uint8_t>SPACE_USER
+    memcpy(&room[1], key.data, key.size)
+    plain.name = slice_of(room, key.size + 1)
+    plain.key_hash = key_hash if key_hash else hash64(plain.name, keys.lsm.seed)
+    plain.place = digest_key(plain.name)
+    leaf_prefetch(keys.leaves, plain.place)
+    memtable_prefetch_room(keys.lsm.active, plain.key_hash)
+    keys.lsm.set_cached_only(True)
+    keys.lsm.set_overwriting(True)
+    found = keys.lsm.find(plain.name, plain.key_hash, plain.place.first, &plain.entry, &keys.pin, &stored)
+    keys.lsm.set_overwriting(False)
+    keys.lsm.set_cached_only(False)
+    plain.form = 0
+    plain.dot.origin = 0
+    plain.dot.timestamp = 0
+    plain.total = 0
+    plain.anew = 0
+    if found <= 0:
+        return 1 if found == 0 else Status.WOULD_BLOCK
+    if stored.size < PLAIN_BYTES:
+        return Status.WOULD_BLOCK
+    plain.form = stored.data[0]
+    if plain.form == PLAIN_COUNTER:
+        # One row that has nothing but a counter, as of its context, and perhaps the floor that it began anew with.
+        if (
+            stored.size < PLAIN_COUNTER_BYTES
+            or stored.data[1] != 1
+            or memcmp(stored.data + 11, stored.data + 19, 8) != 0
+        ):
             return Status.WOULD_BLOCK
-        room[0] = <uint8_t>SPACE_USER
-        memcpy(&room[1], key.data, key.size)
-        plain.name = slice_of(room, key.size + 1)
-        plain.key_hash = key_hash if key_hash else hash64(plain.name, self.lsm.seed)
-        plain.place = digest_key(plain.name)
-        leaf_prefetch(self.leaves, plain.place)
-        memtable_prefetch_room(self.lsm.active, plain.key_hash)
-        self.lsm.set_cached_only(True)
-        self.lsm.set_overwriting(True)
-        found = self.lsm.find(plain.name, plain.key_hash, plain.place.first, &plain.entry, &self.pin, &stored)
-        self.lsm.set_overwriting(False)
-        self.lsm.set_cached_only(False)
-        plain.form = 0
-        plain.dot.origin = 0
-        plain.dot.timestamp = 0
-        plain.total = 0
-        plain.anew = 0
-        if found <= 0:
-            return 1 if found == 0 else Status.WOULD_BLOCK
-        if stored.size < PLAIN_BYTES:
-            return Status.WOULD_BLOCK
-        plain.form = stored.data[0]
-        if plain.form == PLAIN_COUNTER:
-            # One row that has nothing but a counter, as of its context, and perhaps the floor that it began anew with.
-            if (
-                stored.size < PLAIN_COUNTER_BYTES
-                or stored.data[1] != 1
-                or memcmp(stored.data + 11, stored.data + 19, 8) != 0
-            ):
+        if stored.size == ANEW_COUNTER_BYTES and stored.data[10] == 3 and load_u64(stored.data + 43) == 0:
+            plain.anew = load_u64(stored.data + 35)
+            if plain.anew >= load_u64(stored.data + 19):
                 return Status.WOULD_BLOCK
-            if stored.size == ANEW_COUNTER_BYTES and stored.data[10] == 3 and load_u64(stored.data + 43) == 0:
-                plain.anew = load_u64(stored.data + 35)
-                if plain.anew >= load_u64(stored.data + 19):
-                    return Status.WOULD_BLOCK
-            elif stored.size != PLAIN_COUNTER_BYTES or stored.data[10] != 1:
-                return Status.WOULD_BLOCK
-            plain.dot.origin = load_u64(stored.data + 2)
-            plain.dot.timestamp = load_u64(stored.data + 19)
-            plain.total = <int64_t>load_u64(stored.data + 27)
-        elif plain.form == PLAIN_REGISTER or plain.form == PLAIN_TOMBSTONE:
-            plain.dot.origin = load_u64(stored.data + 1)
-            plain.dot.timestamp = load_u64(stored.data + 9)
-        else:
+        elif stored.size != PLAIN_COUNTER_BYTES or stored.data[10] != 1:
             return Status.WOULD_BLOCK
-        return 1 if plain.dot.origin == self.own_origin else Status.WOULD_BLOCK
+        plain.dot.origin = load_u64(stored.data + 2)
+        plain.dot.timestamp = load_u64(stored.data + 19)
+        plain.total = <int64_t>load_u64(stored.data + 27)
+    elif plain.form == PLAIN_REGISTER or plain.form == PLAIN_TOMBSTONE:
+        plain.dot.origin = load_u64(stored.data + 1)
+        plain.dot.timestamp = load_u64(stored.data + 9)
+    else:
+        return Status.WOULD_BLOCK
+    return 1 if plain.dot.origin == keys.own_origin else Status.WOULD_BLOCK
 
-    cdef int set_quick(self, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
-        cdef uint8_t room[SHORT_KEY + 1]
-        cdef Plain plain
-        cdef int status = Status.WOULD_BLOCK
-        cdef size_t i
-        if value.size <= SHORT_VALUE and not self.keeps_siblings(key):
-            # It arrives while the key is looked for.
-            for i in range(0, min(value.size, <size_t>AWAITED), 64):
-                prefetch_line(value.data + i)
-            status = self._find_plain(&plain, room, key, key_hash)
-        if status != 1 or plain.form == PLAIN_COUNTER:
-            return Status.WOULD_BLOCK
-        return self._write_register(&plain, value, False)
 
-    cdef int delete_quick(self, Slice key, uint64_t key_hash) noexcept nogil:
-        cdef uint8_t room[SHORT_KEY + 1]
-        cdef Plain plain
-        if self._find_plain(&plain, room, key, key_hash) != 1 or plain.form == PLAIN_COUNTER:
-            return Status.WOULD_BLOCK
-        return self._write_register(&plain, slice_of(NULL, 0), True) if plain.form == PLAIN_REGISTER else 0
+cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
+    cdef uint8_t room[SHORT_KEY + 1]
+    cdef Plain plain
+    cdef int status = Status.WOULD_BLOCK
+    cdef size_t i
+    if value.size <= SHORT_VALUE and not keys.keeps_siblings(key):
+        # It arrives while the key is looked for.
+        for i in range(0, min(value.size, <size_t>AWAITED), 64):
+            prefetch_line(value.data + i)
+        status = _find_plain(keys, &plain, room, key, key_hash)
+    if status != 1 or plain.form == PLAIN_COUNTER:
+        return Status.WOULD_BLOCK
+    return _write_register(keys, &plain, value, False)
 
-    cdef int increment_quick(self, Slice key, int64_t amount, int64_t* result) noexcept nogil:
-        cdef uint8_t room[SHORT_KEY + 1]
-        cdef uint8_t head[ANEW_COUNTER_BYTES]
-        cdef uint8_t part[COUNTER_PART + ANEW_PART]
-        cdef size_t head_size = PLAIN_COUNTER_BYTES
-        cdef size_t part_size = COUNTER_PART
-        cdef Plain plain
-        cdef Dot dot
-        if self._find_plain(&plain, room, key, 0) != 1 or (plain.form != PLAIN_COUNTER and plain.form != 0):
-            return Status.WOULD_BLOCK
-        if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
-            return Status.WOULD_BLOCK
-        result[0] = plain.total + amount
-        dot.origin = self.own_origin
-        if plain.form == 0 and self.begins_anew_in(leaf_of(plain.place)):
-            # As `delta_begin_total`.
-            self.clock.tick()
-            part_size += ANEW_PART
-        dot.timestamp = self.clock.tick()
-        if part_size > COUNTER_PART:
-            plain.anew = dot.timestamp - 1
-            part[COUNTER_PART] = <uint8_t>PART_FLOORS
-            part[COUNTER_PART + 1] = 1
-            store_u64(&part[COUNTER_PART + 2], dot.origin)
-            store_u64(&part[COUNTER_PART + 10], plain.anew)
-            store_u64(&part[COUNTER_PART + 18], 0)
-        head[0] = <uint8_t>PLAIN_COUNTER
-        head[1] = 1
-        store_u64(&head[2], dot.origin)
-        head[10] = 3 if plain.anew else 1
-        store_u64(&head[11], dot.timestamp)
-        store_u64(&head[19], dot.timestamp)
-        store_u64(&head[27], <uint64_t>result[0])
-        if plain.anew:
-            store_u64(&head[35], plain.anew)
-            store_u64(&head[43], 0)
-            head_size = ANEW_COUNTER_BYTES
-        part[0] = <uint8_t>PART_COUNTER
-        store_u64(&part[1], <uint64_t>result[0])
-        return self._write_plain(
-            &plain, dot, slice_of(head, head_size), slice_of(part, part_size), slice_of(NULL, 0), True
-        )
 
-    cdef int _write_register(self, Plain* plain, Slice value, bint tombstone) noexcept nogil:
-        cdef uint8_t head[PLAIN_BYTES + SHORT_VALUE]
-        cdef uint8_t part[REGISTER_HEAD + 3]
-        cdef Dot dot
-        dot.origin = self.own_origin
-        dot.timestamp = self.clock.tick()
-        head[0] = <uint8_t>(PLAIN_TOMBSTONE if tombstone else PLAIN_REGISTER)
-        _put_dot(&head[1], dot)
-        if value.size:
-            memcpy(&head[<size_t>PLAIN_BYTES], value.data, value.size)
-        part[0] = <uint8_t>PART_REGISTER
-        part[1] = <uint8_t>(REGISTER_TOMBSTONE if tombstone else 0)
-        _put_varint(_put_dot(&part[2], plain.dot), value.size)
-        return self._write_plain(
-            plain,
-            dot,
-            slice_of(head, PLAIN_BYTES + value.size),
-            slice_of(part, REGISTER_HEAD + _varint_size(value.size)),
-            value,
-            not tombstone,
-        )
+cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:
+    cdef uint8_t room[SHORT_KEY + 1]
+    cdef Plain plain
+    if _find_plain(keys, &plain, room, key, key_hash) != 1 or plain.form == PLAIN_COUNTER:
+        return Status.WOULD_BLOCK
+    return _write_register(keys, &plain, slice_of(NULL, 0), True) if plain.form == PLAIN_REGISTER else 0
 
-    cdef int _write_plain(self, Plain* plain, Dot dot, Slice head, Slice part, Slice value, bint live) noexcept nogil:
-        cdef Buffer* group = &self.group
-        cdef size_t size = CHANGE_HEAD + _varint_size(plain.name.size) + plain.name.size + part.size + value.size
-        cdef bint live_before = plain.form != 0 and plain.form != PLAIN_TOMBSTONE
-        cdef uint8_t* at
-        cdef int status
-        # What other stores could not take in one batch must not get into the log.
-        if group.size + self.borrowed_bytes + size > GROUP_BYTES_LIMIT:
-            return fault_key(Status.ERR_TOO_LARGE, plain.name)
-        # What can fail comes first.
-        if buffer_reserve(group, size + 8) < 0:
-            return Status.ERR_MEMORY
-        status = self.reserve(size)
-        if status < 0:
-            return status
-        status = memtable_put_at(self.lsm.active, plain.entry, plain.key_hash, plain.name, head)
-        if status < 0:
-            return status
-        self.lsm.bytes_put += plain.name.size + head.size
-        # The group: the frame's kind, then the length and the bytes of each change.
-        at = group.data + group.size
-        if group.size == 0:
-            at[0] = <uint8_t>FRAME_CHANGES
-            at += 1
-        at = _put_varint(at, size)
-        at[0] = 0
-        at = _put_dot(at + 1, dot)
-        store_u64(at, plain.dot.timestamp)
-        at = _put_varint(at + 8, plain.name.size)
-        memcpy(at, plain.name.data, plain.name.size)
-        at += plain.name.size
-        memcpy(at, part.data, part.size)
-        at += part.size
-        # memcpy takes no NULL, not even for no bytes.
-        if value.size:
-            memcpy(at, value.data, value.size)
-        group.size = at + value.size - group.data
 
-        self._replace_item(plain, dot, head)
-        self.live_keys += <uint64_t>live - <uint64_t>live_before
-        self.user_change_count += 1
-        self.local_changes += 1
-        if vector_raise(&self.applied, dot.origin, dot.timestamp) < 0:
-            return self._fail(Status.ERR_MEMORY)
-        if not self.grouping:
-            status = self.log_group()
-        return status if status < 0 else 1
+cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
+    cdef uint8_t room[SHORT_KEY + 1]
+    cdef uint8_t head[ANEW_COUNTER_BYTES]
+    cdef uint8_t part[COUNTER_PART + ANEW_PART]
+    cdef size_t head_size = PLAIN_COUNTER_BYTES
+    cdef size_t part_size = COUNTER_PART
+    cdef Plain plain
+    cdef Dot dot
+    if _find_plain(keys, &plain, room, key, 0) != 1 or (plain.form != PLAIN_COUNTER and plain.form != 0):
+        return Status.WOULD_BLOCK
+    if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
+        return Status.WOULD_BLOCK
+    result[0] = plain.total + amount
+    dot.origin = keys.own_origin
+    if plain.form == 0 and begins_anew_in(keys, leaf_of(plain.place)):
+        # As `delta_begin_total`.
+        keys.clock.tick()
+        part_size += ANEW_PART
+    dot.timestamp = keys.clock.tick()
+    if part_size > COUNTER_PART:
+        plain.anew = dot.timestamp - 1
+        part[COUNTER_PART] = <uint8_t>PART_FLOORS
+        part[COUNTER_PART + 1] = 1
+        store_u64(&part[COUNTER_PART + 2], dot.origin)
+        store_u64(&part[COUNTER_PART + 10], plain.anew)
+        store_u64(&part[COUNTER_PART + 18], 0)
+    head[0] = <uint8_t>PLAIN_COUNTER
+    head[1] = 1
+    store_u64(&head[2], dot.origin)
+    head[10] = 3 if plain.anew else 1
+    store_u64(&head[11], dot.timestamp)
+    store_u64(&head[19], dot.timestamp)
+    store_u64(&head[27], <uint64_t>result[0])
+    if plain.anew:
+        store_u64(&head[35], plain.anew)
+        store_u64(&head[43], 0)
+        head_size = ANEW_COUNTER_BYTES
+    part[0] = <uint8_t>PART_COUNTER
+    store_u64(&part[1], <uint64_t>result[0])
+    return _write_plain(
+        keys, &plain, dot, slice_of(head, head_size), slice_of(part, part_size), slice_of(NULL, 0), True
+    )
 
-    cdef void _replace_item(self, const Plain* plain, Dot dot, Slice head) noexcept nogil:
-        """The key's part of the digest: out with what it was, in with what it is."""
-        cdef DigestKey place = plain.place
-        cdef Sum before = no_sum()
-        cdef Sum after = no_sum()
-        if plain.form == PLAIN_REGISTER:
-            before = register_item(plain.dot, place)
-        elif plain.form == PLAIN_COUNTER:
-            before = counter_item(plain.dot, <uint64_t>plain.total, place)
-        if head.data[0] == PLAIN_REGISTER:
-            after = register_item(dot, place)
-        elif head.data[0] == PLAIN_COUNTER:
-            after = counter_item(dot, load_u64(head.data + 27), place)
-        leaf_replace(self.leaves, place, before, after)
 
-    # ---- the operations of everybody ----
+cdef int _write_register(Keyspace keys, Plain* plain, Slice value, bint tombstone) noexcept nogil:
+    cdef uint8_t head[PLAIN_BYTES + SHORT_VALUE]
+    cdef uint8_t part[REGISTER_HEAD + 3]
+    cdef Dot dot
+    dot.origin = keys.own_origin
+    dot.timestamp = keys.clock.tick()
+    head[0] = <uint8_t>(PLAIN_TOMBSTONE if tombstone else PLAIN_REGISTER)
+    _put_dot(&head[1], dot)
+    if value.size:
+        memcpy(&head[<size_t>PLAIN_BYTES], value.data, value.size)
+    part[0] = <uint8_t>PART_REGISTER
+    part[1] = <uint8_t>(REGISTER_TOMBSTONE if tombstone else 0)
+    _put_varint(_put_dot(&part[2], plain.dot), value.size)
+    return _write_plain(
+        keys, plain,
+        dot,
+        slice_of(head, PLAIN_BYTES + value.size),
+        slice_of(part, REGISTER_HEAD + _varint_size(value.size)),
+        value,
+        not tombstone,
+    )
 
-    cdef int op_get(self, Slice key, Slice* value) noexcept nogil:
-        # Here a file may be read. Only a long key is left to the general way.
-        cdef int status = self._get_short(key, 0, False, value)
-        return status if status != Status.WOULD_BLOCK else TypedKeyspace.op_get(self, key, value)
 
-    cdef int op_set(
-        self, Slice key, Slice value, int flags, int64_t deadline_ms, Slice* old, bint* found
-    ) noexcept nogil:
-        cdef int status = Status.WOULD_BLOCK
-        if flags == 0 and deadline_ms == 0:
-            status = self.set_quick(key, 0, value)
-        if status != Status.WOULD_BLOCK:
-            return status
-        return TypedKeyspace.op_set(self, key, value, flags, deadline_ms, old, found)
+# What delta_begin, a part, merge_change and add_change come to: 1 or an error.
+cdef int _write_plain(
+    Keyspace keys, Plain* plain, Dot dot, Slice head, Slice part, Slice value, bint live
+) noexcept nogil:
+    cdef Buffer* group = &keys.log.group
+    cdef size_t size = CHANGE_HEAD + _varint_size(plain.name.size) + plain.name.size + part.size + value.size
+    cdef bint live_before = plain.form != 0 and plain.form != PLAIN_TOMBSTONE
+    cdef uint8_t* at
+    cdef int status
+    # What other stores could not take in one batch must not get into the log.
+    if group.size + keys.log.borrowed_bytes + size > GROUP_BYTES_LIMIT:
+        return fault_key(Status.ERR_TOO_LARGE, plain.name)
+    # What can fail comes first.
+    if buffer_reserve(group, size + 8) < 0:
+        return Status.ERR_MEMORY
+    status = keys.log.reserve(size)
+    if status < 0:
+        return status
+    status = memtable_put_at(keys.lsm.active, plain.entry, plain.key_hash, plain.name, head)
+    if status < 0:
+        return status
+    keys.lsm.bytes_put += plain.name.size + head.size
+    # The group: the frame's kind, then the length and the bytes of each change.
+    at = group.data + group.size
+    if group.size == 0:
+        at[0] = <uint8_t>FRAME_CHANGES
+        at += 1
+    at = _put_varint(at, size)
+    at[0] = 0
+    at = _put_dot(at + 1, dot)
+    store_u64(at, plain.dot.timestamp)
+    at = _put_varint(at + 8, plain.name.size)
+    memcpy(at, plain.name.data, plain.name.size)
+    at += plain.name.size
+    memcpy(at, part.data, part.size)
+    at += part.size
+    # memcpy takes no NULL, not even for no bytes.
+    if value.size:
+        memcpy(at, value.data, value.size)
+    group.size = at + value.size - group.data
 
-    cdef int op_delete(self, Slice key) noexcept nogil:
-        cdef int status = self.delete_quick(key, 0)
-        return status if status != Status.WOULD_BLOCK else TypedKeyspace.op_delete(self, key)
+    _replace_item(keys, plain, dot, head)
+    keys.live_keys += <uint64_t>live - <uint64_t>live_before
+    keys.user_change_count += 1
+    keys.local_changes += 1
+    if vector_raise(&keys.applied, dot.origin, dot.timestamp) < 0:
+        return keys.errors.fail(Status.ERR_MEMORY)
+    if not keys.log.grouping:
+        status = keys.log.append_group()
+    return status if status < 0 else 1
 
-    cdef int op_increment(self, Slice key, int64_t amount, int64_t* result) noexcept nogil:
-        cdef int status = self.increment_quick(key, amount, result)
-        if status != Status.WOULD_BLOCK:
-            return status if status < 0 else Status.OK
-        return TypedKeyspace.op_increment(self, key, amount, result)
+
+cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head) noexcept nogil:
+    """The key's part of the digest: out with what it was, in with what it is."""
+    cdef DigestKey place = plain.place
+    cdef Sum before = no_sum()
+    cdef Sum after = no_sum()
+    if plain.form == PLAIN_REGISTER:
+        before = register_item(plain.dot, place)
+    elif plain.form == PLAIN_COUNTER:
+        before = counter_item(plain.dot, <uint64_t>plain.total, place)
+    if head.data[0] == PLAIN_REGISTER:
+        after = register_item(dot, place)
+    elif head.data[0] == PLAIN_COUNTER:
+        after = counter_item(dot, load_u64(head.data + 27), place)
+    leaf_replace(keys.leaves, place, before, after)

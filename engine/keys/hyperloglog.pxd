@@ -5,11 +5,11 @@ A register only grows; an element's view is the maximum over its dots, register 
 a write's value includes what it observed. docs/formats/state.md has the bytes and the hash.
 """
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t
 
-from everwrite.crdt.state cimport Element
-from everwrite.keys.fast_path cimport QuickKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
+
 
 cdef enum:
     SKETCH_BITS = 14
@@ -26,14 +26,15 @@ cdef void sketch_raise(uint8_t* group, const uint8_t* packed) noexcept nogil    
 cdef int64_t sketch_count(const uint8_t* registers) noexcept nogil                 # all of them
 
 
-cdef class HyperLogLogKeyspace(QuickKeyspace):
+cdef class Sketches:
+    cdef Keyspace keys
     # Registers of the operation under way; all zero between operations.
     cdef uint8_t registers[16384]
 
-    cdef int op_sketch_add(self, Slice key, const Slice* items, size_t count, bint* grew) noexcept nogil
+    cdef int add(self, Slice key, const Slice* items, size_t count, bint* grew) noexcept nogil
     # Of all keys together.
-    cdef int op_sketch_count(self, const Slice* keys, size_t count, int64_t* items) noexcept nogil
-    cdef int op_sketch_merge(self, Slice key, const Slice* sources, size_t count, bint* grew) noexcept nogil
+    cdef int count(self, const Slice* names, size_t count, int64_t* items) noexcept nogil
+    cdef int merge(self, Slice key, const Slice* sources, size_t count, bint* grew) noexcept nogil
     cdef int _collect(self, Slice key) noexcept nogil
     cdef int _write_sketch(self, Slice key, bint* grew) noexcept nogil
     cdef bint _grows(self, int group) noexcept nogil

@@ -6,11 +6,13 @@ from libc.string cimport memcmp, memset
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.state cimport REGISTERS_BYTES, Kind, element_decode
-from everwrite.keys.fast_path cimport QuickKeyspace
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, fault_corrupt
+
 
 cdef extern from *:
     """
@@ -118,8 +120,11 @@ cdef int64_t sketch_count(const uint8_t* registers) noexcept nogil:
     return llround(z) if z < 9.2e18 else <int64_t>9200000000000000000
 
 
-cdef class HyperLogLogKeyspace(QuickKeyspace):
-    """HyperLogLog operations on keys."""
+cdef class Sketches:
+    """HyperLogLog operations on a keyspace."""
+
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
 
     cdef void _forget(self) noexcept nogil:
         memset(self.registers, 0, sizeof(self.registers))
@@ -131,9 +136,9 @@ cdef class HyperLogLogKeyspace(QuickKeyspace):
         cdef bint grows = False
         cdef size_t i
         memset(shown, 0, sizeof(shown))
-        if not self.expired:
-            for i in range(self.element.size):
-                sketch_raise(shown, self.element.dots[i].value.data)
+        if not self.keys.expired:
+            for i in range(self.keys.element.size):
+                sketch_raise(shown, self.keys.element.dots[i].value.data)
         for i in range(SKETCH_GROUP):
             if mine[i] > shown[i]:
                 grows = True
@@ -148,7 +153,7 @@ cdef class HyperLogLogKeyspace(QuickKeyspace):
         cdef uint8_t zero[SKETCH_GROUP]
         cdef uint8_t name
         cdef int group
-        cdef int status = self.begin_as(key, Kind.KIND_HYPERLOGLOG)
+        cdef int status = self.keys.begin_as(key, Kind.KIND_HYPERLOGLOG)
         grew[0] = False
         memset(zero, 0, sizeof(zero))
         memset(grows, 0, sizeof(grows))
@@ -157,53 +162,54 @@ cdef class HyperLogLogKeyspace(QuickKeyspace):
                 return status
             name = <uint8_t>group
             if memcmp(zero, &self.registers[group * SKETCH_GROUP], SKETCH_GROUP) != 0:
-                status = self.load_element(Kind.KIND_HYPERLOGLOG, slice_of(&name, 1))
+                status = self.keys.load_element(Kind.KIND_HYPERLOGLOG, slice_of(&name, 1))
                 if status >= 0:
                     grows[group] = self._grows(group)
                     grew[0] |= grows[group]
         if status < 0 or not grew[0]:
             return status
-        status = self.delta_begin()
+        status = delta_begin(self.keys)
         if status == Status.OK:
-            status = self._put_removals(Kind.KIND_HYPERLOGLOG)
+            status = put_removals(self.keys, Kind.KIND_HYPERLOGLOG)
         for group in range(SKETCH_GROUPS):
             if status < 0:
                 return status
             if not grows[group]:
                 continue
             name = <uint8_t>group
-            status = self.load_element(Kind.KIND_HYPERLOGLOG, slice_of(&name, 1))
+            status = self.keys.load_element(Kind.KIND_HYPERLOGLOG, slice_of(&name, 1))
             if status >= 0:
                 sketch_pack(&self.registers[group * SKETCH_GROUP], packed)
-                status = self._put_element(
-                    Kind.KIND_HYPERLOGLOG, slice_of(&name, 1), ELEMENT_WRITE, slice_of(packed, sizeof(packed)), 0, True
+                status = put_element(
+                    self.keys, Kind.KIND_HYPERLOGLOG, slice_of(&name, 1), ELEMENT_WRITE,
+                    slice_of(packed, sizeof(packed)), 0, True
                 )
-        return status if status < 0 else self.delta_end()
+        return status if status < 0 else delta_end(self.keys)
 
     cdef int _collect(self, Slice key) noexcept nogil:
         """Raise `self.registers` to those of a key."""
         cdef Walk walk
         cdef Slice name
         cdef size_t i
-        cdef int status = self.begin_as(key, Kind.KIND_HYPERLOGLOG)
+        cdef int status = self.keys.begin_as(key, Kind.KIND_HYPERLOGLOG)
         if status <= 0:
             return status
-        status = self.walk_elements(Kind.KIND_HYPERLOGLOG, &walk)
+        status = self.keys.walk_elements(Kind.KIND_HYPERLOGLOG, &walk)
         while status >= 0:
-            status = walk_next(&walk, self.lsm, &name)
+            status = walk_next(&walk, self.keys.lsm, &name)
             if status <= 0:
                 break
             # A name that no writer of ours makes says nothing about any register.
             if name.size == 1:
-                if element_decode(&self.element, self.lsm.value(walk.it)) < 0:
+                if element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
                     status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
                     break
-                for i in range(self.element.size):
-                    sketch_raise(&self.registers[name.data[0] * SKETCH_GROUP], self.element.dots[i].value.data)
-        walk_free(&walk, self.lsm)
+                for i in range(self.keys.element.size):
+                    sketch_raise(&self.registers[name.data[0] * SKETCH_GROUP], self.keys.element.dots[i].value.data)
+        walk_free(&walk, self.keys.lsm)
         return status if status < 0 else Status.OK
 
-    cdef int op_sketch_add(self, Slice key, const Slice* items, size_t count, bint* grew) noexcept nogil:
+    cdef int add(self, Slice key, const Slice* items, size_t count, bint* grew) noexcept nogil:
         cdef size_t i
         cdef int group
         cdef int status
@@ -215,19 +221,19 @@ cdef class HyperLogLogKeyspace(QuickKeyspace):
             memset(&self.registers[group * SKETCH_GROUP], 0, SKETCH_GROUP)
         return status
 
-    cdef int op_sketch_count(self, const Slice* keys, size_t count, int64_t* items) noexcept nogil:
+    cdef int count(self, const Slice* names, size_t count, int64_t* items) noexcept nogil:
         cdef size_t i
         cdef int status = Status.OK
         items[0] = 0
         for i in range(count):
             if status >= 0:
-                status = self._collect(keys[i])
+                status = self._collect(names[i])
         if status >= 0:
             items[0] = sketch_count(self.registers)
         self._forget()
         return status if status < 0 else Status.OK
 
-    cdef int op_sketch_merge(self, Slice key, const Slice* sources, size_t count, bint* grew) noexcept nogil:
+    cdef int merge(self, Slice key, const Slice* sources, size_t count, bint* grew) noexcept nogil:
         cdef size_t i
         cdef int status = Status.OK
         grew[0] = False

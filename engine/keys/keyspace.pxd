@@ -1,91 +1,117 @@
-"""Keys and their states: loading, merging a change into the state and the log.
+"""The in-memory state of a store: its tables, version vectors and digest, and the one key that is loaded.
 
-Thread safety: everything but `lock` needs the lock.
+The other modules of this package operate on it. Their `op_*` functions need the lock and no GIL, and return a negative
+`Status` on error. Slices that they return are valid until the next operation or `unlock`. One operation is one change
+with one dot, however many elements it names.
+
+Thread safety: everything but `lock` and `write_log` needs the lock.
 Invariants: the state is the join of all logged changes; `applied` is the prefix of each
 origin's updates that the state includes; a change is logged before it can leave the store.
 """
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.change cimport Change, Part
-from everwrite.crdt.clock cimport Dot, HybridClock, Vector
-from everwrite.crdt.digest cimport DigestKey
-from everwrite.crdt.join cimport Seen
+from everwrite.crdt.buckets cimport Buckets
+from everwrite.crdt.clock cimport HybridClock, Vector
 from everwrite.crdt.partitions cimport LeafSet
-from everwrite.crdt.state cimport Sum
-from everwrite.keys.conflicts cimport Notes, Written
-from everwrite.keys.elements cimport ElementStore
-from everwrite.storage.lsm cimport Pin
+from everwrite.crdt.state cimport KIND_SEQUENCE, MAX_KEY, Element, Head, Sum
+from everwrite.keys.change_log cimport ChangeLog
+from everwrite.keys.error_state cimport ErrorState
+from everwrite.storage.lsm cimport Lsm, Pin
+from everwrite.storage.undo cimport Undo
+from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Buffer, Slice
-from everwrite.util.threads cimport pthread_mutex_t
-from everwrite.wal.writer cimport WalWriter
-
-cdef enum FrameKind:
-    # The first byte of a log frame.
-    FRAME_CHANGES = 1      # varint length + change, repeated: one atomic group
-    FRAME_STATE = 2        # a full state without a dot, from a resync
-    FRAME_CLAIM = 3        # varint count + dots: after a resync, this vector is applied
-    FRAME_HORIZON = 4      # varint count + dots: from here on this vector is behind the horizon
-    FRAME_PIECE = 5        # varint number + bytes: of states that are too large for a frame; see frames.pxd
-    FRAME_GAP = 7          # varint count + dots: some updates up to these may be in no frame
-    FRAME_HOLDINGS = 8     # a Holding, bits, a set of partitions; see holdings.pxd
-    FRAME_PURGE = 9        # varint length + user's key, repeated: all that was held of them is gone
-    FRAME_JOIN = 6         # varint number of the pieces before it, then as FRAME_CHANGES: their states come first
-
-cdef enum:
-    # Updates that are logged together, encoded. Below what a batch may hold (batch.MAX_BATCH_BODY).
-    GROUP_BYTES_LIMIT = 144 << 20
-
-cdef enum:
-    # What a change needs in the log beside its bytes, at most: the frame's kind, and its length.
-    CHANGE_HEAD_BYTES = 11
-
-cdef enum:
-    # Of the length of a value that `delta` doesn't hold, where `delta` has a zero.
-    LENGTH_BYTES_MAX = 4
-
-cdef enum Merge:
-    MERGED = 0
-    DUPLICATE = 1          # the context covers it already
+from everwrite.util.status cimport Status, fault_key
+from everwrite.util.threads cimport pthread_mutex_lock, pthread_mutex_t, pthread_mutex_trylock, pthread_mutex_unlock
 
 
-cdef struct Borrowed:
-    # A part of the group that is left where it is until the group is logged.
-    size_t at              # it comes before this byte of `group`
-    Slice bytes
+cdef enum SetFlag:
+    SET_NX = 1
+    SET_XX = 2
+    SET_KEEPTTL = 4
+    SET_WANT_OLD = 8     # fill *old; WRONG_TYPE when the key holds a set or map
 
 
-cdef class Keyspace(ElementStore):
-    cdef WalWriter wal
+cdef enum Policy:
+    # What becomes of registers that are written concurrently, by the prefixes of keys.
+    POLICY_LWW = 1         # the newest write shows, alone
+    POLICY_SIBLINGS = 2    # all of them do
+    POLICY_CUSTOM = 3      # so they do, and whoever reads them makes one value of them
+
+
+cdef struct Counts:
+    # What a keyspace counts beside its entries.
+    uint64_t live_keys
+    uint64_t local_changes
+    uint64_t applied_changes
+    uint64_t user_change_count
+    uint64_t conflicts_lww
+    uint64_t conflicts_type
+    uint64_t conflicts_add_remove
+    uint64_t timestamp                 # the newest of this store's own updates
+
+
+cdef struct Notes:
+    # What joins have discarded; see conflicts.pyx.
+    Buffer taken           # one after the other
+    bint wanted            # whether anybody keeps them
+    unsigned long long left_out
+    # For the change that is being joined: whether it removes something at a deadline that was taken away or moved here,
+    # and what stood there of each kind: how many elements, and their contents, one after the other.
+    bint moved
+    unsigned long long counts[KIND_SEQUENCE + 1]
+    size_t ends[KIND_SEQUENCE + 1]
+    Buffer standing
+
+
+cdef struct OrderState:
+    # Buffers and counters of the indexes in order_index.pyx and ranks.pyx.
+    Buffer order_key
+    double score_before        # of the element that is being joined
+    Buffer rank_entry
+    Buffer span_start
+    Buffer span_end
+    Buffer span_middle
+    Buffer place_found
+    bint listed_before            # whether the element that is being joined was alive
+    bint ranks_off                # for a store that only collects what is left of another
+    bint ranks_unlogged           # a large index was made since the last freeze: no log tells of it
+    uint64_t rank_steps           # entries that were visited to find ranks and places, or to keep them
+    uint64_t ranks_made
+
+
+cdef class Keyspace:
+    cdef Lsm lsm
+    cdef ChangeLog log
+    cdef ErrorState errors
     cdef HybridClock clock
-    cdef Vector applied
     cdef uint64_t own_origin
-    cdef int failed                     # sticky Status of a failure after which nothing is served
-    cdef int refused                    # Status with which writes are refused while reads go on; 0: they aren't
-    cdef pthread_mutex_t mutex          # recursive: what runs inside an atomic group takes it again
+    cdef pthread_mutex_t* mutex         # recursive: what runs inside an atomic group takes it again
+    cdef pthread_mutex_t own_mutex
+    cdef Keyspace mutex_owner           # of a snapshot: the keyspace whose mutex it uses
 
-    cdef Pin pin
-    cdef Buffer expiry_key
-    cdef Buffer delta
-    # Of a local update that writes a large register: the value, left where it is, and where in `delta` its length
-    # stands, which is 0 there.
-    cdef Slice large
-    cdef size_t large_at
-    cdef Buffer group                   # the frame that is being put together, without what is borrowed
-    cdef Borrowed* borrowed
-    cdef size_t borrowed_count
-    cdef size_t borrowed_capacity
-    cdef size_t borrowed_bytes
-    cdef Slice* frame                   # room for the pieces of the frame: two for each that is borrowed, and one
-    cdef bint grouping
-    # Set by whoever has begun a batch while the bytes given to operations stay where they are until it ends.
-    cdef bint values_stay
-    cdef char text[32]                  # a counter as decimal text
+    # ---- what the store holds ----
 
+    cdef Vector applied
+    cdef Vector horizon                 # what every member is known to hold: part of every key's context
+    # A horizon, and by store id the newest origin known to hold all of it; under the lock. See `stability.holders`.
+    cdef tuple held_by
+    cdef Vector nothing
+    cdef LeafSet unfilled               # leaves of which this store may lack anything: there, the horizon says nothing
     # Whether some updates of `applied` were never wanted here: then a key's own context alone tells what it includes.
     cdef bint selective
     cdef LeafSet left                   # leaves that were purged at some time: totals of this origin may be forgotten
+    cdef uint64_t marked_at         # where the log was when partitions were last marked
     cdef Sum* leaves                    # of the Merkle tree over users' keys; see digest.pxd
+    cdef int64_t next_deadline          # no expiry is due before this; 0: unknown
+    cdef int64_t first_deadline         # no entry of the index of expiries is before this; 0: unknown
+    # Registers of the buckets with siblings are written as multi-value registers, and read as what both kinds hold, so
+    # that a policy may change at any time. None: this store's user knows of no policies, and the kinds are apart.
+    cdef Buckets policies
+    cdef bint has_policies
+
+    # ---- statistics ----
+
     cdef uint64_t live_keys
     cdef uint64_t local_changes
     cdef uint64_t applied_changes
@@ -93,49 +119,84 @@ cdef class Keyspace(ElementStore):
     cdef uint64_t user_change_count
     cdef uint64_t conflicts_lww
     cdef uint64_t conflicts_type
+    cdef uint64_t conflicts_add_remove
+    cdef uint64_t siblings_unseen     # writes to keys with many values that their writer hadn't seen
+
+    # ---- the loaded key ----
+
+    cdef Head head                      # of the key that `load` or `begin` named
+    cdef Buffer key                     # its entry key: space byte + key
+    cdef Pin pin
+    cdef bint expired                # the key that `begin` named is past its deadline
+    cdef bint absent                 # ... or holds nothing alive
+    cdef Element element
+    cdef Buffer element_key
+    cdef Pin element_pin
+
+    # ---- the operation in progress ----
+
+    cdef Buffer delta
+    # Of a local update that writes a large register: the value, left where it is, and where in `delta` its length
+    # stands, which is 0 there.
+    cdef Slice large
+    cdef size_t large_at
+    cdef Head theirs
+    cdef Element their_element
+    cdef Buffer creation_key            # see `elements._is_ended`
+    cdef Buffer encoded
+    cdef Buffer expiry_key
+    cdef Buffer encoded_old          # the value that SET ... GET replaced
+    cdef char text[32]                  # a counter as decimal text
     cdef Notes notes                    # of what joins have discarded
-    cdef int64_t next_deadline          # no expiry is due before this; 0: unknown
-    cdef int64_t first_deadline         # no entry of the index of expiries is before this; 0: unknown
+    cdef OrderState order
+    cdef bint atomic                   # a group is open
+    cdef Undo undo
+    cdef Counts counts
 
-    cdef void lock(self) noexcept nogil
-    cdef bint trylock(self) noexcept nogil                                 # whether it has the lock now
-    cdef void unlock(self) noexcept nogil
+    cdef inline void lock(self) noexcept nogil:
+        pthread_mutex_lock(self.mutex)
+
+    cdef inline bint trylock(self) noexcept nogil:
+        return pthread_mutex_trylock(self.mutex) == 0
+
+    cdef inline void unlock(self) noexcept nogil:
+        pthread_mutex_unlock(self.mutex)
+
+    # Write what was appended to the log file and, with `sync`, to the device.
+    cdef int write_log(self, bint sync) noexcept nogil
     cdef uint64_t last_timestamp(self) noexcept nogil
-    cdef int64_t now_ms(self) noexcept nogil
-    cdef void batch_begin(self) noexcept nogil
-    cdef int batch_end(self) noexcept nogil
 
-    cdef int load(self, int space, Slice key) noexcept nogil              # 1 an entry exists, 0 not
+    cdef int load(self, int space, Slice key) noexcept nogil  # 1 an entry exists, 0 not
     # Hints that an operation on a user's key follows soon; see Lsm.prefetch.
     cdef uint64_t prefetch(self, Slice key) noexcept nogil
     cdef void prefetch_entry(self, uint64_t key_hash) noexcept nogil
-
-    # A local update of the loaded key: delta_begin, put_* parts into `delta`, delta_end.
-    cdef int delta_begin(self) noexcept nogil
-    cdef int delta_end(self) noexcept nogil
-
+    cdef Slice loaded_key(self) noexcept nogil
+    cdef int load_element(self, int kind, Slice name) noexcept nogil  # into `element`; of the loaded key
+    cdef Slice element_name(self) noexcept nogil  # of `element_key`, borrowed
+    # A walk along the loaded key's elements of a kind. OK, or an error; walk_free is due in either case.
+    cdef int walk_elements(self, int kind, Walk* walk) noexcept nogil
+    # The loaded key's context is that of its rows and the horizon: what collection dropped counts as seen. But not in
+    # leaves that aren't filled: what isn't there may never have come.
+    cdef const Vector* background(self) noexcept nogil  # what it has beside the rows
+    cdef uint64_t key_context(self, uint64_t origin) noexcept nogil
     # Whether the loaded key's state includes this update. Unless this store is selective, the prefixes that are applied
     # count for every key.
     cdef bint includes(self, uint64_t origin, uint64_t timestamp) noexcept nogil
-    cdef int guard(self, const Change* change) noexcept nogil             # OK, ERR_GUARD, or DUPLICATE
-    cdef int _guard(self, const Change* change) noexcept nogil
-    cdef int merge(self, const Change* change) noexcept nogil
-    cdef int apply_change(self, Slice body) noexcept nogil                # load, guard, merge; no logging
-    # Before anything is merged: may updates be made, and does the log have room for a group of changes with `size`
-    # bytes more, length fields included? OK, and logging them can't fail; or the status to refuse with.
-    cdef int reserve(self, uint64_t size) noexcept nogil
-    cdef int log_change(self, Slice body) noexcept nogil
-    cdef int log_group(self) noexcept nogil
-    cdef void drop_group(self) noexcept nogil                             # unlogged
-    cdef int group_put(self, Slice bytes) noexcept nogil                  # borrowed when it is large; 0 or ERR_MEMORY
-    cdef int _log_large(self) noexcept nogil
-    cdef int put_large_register(self, Slice value) noexcept nogil
-    cdef int _logged(self, int status) noexcept nogil
+    cdef int begin(self, Slice key) noexcept nogil  # its Kind, expiry applied
+    # As op_get, of a decoded head that hasn't expired.
+    cdef int show_string(self, const Head* head, Slice* value) noexcept nogil
 
-    cdef int _merge_delta(self, const Change* change) noexcept nogil
-    cdef int _delta_element(self, const Change* change, const Part* part, const Seen* seen) noexcept nogil
-    cdef int _merge_full(self, const Change* change) noexcept nogil
-    cdef int _note_lost(self, const Written* held, const Written* came) noexcept nogil
-    cdef int _store_head(self, int kind_before, int64_t deadline_before, DigestKey place, Sum item) noexcept nogil
-    cdef int _index_expiry(self, int64_t before, int64_t after) noexcept nogil
-    cdef int _fail(self, int status) noexcept nogil
+    cdef inline bint keeps_siblings(self, Slice key) noexcept nogil:
+        return self.has_policies and self.policies.level(key) >= Policy.POLICY_SIBLINGS
+
+    cdef inline int begin_as(self, Slice key, int kind) noexcept nogil:
+        """As `begin`, but ERR_WRONG_TYPE when the key holds something else than a `kind`."""
+        cdef int held = self.begin(key)
+        return held if held <= 0 or held == kind else fault_key(Status.ERR_WRONG_TYPE, key)
+
+    cdef inline int load_as(self, Slice key, int kind, Slice name) noexcept nogil:
+        """Load an element of a key: 1, or 0 when it isn't there; ERR_WRONG_TYPE as `begin_as`."""
+        cdef int status = self.begin_as(key, kind)
+        if status <= 0:
+            return status
+        return self.load_element(kind, name) if name.size <= <size_t>MAX_KEY else 0

@@ -19,10 +19,9 @@ Thread safety: everything needs the keyspace's lock.
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.join cimport Seen
-from everwrite.keys.registers cimport RegisterKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.coding cimport Slice
 
 
 cdef enum:
@@ -51,63 +50,10 @@ cdef struct Extent:
     uint64_t elements
 
 
-cdef class RankedKeyspace(RegisterKeyspace):
-    cdef Buffer rank_entry
-    cdef Buffer span_start
-    cdef Buffer span_end
-    cdef Buffer span_middle
-    cdef Buffer place_found
-    cdef bint listed_before            # whether the element that is being joined was alive
-    cdef bint ranks_off                # for a store that only collects what is left of another
-    cdef bint ranks_unlogged           # a large index was made since the last freeze: no log tells of it
-    cdef uint64_t rank_steps           # entries that were visited to find ranks and places, or to keep them
-    cdef uint64_t ranks_made
-
-    # How many live elements of the loaded key lie before a place, be it taken or not.
-    cdef int rank_of(self, int kind, Slice place, uint64_t* rank) noexcept nogil
-    # The place of the live element with this rank, into place_found: 1, or 0 when there are no more.
-    cdef int rank_find(self, int kind, uint64_t rank) noexcept nogil
-    # A live element has come to (1) or gone from (-1) a place of the loaded key: order, head and count tell already.
-    cdef int rank_note(self, int kind, Slice place, int difference) noexcept nogil
-    cdef int rank_drop(self, int kind) noexcept nogil
-
-    cdef int _level_open(self, Level* at) noexcept nogil
-    cdef void _level_close(self, Level* at) noexcept nogil
-    # All of them: 1 standing, 0 the level ends there, negative error.
-    cdef int _level_from(self, Level* at, int kind, int level, Slice place) noexcept nogil         # first one >= place
-    cdef int _level_back_from(self, Level* at, int kind, int level, Slice place) noexcept nogil    # last one <= place
-    cdef int _level_next(self, Level* at) noexcept nogil
-    cdef int _level_previous(self, Level* at) noexcept nogil
-    cdef int _level_move(self, Level* at, bint reverse) noexcept nogil
-    cdef int _level_aim(self, Level* at, int kind, int level, Slice place) noexcept nogil
-
-    cdef int _pass_spans(self, Level* at, int kind, int level, Slice place, uint64_t* rank) noexcept nogil
-    cdef int _find_below(self, Level* at, int kind, int level, uint64_t rank) noexcept nogil
-    cdef int _find_along(self, Level* at, int kind, uint64_t rank, uint64_t count) noexcept nogil
-
-    cdef int _rank_ready(self, int kind) noexcept nogil
-    cdef int _rank_make(self, int kind) noexcept nogil
-    cdef int _rank_make_level(self, Level* at, int kind, int level, uint64_t* spans) noexcept nogil
-    cdef int _put_ranked_head(self) noexcept nogil
-
-    cdef int _note_spans(
-        self, Level* at, int kind, int levels, Slice place, int difference, uint64_t* lowest
-    ) noexcept nogil
-    cdef int _put_span(self, int kind, int level, Slice place, uint64_t count) noexcept nogil
-    cdef int _remove_span(self, int kind, int level, Slice place) noexcept nogil
-    cdef int _is_span(self, Level* at, int kind, int level, Slice place) noexcept nogil
-    cdef int _measure(
-        self, Level* at, int kind, int level, const Extent* extent, uint64_t upto, uint64_t* steps,
-        uint64_t* elements
-    ) noexcept nogil
-    cdef int _extent(self, Level* at, Buffer* first, Buffer* end, Extent* extent) noexcept nogil
-    cdef int _split(self, Level* at, int kind, Slice place) noexcept nogil
-    cdef int _split_level(self, Level* at, int kind, int level, int levels, Slice place) noexcept nogil
-    cdef int _join(self, Level* at, int kind, Slice place) noexcept nogil
-    cdef int _join_level(self, Level* at, int kind, int level, int levels, Slice place) noexcept nogil
-    cdef int _under_one(self, Level* at, int kind, int level, int levels, Slice place) noexcept nogil
-    cdef int _steps(self, Level* at, int kind, int level, const Extent* span, uint64_t* steps) noexcept nogil
-    cdef int _join_two(
-        self, Level* at, int kind, int level, const Extent* left, const Extent* right, uint64_t steps,
-        const Extent* other
-    ) noexcept nogil
+# How many live elements of the loaded key lie before a place, be it taken or not.
+cdef int rank_of(Keyspace keys, int kind, Slice place, uint64_t* rank) noexcept nogil
+# The place of the live element with this rank, into place_found: 1, or 0 when there are no more.
+cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil
+# A live element has come to (1) or gone from (-1) a place of the loaded key: order, head and count tell already.
+cdef int rank_note(Keyspace keys, int kind, Slice place, int difference) noexcept nogil
+cdef int rank_drop(Keyspace keys, int kind) noexcept nogil

@@ -1,9 +1,9 @@
-"""Iteration over elements and keys, and the removal of expired keys."""
+"""Iteration over elements and keys."""
 
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.state cimport Element, Head
-from everwrite.keys.sequences cimport SequencedKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Slice
 
@@ -24,21 +24,13 @@ cdef struct Keys:
     int64_t looks_max       # after so many `keys_next` returns 2 and a key that is gone; 0: however many there are
 
 
-cdef class ScannedKeyspace(SequencedKeyspace):
-    cdef int _expire_now(self) noexcept nogil
+# Live elements of a set or map in byte order. Returns 1 (*it is open), 0 (no such key, *it is NULL), or an error.
+cdef int elements_open(Keyspace keys, Slice key, int kind, Elements** it) noexcept nogil
+cdef int elements_open_from(Keyspace keys, Slice key, int kind, Slice start, Elements** it) noexcept nogil
+cdef int elements_next(Keyspace keys, Elements* it, Slice* name, Slice* value) noexcept nogil  # 1, 0 at the end
+cdef void elements_close(Keyspace keys, Elements* it) noexcept nogil
 
-    # Live elements of a set or map in byte order. Returns 1 (*it is open), 0 (no such key, *it is NULL), or an error.
-    cdef int elements_open(self, Slice key, int kind, Elements** it) noexcept nogil
-    cdef int elements_open_from(self, Slice key, int kind, Slice start, Elements** it) noexcept nogil
-    cdef int elements_next(self, Elements* it, Slice* name, Slice* value) noexcept nogil   # 1, 0 at the end
-    cdef void elements_close(self, Elements* it) noexcept nogil
-
-    # Live keys in byte order, from the first that is >= start. The lock is held from open to close.
-    cdef Keys* keys_open(self, Slice start) noexcept nogil                 # NULL when out of memory
-    cdef int keys_next(self, Keys* it, Slice* key, int* kind) noexcept nogil     # 1, 0 at the end, 2: see looks_max
-    cdef void keys_close(self, Keys* it) noexcept nogil
-
-    # Remove keys that are past their deadline, until these and their elements are `limit` or more. Returns how many
-    # keys were looked at, or removed with their elements if that is more.
-    cdef int op_reap(self, int limit) noexcept nogil
-    cdef bint reap_due(self) noexcept nogil
+# Live keys in byte order, from the first that is >= start. The lock is held from open to close.
+cdef Keys* keys_open(Keyspace keys, Slice start) noexcept nogil  # NULL when out of memory
+cdef int keys_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil  # 1, 0 at the end, 2: see looks_max
+cdef void keys_close(Keyspace keys, Keys* it) noexcept nogil

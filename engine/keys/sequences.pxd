@@ -4,11 +4,11 @@ An element is an item, named by its position (see positions.pxd); of several val
 one position at once the newest shows. A removed item leaves nothing behind. Items have no counter rows.
 """
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport uint64_t
 
 from everwrite.crdt.positions cimport Place
 from everwrite.crdt.state cimport Element
-from everwrite.keys.bounded_counters cimport BoundedKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -26,7 +26,8 @@ cdef struct Items:
     Element element
 
 
-cdef class SequencedKeyspace(BoundedKeyspace):
+cdef class Sequences:
+    cdef Keyspace keys
     cdef Buffer left_name
     cdef Buffer right_name
     cdef Buffer item_name
@@ -36,7 +37,7 @@ cdef class SequencedKeyspace(BoundedKeyspace):
     # Items from one end, or, with `edge`, from the position on (`beyond`: from the next one on).
     # Returns 1 (*it is open), 0 (no such key, *it is NULL), or an error.
     cdef int items_open(self, Slice key, bint reverse, const Slice* edge, bint beyond, Items** it) noexcept nogil
-    cdef int items_next(self, Items* it, Slice* position, Slice* value) noexcept nogil         # 1, 0 at the end
+    cdef int items_next(self, Items* it, Slice* position, Slice* value) noexcept nogil  # 1, 0 at the end
     cdef void items_close(self, Items* it) noexcept nogil
     # A walk that stands on the item with this index: 1, or 0 when there is none.
     cdef int items_open_at(
@@ -45,17 +46,17 @@ cdef class SequencedKeyspace(BoundedKeyspace):
 
     # Insert values, in this order, together; an index beyond the end is the end.
     # ERR_NOT_A_POSITION when a position is none.
-    cdef int op_sequence_insert(
+    cdef int insert(
         self, Slice key, int where, Slice position, uint64_t index, const Slice* values, size_t count
     ) noexcept nogil
     # The value of an item that is there: 1, or 0 when it isn't.
-    cdef int op_sequence_set(self, Slice key, Slice position, Slice value) noexcept nogil
-    cdef int op_sequence_set_at(self, Slice key, uint64_t index, bint from_end, Slice value) noexcept nogil
+    cdef int set(self, Slice key, Slice position, Slice value) noexcept nogil
+    cdef int set_at(self, Slice key, uint64_t index, bint from_end, Slice value) noexcept nogil
     # Take out an item: 1, its position in item_name and its value, or 0 when there is none.
-    cdef int op_sequence_pop(self, Slice key, uint64_t index, bint from_end, Slice* value) noexcept nogil
-    cdef int op_sequence_get(self, Slice key, Slice position, Slice* value) noexcept nogil
+    cdef int pop(self, Slice key, uint64_t index, bint from_end, Slice* value) noexcept nogil
+    cdef int get(self, Slice key, Slice position, Slice* value) noexcept nogil
     # How many items lie before a position, be it taken or not.
-    cdef int op_sequence_index(self, Slice key, Slice position, uint64_t* index) noexcept nogil
+    cdef int index(self, Slice key, Slice position, uint64_t* index) noexcept nogil
 
     cdef int _items_start(self, bint reverse, const Slice* edge, bint beyond, Items** it) noexcept nogil
     cdef int _open_at(

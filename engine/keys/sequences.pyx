@@ -6,34 +6,22 @@ from libc.stdlib cimport calloc, free
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.positions cimport place_between, place_name, position_valid
 from everwrite.crdt.state cimport (
-    KIND_SEQUENCE,
-    MAX_KEY,
-    MAX_VALUE,
-    element_decode,
-    element_free,
-    element_init,
-    element_key,
-    head_count,
+    KIND_SEQUENCE, MAX_KEY, MAX_VALUE, element_decode, element_free, element_init, element_key, head_count,
 )
-from everwrite.keys.bounded_counters cimport BoundedKeyspace
+from everwrite.keys.collections cimport op_remove_elements
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_init, walk_next
-from everwrite.util.coding cimport (
-    Buffer,
-    Slice,
-    buffer_free,
-    buffer_init,
-    buffer_slice,
-    put_bytes,
-    put_u8,
-    slice_of,
-)
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 
-cdef class SequencedKeyspace(BoundedKeyspace):
-    """Sequences on top of the other types."""
+cdef class Sequences:
+    """Sequence operations on a keyspace."""
 
-    def __cinit__(self):
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
         buffer_init(&self.left_name)
         buffer_init(&self.right_name)
         buffer_init(&self.item_name)
@@ -48,7 +36,7 @@ cdef class SequencedKeyspace(BoundedKeyspace):
     # ---- walking ----
 
     cdef int items_open(self, Slice key, bint reverse, const Slice* edge, bint beyond, Items** it) noexcept nogil:
-        cdef int status = self.begin_as(key, KIND_SEQUENCE)
+        cdef int status = self.keys.begin_as(key, KIND_SEQUENCE)
         it[0] = NULL
         if status <= 0:
             return status
@@ -57,13 +45,13 @@ cdef class SequencedKeyspace(BoundedKeyspace):
 
     cdef int _items_start(self, bint reverse, const Slice* edge, bint beyond, Items** it) noexcept nogil:
         """A walk along the loaded key's items."""
-        cdef Slice key = self.loaded_key()
+        cdef Slice key = self.keys.loaded_key()
         cdef int failed
         it[0] = <Items*>calloc(1, sizeof(Items))
         if it[0] == NULL:
             return Status.ERR_MEMORY
         element_init(&it[0].element)
-        failed = walk_init(&it[0].walk, self.lsm)
+        failed = walk_init(&it[0].walk, self.keys.lsm)
         it[0].walk.reverse = reverse
         it[0].walk.beyond_edge = beyond
         failed |= element_key(&it[0].walk.prefix, key, KIND_SEQUENCE, slice_of(NULL, 0))
@@ -78,17 +66,17 @@ cdef class SequencedKeyspace(BoundedKeyspace):
         return Status.OK
 
     cdef int items_next(self, Items* it, Slice* position, Slice* value) noexcept nogil:
-        cdef int status = walk_next(&it.walk, self.lsm, position)
+        cdef int status = walk_next(&it.walk, self.keys.lsm, position)
         if status <= 0:
             return status
-        if element_decode(&it.element, self.lsm.value(it.walk.it)) < 0 or it.element.size == 0:
+        if element_decode(&it.element, self.keys.lsm.value(it.walk.it)) < 0 or it.element.size == 0:
             return fault_corrupt(b"key state", 0, b"an item of a sequence can't be decoded")
         value[0] = it.element.dots[it.element.size - 1].value
         return 1
 
     cdef void items_close(self, Items* it) noexcept nogil:
         if it != NULL:
-            walk_free(&it.walk, self.lsm)
+            walk_free(&it.walk, self.keys.lsm)
             element_free(&it.element)
             free(it)
 
@@ -96,23 +84,23 @@ cdef class SequencedKeyspace(BoundedKeyspace):
         self, uint64_t index, bint from_end, Items** it, Slice* position, Slice* value
     ) noexcept nogil:
         """A walk that stands on the item of the loaded key with the index: 1, or 0 beyond the ends."""
-        cdef uint64_t size = head_count(&self.head, KIND_SEQUENCE)
+        cdef uint64_t size = head_count(&self.keys.head, KIND_SEQUENCE)
         cdef Slice place
         cdef int status
         it[0] = NULL
         if index >= size:
             return 0
-        status = self.rank_find(KIND_SEQUENCE, size - 1 - index if from_end else index)
+        status = rank_find(self.keys, KIND_SEQUENCE, size - 1 - index if from_end else index)
         if status <= 0:
             return status
-        place = buffer_slice(&self.place_found)
+        place = buffer_slice(&self.keys.order.place_found)
         status = self._items_start(False, &place, False, it)
         return status if status < 0 else self.items_next(it[0], position, value)
 
     cdef int items_open_at(
         self, Slice key, uint64_t index, bint from_end, Items** it, Slice* position, Slice* value
     ) noexcept nogil:
-        cdef int status = self.begin_as(key, KIND_SEQUENCE)
+        cdef int status = self.keys.begin_as(key, KIND_SEQUENCE)
         it[0] = NULL
         return status if status <= 0 else self._open_at(index, from_end, it, position, value)
 
@@ -139,10 +127,13 @@ cdef class SequencedKeyspace(BoundedKeyspace):
         self.left_name.size = 0
         self.right_name.size = 0
         if where == Where.AT_INDEX:
-            if index >= head_count(&self.head, KIND_SEQUENCE):
+            if index >= head_count(&self.keys.head, KIND_SEQUENCE):
                 return self._nearest(True, NULL, False, &self.left_name)
-            status = self.rank_find(KIND_SEQUENCE, index)
-            if status > 0 and put_bytes(&self.right_name, self.place_found.data, self.place_found.size) != 0:
+            status = rank_find(self.keys, KIND_SEQUENCE, index)
+            if (
+                status > 0
+                and put_bytes(&self.right_name, self.keys.order.place_found.data, self.keys.order.place_found.size) != 0
+            ):
                 status = Status.ERR_MEMORY
             if status > 0:
                 name = buffer_slice(&self.right_name)
@@ -154,11 +145,11 @@ cdef class SequencedKeyspace(BoundedKeyspace):
             status = self._nearest(False, &position, where == Where.AFTER_POSITION, &self.right_name)
         return status
 
-    cdef int op_sequence_insert(
+    cdef int insert(
         self, Slice key, int where, Slice position, uint64_t index, const Slice* values, size_t count
     ) noexcept nogil:
         cdef size_t i
-        cdef int kind = self.begin_as(key, KIND_SEQUENCE)
+        cdef int kind = self.keys.begin_as(key, KIND_SEQUENCE)
         cdef int status = Status.OK
         if kind < 0:
             return kind
@@ -172,12 +163,13 @@ cdef class SequencedKeyspace(BoundedKeyspace):
         if kind == KIND_SEQUENCE:
             status = self._find_gap(where, position, index)
         if status == Status.OK:
-            status = self.delta_begin()
+            status = delta_begin(self.keys)
         if status == Status.OK:
-            status = self._put_removals(KIND_SEQUENCE)
+            status = put_removals(self.keys, KIND_SEQUENCE)
         if status == Status.OK:
             status = place_between(
-                buffer_slice(&self.left_name), buffer_slice(&self.right_name), self.own_origin, self.clock.last,
+                buffer_slice(&self.left_name), buffer_slice(&self.right_name), self.keys.own_origin,
+                self.keys.clock.last,
                 &self.place,
             )
         if status == Status.ERR_DECODE:
@@ -189,31 +181,31 @@ cdef class SequencedKeyspace(BoundedKeyspace):
                 return Status.ERR_MEMORY
             if self.item_name.size > <size_t>MAX_KEY:
                 return fault_key(Status.ERR_TOO_LARGE, key)
-            if self._put_element(
-                KIND_SEQUENCE, buffer_slice(&self.item_name), ELEMENT_WRITE, values[i], 0, False
+            if put_element(
+                self.keys, KIND_SEQUENCE, buffer_slice(&self.item_name), ELEMENT_WRITE, values[i], 0, False
             ) != 0:
                 return Status.ERR_MEMORY
-        return self.delta_end()
+        return delta_end(self.keys)
 
     cdef int _load_item(self, Slice key, Slice position) noexcept nogil:
         """Load the item at a position: 1, or 0 when it isn't there."""
-        return self.load_as(key, KIND_SEQUENCE, position) if position_valid(position) else fault_key(
+        return self.keys.load_as(key, KIND_SEQUENCE, position) if position_valid(position) else fault_key(
             Status.ERR_NOT_A_POSITION, key
         )
 
     cdef int _write_item(self, Slice position, Slice value) noexcept nogil:
-        cdef int status = self.delta_begin()
+        cdef int status = delta_begin(self.keys)
         if status == Status.OK:
-            status = self._put_removals(KIND_SEQUENCE)
+            status = put_removals(self.keys, KIND_SEQUENCE)
         if status == Status.OK:
-            status = self.load_element(KIND_SEQUENCE, position)
+            status = self.keys.load_element(KIND_SEQUENCE, position)
         if status >= 0:
-            status = self._put_element(KIND_SEQUENCE, position, ELEMENT_WRITE, value, 0, True)
+            status = put_element(self.keys, KIND_SEQUENCE, position, ELEMENT_WRITE, value, 0, True)
         if status == Status.OK:
-            status = self.delta_end()
+            status = delta_end(self.keys)
         return status if status < 0 else 1
 
-    cdef int op_sequence_set(self, Slice key, Slice position, Slice value) noexcept nogil:
+    cdef int set(self, Slice key, Slice position, Slice value) noexcept nogil:
         cdef int status
         if value.size > <size_t>MAX_VALUE:
             return fault_key(Status.ERR_TOO_LARGE, key)
@@ -236,14 +228,14 @@ cdef class SequencedKeyspace(BoundedKeyspace):
         self.items_close(it)
         return status
 
-    cdef int op_sequence_set_at(self, Slice key, uint64_t index, bint from_end, Slice value) noexcept nogil:
+    cdef int set_at(self, Slice key, uint64_t index, bint from_end, Slice value) noexcept nogil:
         cdef int status
         if value.size > <size_t>MAX_VALUE:
             return fault_key(Status.ERR_TOO_LARGE, key)
         status = self._name_at(key, index, from_end, NULL)
         return status if status <= 0 else self._write_item(buffer_slice(&self.item_name), value)
 
-    cdef int op_sequence_pop(self, Slice key, uint64_t index, bint from_end, Slice* value) noexcept nogil:
+    cdef int pop(self, Slice key, uint64_t index, bint from_end, Slice* value) noexcept nogil:
         cdef int64_t removed
         cdef Slice name
         cdef int status = self._name_at(key, index, from_end, &self.popped)
@@ -251,19 +243,19 @@ cdef class SequencedKeyspace(BoundedKeyspace):
             return status
         value[0] = buffer_slice(&self.popped)
         name = buffer_slice(&self.item_name)
-        status = self.op_remove_elements(key, KIND_SEQUENCE, &name, 1, &removed)
+        status = op_remove_elements(self.keys, key, KIND_SEQUENCE, &name, 1, &removed)
         return status if status < 0 else 1
 
-    cdef int op_sequence_get(self, Slice key, Slice position, Slice* value) noexcept nogil:
+    cdef int get(self, Slice key, Slice position, Slice* value) noexcept nogil:
         cdef int status = self._load_item(key, position)
         if status == 1:
-            value[0] = self.element.dots[self.element.size - 1].value
+            value[0] = self.keys.element.dots[self.keys.element.size - 1].value
         return status
 
-    cdef int op_sequence_index(self, Slice key, Slice position, uint64_t* index) noexcept nogil:
+    cdef int index(self, Slice key, Slice position, uint64_t* index) noexcept nogil:
         cdef int status
         index[0] = 0
         if not position_valid(position):
             return fault_key(Status.ERR_NOT_A_POSITION, key)
-        status = self.begin_as(key, KIND_SEQUENCE)
-        return status if status <= 0 else self.rank_of(KIND_SEQUENCE, position, index)
+        status = self.keys.begin_as(key, KIND_SEQUENCE)
+        return status if status <= 0 else rank_of(self.keys, KIND_SEQUENCE, position, index)

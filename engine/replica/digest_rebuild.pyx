@@ -20,6 +20,7 @@ from everwrite.crdt.state cimport (
     head_init,
 )
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport Lsm, LsmIterator
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
 from everwrite.util.status cimport Status, check, fault_corrupt
@@ -50,10 +51,10 @@ cdef int _sum_elements(Lsm lsm, LsmIterator* it, Slice key, int kind, Buffer* pr
     return status if status < 0 else Status.OK
 
 
-cdef int _rebuild_some(Keyspace store, Buffer* start, Sum* leaves) noexcept nogil:
+cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept nogil:
     """Sum up to KEYS_AT_ONCE keys from the entry key in `start` on, and set `start` to the next: 1; 0: at the end."""
-    cdef LsmIterator* it = store.lsm.iterator()
-    cdef LsmIterator* elements = store.lsm.iterator()
+    cdef LsmIterator* it = keyspace.lsm.iterator()
+    cdef LsmIterator* elements = keyspace.lsm.iterator()
     cdef Buffer prefix
     cdef Head head
     cdef Slice stored
@@ -63,9 +64,9 @@ cdef int _rebuild_some(Keyspace store, Buffer* start, Sum* leaves) noexcept nogi
     head_init(&head)
     buffer_init(&prefix)
     if it != NULL and elements != NULL:
-        status = store.lsm.seek(it, buffer_slice(start))
+        status = keyspace.lsm.seek(it, buffer_slice(start))
     while status == 1:
-        stored = store.lsm.key(it)
+        stored = keyspace.lsm.key(it)
         if stored.data[0] != SPACE_USER:
             status = 0
             break
@@ -75,14 +76,14 @@ cdef int _rebuild_some(Keyspace store, Buffer* start, Sum* leaves) noexcept nogi
             status = status if status < 0 else 1
             break
         left -= 1
-        if head_decode(&head, store.lsm.value(it)) < 0:
+        if head_decode(&head, keyspace.lsm.value(it)) < 0:
             status = fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
             break
         head.sum = no_sum()
         # Of all kinds that have entries: a bounded counter's cells are alive without being counted.
         for i in range(head.collection_count):
             status = _sum_elements(
-                store.lsm, elements, slice_of(stored.data + 1, stored.size - 1), head.collections[i].kind, &prefix,
+                keyspace.lsm, elements, slice_of(stored.data + 1, stored.size - 1), head.collections[i].kind, &prefix,
                 &head.sum,
             )
             if status < 0:
@@ -90,17 +91,17 @@ cdef int _rebuild_some(Keyspace store, Buffer* start, Sum* leaves) noexcept nogi
         if status < 0:
             break
         leaf_replace(leaves, digest_key(stored), no_sum(), head_item(&head, digest_key(stored)))
-        status = store.lsm.next(it)
+        status = keyspace.lsm.next(it)
     if it != NULL:
-        store.lsm.iterator_free(it)
+        keyspace.lsm.iterator_free(it)
     if elements != NULL:
-        store.lsm.iterator_free(elements)
+        keyspace.lsm.iterator_free(elements)
     head_free(&head)
     buffer_free(&prefix)
     return status
 
 
-def rebuild(Keyspace store not None):
+def rebuild(Store store not None):
     """The leaves of `store` from a scan of all heads and elements: what `Store.digest_leaves` must equal.
 
     Returns bytes, 16 a leaf. Others may use the store meanwhile, but what they write may count or not.
@@ -117,7 +118,7 @@ def rebuild(Keyspace store not None):
         while status == 1:
             with nogil:
                 store.lock()
-                status = _rebuild_some(store, &start, leaves)
+                status = _rebuild_some(store.keyspace, &start, leaves)
                 store.unlock()
         check(status)
         return leaves_bytes(leaves)

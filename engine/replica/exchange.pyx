@@ -8,9 +8,10 @@ is another question, and only changes and claims answer it.
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_HEAD, Change, Part, change_parse, is_part, part_next
-from everwrite.crdt.clock cimport Dot, vector_get
+from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport SPACE_USER, Head, head_context_dict, head_decode, head_free, head_init
-from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.elements cimport encode_state, spell_out_context
+from everwrite.replica.inbound cimport validate_batch
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer,
@@ -28,7 +29,7 @@ from everwrite.util.status cimport Status, check
 from everwrite.errors import ClockDriftError, ProtocolError
 
 
-def contexts(Keyspace store not None, list keys):
+def contexts(Store store not None, list keys):
     """The causal contexts of these users' keys, each a dict of origin to timestamp; of absent ones, the horizon."""
     cdef Slice name
     cdef int status
@@ -37,10 +38,10 @@ def contexts(Keyspace store not None, list keys):
         name = slice_of(<const uint8_t*><bytes>key, len(key))
         with nogil:
             store.lock()
-            status = store.failed if store.failed else store.load(SPACE_USER, name)
+            status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
             if status >= 0:
-                status = store.spell_out_context()
-        held = head_context_dict(&store.head)
+                status = spell_out_context(store.keyspace)
+        held = head_context_dict(&store.keyspace.head)
         store.unlock()
         check(status)
         result.append(held)
@@ -68,9 +69,9 @@ def collect_states(Store store not None, list keys, size_t limit):
             state.size = 0
             with nogil:
                 store.lock()
-                status = store.failed if store.failed else store.load(SPACE_USER, name)
-                if status == 1 or (status == 0 and store.background().size):
-                    status = store.encode_state(&state, none)
+                status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
+                if status == 1 or (status == 0 and store.keyspace.background().size):
+                    status = encode_state(store.keyspace, &state, none)
                     status = status if status < 0 else 1
                 store.unlock()
             store._check(status)
@@ -81,7 +82,7 @@ def collect_states(Store store not None, list keys, size_t limit):
                 states.append(state.data[: state.size])
             looked += 1
         with nogil:
-            status = store._write_log(True)
+            status = store.keyspace.write_log(True)
         store._check(status)
         return states, looked
     finally:
@@ -129,16 +130,16 @@ cdef bint _brings_news(Store store, const uint8_t* data, size_t size) except -1:
     cdef Reader parts
     cdef Part part
     cdef size_t i
-    if store.horizon.size:
+    if store.keyspace.horizon.size:
         # A context that reaches behind it doesn't tell: a late write may have met a delete on one side only.
         return True
     change_parse(slice_of(data, size), &change)
     parts = reader_of(change.parts)
     part_next(&parts, &part)
-    check(head_decode(&store.theirs, part.value))
-    store._check(store.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1)))
-    for i in range(store.theirs.size):
-        if store.key_context(store.theirs.rows[i].origin) < store.theirs.rows[i].context:
+    check(head_decode(&store.keyspace.theirs, part.value))
+    store._check(store.keyspace.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1)))
+    for i in range(store.keyspace.theirs.size):
+        if store.keyspace.key_context(store.keyspace.theirs.rows[i].origin) < store.keyspace.theirs.rows[i].context:
             return True
     return False
 
@@ -161,16 +162,16 @@ def join_states(Store store not None, bytes body not None, size_t count, scope n
     cdef Slice state
     cdef Change change
     with nogil:
-        status = store._validate(True, data, size, count, &newest)
+        status = validate_batch(True, data, size, count, &newest)
     if status < 0:
         raise ProtocolError("malformed states: one of them can't be decoded; nothing of them was joined")
     with nogil:
         store.lock()
     try:
-        store._check(Status.ERR_FAILED if store.failed else Status.OK)
-        if _newest_of(data, size, store.own_origin) > vector_get(&store.applied, store.own_origin):
+        store.errors.check_usable()
+        if _newest_of(data, size, store.keyspace.own_origin) > store.keyspace.last_timestamp():
             raise ProtocolError(
-                f"the states have updates of this store's own origin {store.own_origin:#018x} which it never made: "
+                f"the states have updates of this store's own origin {store.origin:#018x} which it never made: "
                 "two stores share an origin (was the directory copied while open?); nothing of them was joined"
             )
         if store.clock.observe(newest) < 0:
@@ -179,18 +180,18 @@ def join_states(Store store not None, bytes body not None, size_t count, scope n
                 f"max_clock_drift is {store.clock.max_drift_ms} ms: set the sender's clock right"
             )
         # Parts of a state that is large come in several messages of one conversation.
-        whole = store._take_parts(scope, data, size, False)
+        whole = store.receiver.staging.take_parts(scope, data, size, False)
         r = reader_of(slice_of(data, size))
         while reader_left(&r):
             at = r.at
             state = get_slice(&r)
             change_parse(state, &change)
             if not is_part(&change) and _brings_news(store, state.data, state.size):
-                store._join_states(at, r.at - at, [])
+                store.receiver.join_states(at, r.at - at, [])
                 joined += 1
         for key, each in whole:
             if _brings_news(store, <const uint8_t*><bytes>each, len(each)):
-                store._join_states(NULL, 0, [(key, each)])
+                store.receiver.join_states(NULL, 0, [(key, each)])
                 joined += 1
         return joined, {key for key, _ in whole}
     finally:

@@ -8,7 +8,8 @@ a checkpoint nor the start of a stream lies between them.
 
 from libc.stdint cimport uint64_t
 
-from everwrite.replica.holdings cimport HoldingKeyspace
+from everwrite.crdt.clock cimport Vector
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Buffer, Reader, Slice
 
 
@@ -18,15 +19,14 @@ cdef struct Pieces:
     uint64_t count
 
 
-cdef class FramedKeyspace(HoldingKeyspace):
-    cdef Pieces pieces                  # while the log is replayed
-
-    cdef int replay_frame(self, Slice payload) noexcept nogil
-    cdef int _replay_changes(self, Reader* r) noexcept nogil
-    # Log states in pieces, for a frame that `join_begin` starts. Returns how many pieces. Needs the lock.
-    cdef uint64_t log_pieces(self, list states) except 0
-    cdef int join_begin(self, uint64_t count) noexcept nogil
-
+# `pieces` carries those that were read from one frame to the next.
+cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nogil
+# Log states in pieces, for a frame that `join_begin` starts. Returns how many pieces. Needs the lock.
+cdef uint64_t log_pieces(Keyspace keys, list states) except 0
+cdef int join_begin(Keyspace keys, uint64_t count) noexcept nogil
+# Log a frame of this kind with a version vector, and raise `held` (unless NULL) to it. Needs the lock.
+cdef int log_vector(Keyspace keys, int kind, Vector* held, dict dots) except -1
+cdef object note_gap(Keyspace keys, vector)                # as `Store.note_gap`
 
 cdef void pieces_init(Pieces* pieces) noexcept nogil
 cdef void pieces_free(Pieces* pieces) noexcept nogil

@@ -3,14 +3,17 @@
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, change_check, change_parse
-from everwrite.crdt.clock cimport Dot, vector_raise
-from everwrite.keys.keyspace cimport (
+from everwrite.crdt.clock cimport Dot, Vector, vector_raise
+from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
     FRAME_STATE,
 )
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport apply_change
+from everwrite.replica.holdings cimport forget_keys, mark_partitions
 from everwrite.util.coding cimport (
-    Reader, Slice, buffer_free, buffer_init, get_slice, get_u8, get_u64, get_varint, put_bytes, put_u8,
-    put_varint, reader_left, reader_of, slice_of, store_varint,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_bytes,
+    put_u8, put_u64, put_varint, reader_left, reader_of, slice_of, store_varint,
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -50,115 +53,145 @@ cdef int pieces_joined(const Pieces* pieces, Reader* r, Reader* states) noexcept
     return Status.OK if not r.failed and count and count == pieces.count else Status.ERR_DECODE
 
 
-cdef class FramedKeyspace(HoldingKeyspace):
-    """Keys that can be had again from the log's frames."""
+# ---- replaying ----
 
-    def __cinit__(self, *args, **kwargs):
-        pieces_init(&self.pieces)
 
-    def __dealloc__(self):
-        pieces_free(&self.pieces)
-
-    # ---- replaying ----
-
-    cdef int replay_frame(self, Slice payload) noexcept nogil:
-        cdef Reader r = reader_of(payload)
-        cdef Reader states
-        cdef int kind = get_u8(&r)
-        cdef int bits
-        cdef uint64_t count
-        cdef uint64_t _i
-        cdef Dot dot
-        cdef int status = Status.OK
-        if kind == FRAME_PIECE:
-            status = pieces_add(&self.pieces, &r)
-            if status == Status.ERR_DECODE:
-                return fault_corrupt(b"log", 0, b"a piece of states in the log doesn't follow the one before it")
-            return status
-        if kind == FRAME_CHANGES:
-            status = self._replay_changes(&r)
-        elif kind == FRAME_JOIN:
-            if pieces_joined(&self.pieces, &r, &states) < 0:
-                return fault_corrupt(b"log", 0, b"pieces of states that are joined in the log are missing")
-            status = self._replay_changes(&states)
-            if status >= 0:
-                status = self._replay_changes(&r)
-        elif kind == FRAME_STATE:
-            status = self.apply_change(slice_of(r.at, reader_left(&r)))
-        elif kind == FRAME_GAP:
-            # Beside that, it is for whoever follows this log.
-            self.selective = True
-        elif kind == FRAME_HOLDINGS:
-            kind = get_u8(&r)
-            bits = get_u8(&r)
-            if r.failed or self.mark_partitions(kind, bits, slice_of(r.at, reader_left(&r))) < 0:
-                return fault_corrupt(b"log", 0, b"a set of partitions in the log can't be decoded")
-        elif kind == FRAME_PURGE:
-            status = self.forget_keys(slice_of(r.at, reader_left(&r)))
-            if status == Status.ERR_DECODE:
-                return fault_corrupt(b"log", 0, b"keys that were purged can't be decoded in the log")
-        elif kind == FRAME_CLAIM or kind == FRAME_HORIZON:
-            count = get_varint(&r)
-            for _i in range(count):
-                dot.origin = get_u64(&r)
-                dot.timestamp = get_u64(&r)
-                if r.failed or vector_raise(
-                    &self.applied if kind == FRAME_CLAIM else &self.horizon, dot.origin, dot.timestamp
-                ) < 0:
-                    return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
-        else:
-            return fault_corrupt(b"log", 0, b"a log frame of an unknown kind")
-        pieces_free(&self.pieces)
-        return status if status < 0 else Status.OK
-
-    cdef int _replay_changes(self, Reader* r) noexcept nogil:
-        cdef Change change
-        cdef Slice body
-        cdef int status = Status.OK
-        while reader_left(r) and status >= 0:
-            body = get_slice(r)
-            if r.failed or change_parse(body, &change) < 0 or change_check(&change) < 0:
-                return fault_corrupt(b"log", 0, b"a change in the log can't be decoded")
-            status = self.apply_change(body)
-            if status == Status.ERR_GUARD:
-                return fault_corrupt(b"log", 0, b"a change in the log builds on one that is missing")
-            if change.dot.timestamp > self.clock.last:
-                self.clock.last = change.dot.timestamp
-            if vector_raise(&self.applied, change.dot.origin, change.dot.timestamp) < 0:
-                return Status.ERR_MEMORY
+cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nogil:
+    cdef Reader r = reader_of(payload)
+    cdef Reader states
+    cdef int kind = get_u8(&r)
+    cdef int bits
+    cdef uint64_t count
+    cdef uint64_t _i
+    cdef Dot dot
+    cdef int status = Status.OK
+    if kind == FRAME_PIECE:
+        status = pieces_add(pieces, &r)
+        if status == Status.ERR_DECODE:
+            return fault_corrupt(b"log", 0, b"a piece of states in the log doesn't follow the one before it")
         return status
+    if kind == FRAME_CHANGES:
+        status = _replay_changes(keys, &r)
+    elif kind == FRAME_JOIN:
+        if pieces_joined(pieces, &r, &states) < 0:
+            return fault_corrupt(b"log", 0, b"pieces of states that are joined in the log are missing")
+        status = _replay_changes(keys, &states)
+        if status >= 0:
+            status = _replay_changes(keys, &r)
+    elif kind == FRAME_STATE:
+        status = apply_change(keys, slice_of(r.at, reader_left(&r)))
+    elif kind == FRAME_GAP:
+        # Beside that, it is for whoever follows this log.
+        keys.selective = True
+    elif kind == FRAME_HOLDINGS:
+        kind = get_u8(&r)
+        bits = get_u8(&r)
+        if r.failed or mark_partitions(keys, kind, bits, slice_of(r.at, reader_left(&r))) < 0:
+            return fault_corrupt(b"log", 0, b"a set of partitions in the log can't be decoded")
+    elif kind == FRAME_PURGE:
+        status = forget_keys(keys, slice_of(r.at, reader_left(&r)))
+        if status == Status.ERR_DECODE:
+            return fault_corrupt(b"log", 0, b"keys that were purged can't be decoded in the log")
+    elif kind == FRAME_CLAIM or kind == FRAME_HORIZON:
+        count = get_varint(&r)
+        for _i in range(count):
+            dot.origin = get_u64(&r)
+            dot.timestamp = get_u64(&r)
+            if r.failed or vector_raise(
+                &keys.applied if kind == FRAME_CLAIM else &keys.horizon, dot.origin, dot.timestamp
+            ) < 0:
+                return fault_corrupt(b"log", 0, b"a claim or horizon in the log can't be decoded")
+    else:
+        return fault_corrupt(b"log", 0, b"a log frame of an unknown kind")
+    pieces_free(pieces)
+    return status if status < 0 else Status.OK
 
-    # ---- states too large for a frame ----
 
-    cdef uint64_t log_pieces(self, list states) except 0:
-        cdef Slice frame[2]
-        cdef uint8_t head[PIECE_HEAD_BYTES]
-        cdef Slice state
-        cdef size_t limit = PIECE_BYTES
-        cdef size_t at
-        cdef uint64_t count = 0
-        cdef int status
-        for each in states:
-            state = slice_of(<const uint8_t*><bytes>each, len(each))
-            at = 0
-            while at < state.size:
-                head[0] = FRAME_PIECE
-                frame[0] = slice_of(head, 1 + store_varint(head + 1, count))
-                if at == 0:
-                    frame[0].size += store_varint(head + frame[0].size, state.size)
-                frame[1] = slice_of(state.data + at, min(limit, state.size - at))
-                with nogil:
-                    status = self.reserve(frame[0].size + frame[1].size)
-                    if status >= 0:
-                        status = self._logged(self.wal.append_parts(frame, 2))
-                self._check(status)
-                at += frame[1].size
-                count += 1
-        return count
+cdef int _replay_changes(Keyspace keys, Reader* r) noexcept nogil:
+    cdef Change change
+    cdef Slice body
+    cdef int status = Status.OK
+    while reader_left(r) and status >= 0:
+        body = get_slice(r)
+        if r.failed or change_parse(body, &change) < 0 or change_check(&change) < 0:
+            return fault_corrupt(b"log", 0, b"a change in the log can't be decoded")
+        status = apply_change(keys, body)
+        if status == Status.ERR_GUARD:
+            return fault_corrupt(b"log", 0, b"a change in the log builds on one that is missing")
+        if change.dot.timestamp > keys.clock.last:
+            keys.clock.last = change.dot.timestamp
+        if vector_raise(&keys.applied, change.dot.origin, change.dot.timestamp) < 0:
+            return Status.ERR_MEMORY
+    return status
 
-    cdef int join_begin(self, uint64_t count) noexcept nogil:
-        """Begin the frame that joins what so many pieces before it hold; changes may follow in it."""
-        self.drop_group()
-        if put_u8(&self.group, FRAME_JOIN) | put_varint(&self.group, count):
-            return self._fail(Status.ERR_MEMORY)
-        return Status.OK
+
+# ---- states too large for a frame ----
+
+
+cdef uint64_t log_pieces(Keyspace keys, list states) except 0:
+    cdef Slice frame[2]
+    cdef uint8_t head[PIECE_HEAD_BYTES]
+    cdef Slice state
+    cdef size_t limit = PIECE_BYTES
+    cdef size_t at
+    cdef uint64_t count = 0
+    cdef int status
+    for each in states:
+        state = slice_of(<const uint8_t*><bytes>each, len(each))
+        at = 0
+        while at < state.size:
+            head[0] = FRAME_PIECE
+            frame[0] = slice_of(head, 1 + store_varint(head + 1, count))
+            if at == 0:
+                frame[0].size += store_varint(head + frame[0].size, state.size)
+            frame[1] = slice_of(state.data + at, min(limit, state.size - at))
+            with nogil:
+                status = keys.log.reserve(frame[0].size + frame[1].size)
+                if status >= 0:
+                    status = keys.log.logged(keys.log.wal.append_parts(frame, 2))
+            keys.errors.check(status)
+            at += frame[1].size
+            count += 1
+    return count
+
+
+cdef int join_begin(Keyspace keys, uint64_t count) noexcept nogil:
+    """Begin the frame that joins what so many pieces before it hold; changes may follow in it."""
+    keys.log.drop_group()
+    if put_u8(&keys.log.group, FRAME_JOIN) | put_varint(&keys.log.group, count):
+        return keys.errors.fail(Status.ERR_MEMORY)
+    return Status.OK
+
+
+# ---- version vectors ----
+
+
+cdef int log_vector(Keyspace keys, int kind, Vector* held, dict dots) except -1:
+    cdef Buffer frame
+    cdef int failed
+    keys.errors.check(keys.log.reserve(32 + 16 * len(dots)))
+    buffer_init(&frame)
+    failed = put_u8(&frame, <unsigned char>kind) | put_varint(&frame, len(dots))
+    for origin, timestamp in dots.items():
+        failed |= put_u64(&frame, origin) | put_u64(&frame, timestamp)
+        if held != NULL:
+            failed |= vector_raise(held, origin, timestamp)
+    if not failed:
+        failed = keys.log.wal.append(buffer_slice(&frame))
+    buffer_free(&frame)
+    if failed:
+        keys.errors.failed = Status.ERR_MEMORY
+        keys.errors.check(Status.ERR_MEMORY)
+    return 0
+
+
+cdef object note_gap(Keyspace keys, vector):
+    with nogil:
+        keys.lock()
+    try:
+        keys.errors.check_usable()
+        if vector:
+            keys.selective = True
+            log_vector(keys, FRAME_GAP, NULL, dict(vector))
+    finally:
+        keys.unlock()

@@ -4,10 +4,8 @@ Invariants: what is held of a key in an unfilled leaf is right, as far as it goe
 anything is taken out of it; both are in the log before they are done.
 """
 
-from libc.stdint cimport uint64_t
-
-from everwrite.replica.refusals cimport RefusingKeyspace
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
 
 cdef enum Holding:
     FILLED = 0
@@ -15,11 +13,8 @@ cdef enum Holding:
     LEFT = 2               # unfilled, and purged
 
 
-cdef class HoldingKeyspace(RefusingKeyspace):
-    cdef uint64_t marked_at         # where the log was when partitions were last marked
-
-    # OK, ERR_DECODE (not a set of so many partitions), or ERR_MEMORY
-    cdef int mark_partitions(self, int what, int bits, Slice bitmap) noexcept nogil
-    cdef int forget_key(self, Slice key) noexcept nogil                 # 1 it was there, 0, or an error
-    cdef int forget_keys(self, Slice keys) noexcept nogil               # the content of a FRAME_PURGE
-    cdef int _forget_entries(self, Buffer* prefix) noexcept nogil
+# OK, ERR_DECODE (not a set of so many partitions), or ERR_MEMORY
+cdef int mark_partitions(Keyspace keys, int what, int bits, Slice bitmap) noexcept nogil
+cdef int forget_key(Keyspace keys, Slice key) noexcept nogil  # 1 it was there, 0, or an error
+cdef int forget_keys(Keyspace keys, Slice names) noexcept nogil  # the content of a FRAME_PURGE
+cdef object unfilled_partitions(Keyspace keys, int bits)           # as `Store.unfilled_partitions`

@@ -9,90 +9,106 @@ from libc.stdint cimport int64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey, digest_key, head_item, leaf_replace, no_sum
-from everwrite.crdt.partitions cimport leaf_set_put
+from everwrite.crdt.partitions cimport leaf_set_has, leaf_set_put
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_RANK, SPACE_USER, collection_key, head_deadline, head_kind,
 )
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport index_expiry
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, reader_left, reader_of,
 )
 from everwrite.util.status cimport Status
 
+from everwrite.crdt.partitions import PartitionSet
 
-cdef class HoldingKeyspace(RefusingKeyspace):
-    """Keys of which some partitions may be absent."""
 
-    cdef int mark_partitions(self, int what, int bits, Slice bitmap) noexcept nogil:
-        cdef size_t width
-        cdef size_t partition
-        if what > Holding.LEFT or bits > LEAF_BITS or bitmap.size != (<size_t>1 << bits) + 7 >> 3:
+cdef int mark_partitions(Keyspace keys, int what, int bits, Slice bitmap) noexcept nogil:
+    cdef size_t width
+    cdef size_t partition
+    if what > Holding.LEFT or bits > LEAF_BITS or bitmap.size != (<size_t>1 << bits) + 7 >> 3:
+        return Status.ERR_DECODE
+    keys.selective = True
+    keys.marked_at = keys.log.wal.end
+    width = <size_t>1 << (LEAF_BITS - bits)
+    for partition in range(<size_t>1 << bits):
+        if bitmap.data[partition >> 3] >> (partition & 7) & 1:
+            if leaf_set_put(&keys.unfilled, partition * width, width, what != Holding.FILLED) < 0:
+                return Status.ERR_MEMORY
+            if what == Holding.LEFT and leaf_set_put(&keys.left, partition * width, width, True) < 0:
+                return Status.ERR_MEMORY
+    return Status.OK
+
+
+cdef int forget_keys(Keyspace keys, Slice names) noexcept nogil:
+    cdef Reader r = reader_of(names)
+    cdef Slice key
+    cdef int status = Status.OK
+    while reader_left(&r) and status >= 0:
+        key = get_slice(&r)
+        if r.failed or key.size == 0:
             return Status.ERR_DECODE
-        self.selective = True
-        self.marked_at = self.wal.end
-        width = <size_t>1 << (LEAF_BITS - bits)
-        for partition in range(<size_t>1 << bits):
-            if bitmap.data[partition >> 3] >> (partition & 7) & 1:
-                if leaf_set_put(&self.unfilled, partition * width, width, what != Holding.FILLED) < 0:
-                    return Status.ERR_MEMORY
-                if what == Holding.LEFT and leaf_set_put(&self.left, partition * width, width, True) < 0:
-                    return Status.ERR_MEMORY
-        return Status.OK
+        status = forget_key(keys, key)
+    return status if status < 0 else Status.OK
 
-    cdef int forget_keys(self, Slice keys) noexcept nogil:
-        cdef Reader r = reader_of(keys)
-        cdef Slice key
-        cdef int status = Status.OK
-        while reader_left(&r) and status >= 0:
-            key = get_slice(&r)
-            if r.failed or key.size == 0:
-                return Status.ERR_DECODE
-            status = self.forget_key(key)
-        return status if status < 0 else Status.OK
 
-    cdef int forget_key(self, Slice key) noexcept nogil:
-        cdef DigestKey place
-        cdef Buffer prefix
-        cdef int64_t deadline
-        cdef int kind
-        cdef int space
-        cdef int status = self.load(SPACE_USER, key)
-        if status <= 0:
-            return status
-        kind = head_kind(&self.head)
-        deadline = head_deadline(&self.head) if kind else 0
-        place = digest_key(buffer_slice(&self.key))
-        if deadline:
-            status = self._index_expiry(deadline, 0)
-        buffer_init(&prefix)
-        for space in range(SPACE_ELEMENT, SPACE_RANK + 1):
-            # Of a head without collections nothing else has entries.
-            if status >= 0 and self.head.collection_count and space != SPACE_EXPIRY:
-                status = collection_key(&prefix, space, key)
-                if status == 0:
-                    status = self._forget_entries(&prefix)
-        buffer_free(&prefix)
+cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
+    cdef DigestKey place
+    cdef Buffer prefix
+    cdef int64_t deadline
+    cdef int kind
+    cdef int space
+    cdef int status = keys.load(SPACE_USER, key)
+    if status <= 0:
+        return status
+    kind = head_kind(&keys.head)
+    deadline = head_deadline(&keys.head) if kind else 0
+    place = digest_key(buffer_slice(&keys.key))
+    if deadline:
+        status = index_expiry(keys, deadline, 0)
+    buffer_init(&prefix)
+    for space in range(SPACE_ELEMENT, SPACE_RANK + 1):
+        # Of a head without collections nothing else has entries.
+        if status >= 0 and keys.head.collection_count and space != SPACE_EXPIRY:
+            status = collection_key(&prefix, space, key)
+            if status == 0:
+                status = _forget_entries(keys, &prefix)
+    buffer_free(&prefix)
+    if status >= 0:
+        status = keys.lsm.remove(buffer_slice(&keys.key))
+    if status < 0:
+        return keys.errors.fail(status)
+    leaf_replace(keys.leaves, place, head_item(&keys.head, place), no_sum())
+    keys.live_keys -= kind != 0
+    return 1
+
+
+cdef int _forget_entries(Keyspace keys, Buffer* prefix) noexcept nogil:
+    cdef LsmIterator* it = keys.lsm.iterator()
+    cdef Slice stored
+    cdef int status
+    if it == NULL:
+        return Status.ERR_MEMORY
+    status = keys.lsm.seek(it, buffer_slice(prefix))
+    while status == 1:
+        stored = keys.lsm.key(it)
+        if stored.size < prefix.size or memcmp(stored.data, prefix.data, prefix.size) != 0:
+            break
+        status = keys.lsm.remove(stored)
         if status >= 0:
-            status = self.lsm.remove(buffer_slice(&self.key))
-        if status < 0:
-            return self._fail(status)
-        leaf_replace(self.leaves, place, head_item(&self.head, place), no_sum())
-        self.live_keys -= kind != 0
-        return 1
+            status = keys.lsm.next(it)
+    keys.lsm.iterator_free(it)
+    return status if status < 0 else Status.OK
 
-    cdef int _forget_entries(self, Buffer* prefix) noexcept nogil:
-        cdef LsmIterator* it = self.lsm.iterator()
-        cdef Slice stored
-        cdef int status
-        if it == NULL:
-            return Status.ERR_MEMORY
-        status = self.lsm.seek(it, buffer_slice(prefix))
-        while status == 1:
-            stored = self.lsm.key(it)
-            if stored.size < prefix.size or memcmp(stored.data, prefix.data, prefix.size) != 0:
-                break
-            status = self.lsm.remove(stored)
-            if status >= 0:
-                status = self.lsm.next(it)
-        self.lsm.iterator_free(it)
-        return status if status < 0 else Status.OK
+
+cdef object unfilled_partitions(Keyspace keys, int bits):
+    cdef size_t leaf
+    bitmap = bytearray(len(PartitionSet(bytes((1 << bits) + 7 >> 3), bits).bitmap))
+    with nogil:
+        keys.lock()
+    for leaf in range(<size_t>1 << LEAF_BITS):
+        if leaf_set_has(&keys.unfilled, leaf):
+            bitmap[leaf >> (LEAF_BITS - bits) >> 3] |= 1 << (leaf >> (LEAF_BITS - bits) & 7)
+    keys.unlock()
+    return bytes(bitmap)

@@ -4,10 +4,9 @@ Invariants: the horizon only grows; `applied` covers it; what a restart begins w
 and frames of the log raise it where they stand, so that every update is joined under the horizon it was joined under.
 """
 
-from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport Head
-from everwrite.replica.staging cimport AsideKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -21,19 +20,20 @@ cdef class Settling:
     cdef Buffer start                   # the key to go on with; empty: all were looked at
 
 
-cdef class HorizonKeyspace(AsideKeyspace):
+cdef class Settler:
+    cdef Keyspace keys
     cdef dict settlings                 # by the number of the resync
     cdef bint noting                    # the keys that others change are noted, since something is being settled
     cdef Buffer noted                   # these, since the last portion: varint length + entry key, repeated
 
-    # Raise `applied` or the horizon, and log that. Needs the lock.
-    cdef int _log_vector(self, int kind, Vector* held, dict dots) except -1
-    cdef int _write_durably(self) except? -1
-    cdef int apply_change(self, Slice body) noexcept nogil
-    # Both need the lock.
-    cdef bint _settle_portion(self, object resync, dict horizon, PartitionSet scope) except -1
-    cdef int _end_settling(self, object resync) except -1
+    # As `merge.apply_change`; notes the key while a resync is being settled. All of these need the lock.
+    cdef int apply(self, Slice body) noexcept nogil
+    cdef int join_state(self, Slice body) noexcept nogil
+    cdef bint settle_portion(self, object resync, dict horizon, PartitionSet scope) except -1
+    cdef int end_settling(self, object resync) except -1
     cdef int _settle_noted(self, LsmIterator* it, Settling settling, Slice keys, Buffer* state) noexcept nogil
     cdef int _settle_next(self, LsmIterator* it, Settling settling, Buffer* state) noexcept nogil
     cdef int _settle_one(self, LsmIterator* it, Settling settling, Buffer* state) noexcept nogil
-    cdef int join_state(self, Slice body) noexcept nogil
+
+
+cdef object raise_horizon(Keyspace keys, horizon, holders)      # as `Store.raise_horizon`, without the sync

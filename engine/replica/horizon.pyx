@@ -8,17 +8,20 @@ that it covers, and that isn't there, is over.
 """
 
 from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_HEAD, put_change
-from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_get, vector_raise
+from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_get
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport (
-    SPACE_SYSTEM, SPACE_USER, Head, Row, head_context, head_deadline, head_decode, head_encode, head_free, head_init,
-    head_kind, head_row,
+    SPACE_USER, Head, Row, head_context, head_deadline, head_decode, head_encode, head_free, head_init, head_kind,
+    head_row,
 )
-from everwrite.keys.keyspace cimport FRAME_HORIZON, FRAME_STATE
+from everwrite.keys.change_log cimport FRAME_HORIZON, FRAME_STATE
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport apply_change
+from everwrite.replica.frames cimport log_vector
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, put_u8, put_u64,
-    put_varint, reader_left, reader_of, slice_equal, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, put_slice, put_u8, reader_left,
+    reader_of, slice_equal,
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -26,6 +29,21 @@ from everwrite.util.status cimport Status, fault_corrupt
 cdef enum Tuning:
     SETTLED_AT_ONCE = 2048       # keys, before others get the lock
     NOTED_BYTES = 1 << 20        # of keys, between two portions
+
+
+cdef object raise_horizon(Keyspace keys, horizon, holders):
+    with nogil:
+        keys.lock()
+    try:
+        keys.errors.check_usable()
+        held = vector_dict(&keys.horizon)
+        raised = {origin: stamp for origin, stamp in horizon.items() if stamp > held.get(origin, 0)}
+        if raised:
+            log_vector(keys, FRAME_HORIZON, &keys.horizon, raised)
+        if holders is not None:
+            keys.held_by = vector_dict(&keys.horizon), holders(vector_dict(&keys.horizon))
+    finally:
+        keys.unlock()
 
 
 cdef class Settling:
@@ -49,102 +67,27 @@ cdef class Settling:
         buffer_free(&self.start)
 
 
-cdef class HorizonKeyspace(AsideKeyspace):
-    """A store that has a horizon."""
+cdef class Settler:
+    """Joins received changes and, at the end of a resync, removes the keys that the sender has collected."""
 
-    def __cinit__(self, *args, **kwargs):
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
         self.settlings = {}
         buffer_init(&self.noted)
 
     def __dealloc__(self):
         buffer_free(&self.noted)
 
-    def horizon_dict(self):
-        """The horizon as a new dict of origin to timestamp."""
-        with nogil:
-            self.lock()
-        try:
-            return vector_dict(&self.horizon)
-        finally:
-            self.unlock()
-
-    def raise_horizon(self, horizon, holders=None, *, bint wait=True):
-        """Raise the horizon, durably on return if `wait`; whoever calls it answers for `stability.stable_horizon`.
-
-        `holders`: `stability.holders` of what the horizon is then.
-        """
-        with nogil:
-            self.lock()
-        try:
-            self._check(Status.ERR_FAILED if self.failed else Status.OK)
-            held = vector_dict(&self.horizon)
-            raised = {origin: stamp for origin, stamp in horizon.items() if stamp > held.get(origin, 0)}
-            if raised:
-                self._log_vector(FRAME_HORIZON, &self.horizon, raised)
-            if holders is not None:
-                self.held_by = vector_dict(&self.horizon), holders(vector_dict(&self.horizon))
-        finally:
-            self.unlock()
-        if wait:
-            self._settle(0, self._write_durably())
-
-    cdef int _write_durably(self) except? -1:
-        cdef int status
-        with nogil:
-            status = self._write_log(True)
-        return status
-
-    def durable_vector_now(self):
-        """The applied vector as it is now, made durable."""
-        held = self.applied_dict()
-        self._settle(0, self._write_durably())
-        return held
-
-    def system_write(self, bytes name not None):
-        """The newest write of a system register: (origin, timestamp, value), or None."""
-        cdef Slice key = slice_of(<const unsigned char*>name, len(name))
-        cdef int status
-        with nogil:
-            self.lock()
-            status = Status.ERR_FAILED if self.failed else self.load(SPACE_SYSTEM, key)
-        try:
-            self._check(status)
-            if status == 1 and self.head.has_register and not self.head.tombstone:
-                return self.head.dot.origin, self.head.dot.timestamp, self.head.value.data[: self.head.value.size]
-            return None
-        finally:
-            self.unlock()
-
-    cdef int _log_vector(self, int kind, Vector* held, dict dots) except -1:
-        cdef Buffer frame
-        cdef int failed
-        self._check(self.reserve(32 + 16 * len(dots)))
-        buffer_init(&frame)
-        failed = put_u8(&frame, <unsigned char>kind) | put_varint(&frame, len(dots))
-        for origin, timestamp in dots.items():
-            failed |= put_u64(&frame, origin) | put_u64(&frame, timestamp)
-            if held != NULL:
-                failed |= vector_raise(held, origin, timestamp)
-        if not failed:
-            failed = self.wal.append(buffer_slice(&frame))
-        buffer_free(&frame)
-        if failed:
-            self.failed = Status.ERR_MEMORY
-            self._check(Status.ERR_MEMORY)
-        return 0
-
-    # ---- keys that a sender has nothing of ----
-
-    cdef int apply_change(self, Slice body) noexcept nogil:
-        cdef int status = AsideKeyspace.apply_change(self, body)
-        if self.noting and status >= 0 and self.key.data[0] == SPACE_USER:
-            if self.noted.size >= Tuning.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.key)) != 0:
+    cdef int apply(self, Slice body) noexcept nogil:
+        cdef int status = apply_change(self.keys, body)
+        if self.noting and status >= 0 and self.keys.key.data[0] == SPACE_USER:
+            if self.noted.size >= Tuning.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.keys.key)) != 0:
                 # Nobody goes on with what was being settled, or there is no memory: it would have to begin anew.
                 self.noting = False
                 buffer_free(&self.noted)
         return status
 
-    cdef bint _settle_portion(self, object resync, dict horizon, PartitionSet scope) except -1:
+    cdef bint settle_portion(self, object resync, dict horizon, PartitionSet scope) except -1:
         """At the end of a resync: join keys that it brought no state of with what the sender has of them.
 
         That is nothing, under the sender's horizon. A state that came spelled the horizon out in the key's rows: keys
@@ -171,26 +114,26 @@ cdef class HorizonKeyspace(AsideKeyspace):
         buffer_init(&state)
         # Not what is joined here.
         self.noting = False
-        it = self.lsm.iterator()
+        it = self.keys.lsm.iterator()
         try:
             if it == NULL:
                 raise MemoryError("out of memory for a horizon")
             for other in self.settlings.values():
                 with nogil:
                     status = self._settle_noted(it, other, buffer_slice(&keys), &state)
-                self._check(status)
+                self.keys.errors.check(status)
             with nogil:
                 status = self._settle_next(it, settling, &state)
-            self._check(status)
+            self.keys.errors.check(status)
             self.noting = True
         finally:
             if it != NULL:
-                self.lsm.iterator_free(it)
+                self.keys.lsm.iterator_free(it)
             buffer_free(&keys)
             buffer_free(&state)
         return settling.start.size != 0
 
-    cdef int _end_settling(self, object resync) except -1:
+    cdef int end_settling(self, object resync) except -1:
         self.settlings.pop(resync, None)
         if not self.settlings:
             self.noting = False
@@ -203,8 +146,8 @@ cdef class HorizonKeyspace(AsideKeyspace):
         cdef int status = Status.OK
         while reader_left(&r) and status >= 0:
             key = get_slice(&r)
-            status = self.lsm.seek(it, key)
-            if status == 1 and slice_equal(self.lsm.key(it), key):
+            status = self.keys.lsm.seek(it, key)
+            if status == 1 and slice_equal(self.keys.lsm.key(it), key):
                 status = self._settle_one(it, settling, state)
         return min(status, Status.OK)
 
@@ -213,21 +156,21 @@ cdef class HorizonKeyspace(AsideKeyspace):
         cdef int status
         if settling.start.size == 0:
             return Status.OK
-        status = self.lsm.seek(it, buffer_slice(&settling.start))
+        status = self.keys.lsm.seek(it, buffer_slice(&settling.start))
         while status == 1 and left:
             left -= 1
             status = self._settle_one(it, settling, state)
             if status == 1:
-                status = self.lsm.next(it)
+                status = self.keys.lsm.next(it)
         settling.start.size = 0
-        if status == 1 and put_bytes(&settling.start, self.lsm.key(it).data, self.lsm.key(it).size) != 0:
+        if status == 1 and put_bytes(&settling.start, self.keys.lsm.key(it).data, self.keys.lsm.key(it).size) != 0:
             return Status.ERR_MEMORY
         return min(status, Status.OK)
 
     cdef int _settle_one(self, LsmIterator* it, Settling settling, Buffer* state) noexcept nogil:
         """The key that the iterator stands at. 1, 0 behind the last key, or a negative error."""
         cdef const Head* horizon = &settling.horizon
-        cdef Slice stored = self.lsm.key(it)
+        cdef Slice stored = self.keys.lsm.key(it)
         cdef const Vector* behind
         cdef Dot none
         cdef size_t i
@@ -237,18 +180,18 @@ cdef class HorizonKeyspace(AsideKeyspace):
         if settling.scope is not None and not settling.scope.has_entry(stored):
             return 1
         # Only looked at: joining loads it again.
-        if head_decode(&self.theirs, self.lsm.value(it)) < 0:
+        if head_decode(&self.keys.theirs, self.keys.lsm.value(it)) < 0:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
-        if not head_kind(&self.theirs) and not head_deadline(&self.theirs):
+        if not head_kind(&self.keys.theirs) and not head_deadline(&self.keys.theirs):
             return 1
-        self.key.size = 0
-        if put_bytes(&self.key, stored.data, stored.size) != 0:
+        self.keys.key.size = 0
+        if put_bytes(&self.keys.key, stored.data, stored.size) != 0:
             return Status.ERR_MEMORY
-        behind = self.background()
+        behind = self.keys.background()
         for i in range(horizon.size):
             # This store's own horizon speaks for rows that collection has left out.
             if max(
-                head_context(&self.theirs, horizon.rows[i].origin), vector_get(behind, horizon.rows[i].origin)
+                head_context(&self.keys.theirs, horizon.rows[i].origin), vector_get(behind, horizon.rows[i].origin)
             ) < horizon.rows[i].context:
                 break
         else:
@@ -264,10 +207,10 @@ cdef class HorizonKeyspace(AsideKeyspace):
 
     cdef int join_state(self, Slice body) noexcept nogil:
         """Join a full state without a dot, which is valid, and log it."""
-        cdef int status = self.reserve(body.size)
+        cdef int status = self.keys.log.reserve(body.size)
         if status >= 0:
-            status = self.apply_change(body)
+            status = self.apply(body)
         if status >= 0:
-            self.drop_group()
-            status = put_u8(&self.group, FRAME_STATE) | self.group_put(body)
-        return status if status < 0 else self.log_group()
+            self.keys.log.drop_group()
+            status = put_u8(&self.keys.log.group, FRAME_STATE) | self.keys.log.group_put(body)
+        return status if status < 0 else self.keys.log.append_group()

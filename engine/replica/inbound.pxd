@@ -7,26 +7,36 @@ at all; what was merged is in the log before anything that builds on it.
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change
-from everwrite.replica.purge cimport PurgingKeyspace
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.horizon cimport Settler
+from everwrite.replica.staging cimport Staging
 from everwrite.util.coding cimport Reader, Slice
 
 
-cdef class InboundKeyspace(PurgingKeyspace):
+cdef class Receiver:
+    cdef Keyspace keys
+    cdef Staging staging
+    cdef Settler settler
     cdef uint64_t pulls
     cdef uint64_t resyncs
 
-    cdef int _validate(
-        self, int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest
-    ) noexcept nogil
+    # As the methods of `Store`.
+    cdef object apply_batch(self, bytes batch)
+    cdef object needs(self, bytes batch, size_t limit)
+    cdef object settle(self, bytes batch)
+    cdef object claim(self, vector)
+
     cdef dict _beyond(self, tuple spans)
     cdef bint _group_applied(self, Slice body) noexcept nogil
     cdef int _group_fits(self, Slice body) noexcept nogil
     cdef list _group_needs(self, Slice body, set passed, set used)
-    cdef list _keys_of_group(self, Slice body)
     cdef bint _reaches(self, const Change* change, dict context) except -1
     cdef object _apply_groups(self, const uint8_t* data, size_t size)
     cdef int _apply_fitting(self, Reader* r, Slice* body) noexcept nogil
     cdef int _apply_with_states(self, Slice body, list states, bint in_pieces) except? -1
     cdef int _apply_group(self, Slice body, bint unchecked) noexcept nogil
-    cdef int _join_states(self, const uint8_t* data, size_t size, list whole) except -1
+    cdef int join_states(self, const uint8_t* data, size_t size, list whole) except -1
     cdef int _apply_states(self, const uint8_t* data, size_t size) noexcept nogil
+
+
+cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest) noexcept nogil

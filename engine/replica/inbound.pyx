@@ -12,12 +12,13 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
 )
-from everwrite.keys.keyspace cimport CHANGE_HEAD_BYTES, DUPLICATE, FRAME_CLAIM, FRAME_HORIZON
-from everwrite.replica.purge cimport PurgingKeyspace
-from everwrite.replica.staging cimport context_of
-from everwrite.util.coding cimport (
-    Reader, Slice, get_slice, reader_left, reader_of, slice_of,
-)
+from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM, FRAME_HORIZON
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport DUPLICATE, check_guards
+from everwrite.replica.frames cimport join_begin, log_pieces, log_vector, note_gap
+from everwrite.replica.horizon cimport Settler
+from everwrite.replica.staging cimport Staging, context_of
+from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status
 
 from everwrite.crdt.batch import (
@@ -35,20 +36,17 @@ RESYNCS_OPEN = 64
 """Resyncs whose batches are remembered until their claim; the oldest are forgotten."""
 
 
-cdef class InboundKeyspace(PurgingKeyspace):
-    """A store that takes in what others send: `Store` adds what it sends itself."""
+cdef class Receiver:
+    """Applies the batches of other stores to a keyspace."""
+
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
+        self.staging = Staging(keys)
+        self.settler = Settler(keys)
 
     # ---- batches in ----
 
-    def apply_batch(self, bytes batch not None):
-        """Apply a batch from another store; durable after `commit_log`.
-
-        Returns None, or a `Need`: a change builds on updates that this store lacks. Nothing of its atomic
-        group is applied then. Hand the sender's `key_state` to `supply_state`, which keeps it until all that
-        the group needs is there, and apply the batch again: what is in is skipped.
-        Raises GapError (the batch starts beyond what this store holds), ProtocolError (malformed),
-        ClockDriftError, TooLargeError; nothing was applied then.
-        """
+    cdef object apply_batch(self, bytes batch):
         cdef const uint8_t* data
         cdef size_t size
         cdef uint64_t newest = 0
@@ -58,8 +56,8 @@ cdef class InboundKeyspace(PurgingKeyspace):
         cdef Vector held
         cdef Vector upto
         cdef int status
-        if self.closed:
-            raise ClosedError(f"{self.path}: the store is closed")
+        if self.keys.errors.closed:
+            raise ClosedError(f"{self.keys.errors.path}: the store is closed")
         envelope = decode_batch(batch)
         body = envelope.body
         data = <const uint8_t*>(<bytes>body)
@@ -69,7 +67,7 @@ cdef class InboundKeyspace(PurgingKeyspace):
         count = envelope.count
         if envelope.kind not in CLAIMS:
             with nogil:
-                status = self._validate(states, data, size, count, &newest)
+                status = validate_batch(states, data, size, count, &newest)
             if status < 0:
                 raise ProtocolError("malformed batch: a change in it can't be decoded; nothing of it was applied")
         if not states and envelope.kind not in CLAIMS:
@@ -91,53 +89,48 @@ cdef class InboundKeyspace(PurgingKeyspace):
         for span in envelope.spans:
             newest = max(newest, span.upto)
         with nogil:
-            self.lock()
+            self.keys.lock()
         try:
-            self._check(Status.ERR_FAILED if self.failed else Status.OK)
+            self.keys.errors.check_usable()
             self._admit(envelope, newest)
-            self._forget_idle()
+            self.staging.forget_idle()
             if envelope.kind in CLAIMS:
                 # One that brings nothing must not cost this store its position index.
-                states_came = self.resync.pop(envelope.resync, None) is not None
-                if any(vector_get(&self.applied, span.origin) < span.upto for span in envelope.spans):
+                states_came = self.staging.resync.pop(envelope.resync, None) is not None
+                if any(vector_get(&self.keys.applied, span.origin) < span.upto for span in envelope.spans):
                     self._accept_claim(envelope)
                     states_came = True
                 self.resyncs += states_came
                 return None
             whole = []
-            if not states or envelope.index not in self.resync.get(envelope.resync, ()):
-                whole = self._take_parts(envelope.resync if states else None, data, size, not states)
+            if not states or envelope.index not in self.staging.resync.get(envelope.resync, ()):
+                whole = self.staging.take_parts(envelope.resync if states else None, data, size, not states)
             if not states:
                 for key, state in whole:
                     # Sent ahead of a change: kept for its group, as if it had been asked for.
-                    self._keep(key, state)
+                    self.staging.keep(key, state)
                 if not complete and (skipped := self._beyond(envelope.spans)):
                     # In front of the changes: the gaps may lie between them.
-                    self.note_gap(skipped)
+                    note_gap(self.keys, skipped)
                 need = self._apply_groups(data, size)
                 if need is not None:
                     self.pulls += 1
                     return need
                 if not complete and (skipped := self._beyond(envelope.spans)):
-                    self._log_vector(FRAME_CLAIM, &self.applied, skipped)
+                    log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, skipped)
             else:
-                self._join_states(data, size, whole)
-                self.resync.setdefault(envelope.resync, set()).add(envelope.index)
-                while len(self.resync) > RESYNCS_OPEN:
-                    del self.resync[next(iter(self.resync))]
+                self.join_states(data, size, whole)
+                self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
+                while len(self.staging.resync) > RESYNCS_OPEN:
+                    del self.staging.resync[next(iter(self.staging.resync))]
             for span in envelope.spans:
-                if vector_raise(&self.applied, span.origin, span.upto) < 0:
+                if vector_raise(&self.keys.applied, span.origin, span.upto) < 0:
                     raise MemoryError("out of memory for a version vector")
         finally:
-            self.unlock()
+            self.keys.unlock()
         return None
 
-    def needs(self, bytes batch not None, size_t limit):
-        """Up to `limit` `Need`s that `apply_batch(batch)` is going to return, as far as can be told beforehand.
-
-        So that a receiver can ask for many keys at once. Of each key only the first group that isn't applied
-        yet counts: whether a later one fits depends on that. Raises ProtocolError as `apply_batch`.
-        """
+    cdef object needs(self, bytes batch, size_t limit):
         cdef Reader r
         cdef const uint8_t* data
         cdef size_t size
@@ -152,128 +145,99 @@ cdef class InboundKeyspace(PurgingKeyspace):
         size = len(body)
         count = envelope.count
         with nogil:
-            status = self._validate(False, data, size, count, &newest)
+            status = validate_batch(False, data, size, count, &newest)
         if status < 0:
             raise ProtocolError("malformed batch: a change in it can't be decoded")
         found = []
         keys = set()
         r = reader_of(slice_of(data, size))
         with nogil:
-            self.lock()
+            self.keys.lock()
         try:
-            self._check(Status.ERR_FAILED if self.failed else Status.OK)
+            self.keys.errors.check_usable()
             while reader_left(&r) and len(found) < limit:
                 for need in self._group_needs(get_slice(&r), keys, set()):
                     found.append(need)
         finally:
-            self.unlock()
+            self.keys.unlock()
         return found[:limit]
 
     def _admit(self, envelope, uint64_t newest):
         """Refuse what must not be merged at all. Needs the lock."""
         for span in envelope.spans:
-            held = vector_get(&self.applied, span.origin)
-            if span.origin == self.own_origin and span.upto > held:
+            held = vector_get(&self.keys.applied, span.origin)
+            if span.origin == self.keys.own_origin and span.upto > held:
                 raise ProtocolError(
                     f"the batch has updates of this store's own origin {span.origin:#018x} up to {span.upto}, which it "
                     "never made: two stores share an origin (was the directory copied while open?)"
                 )
             if span.after > held:
                 raise GapError(span.origin, held, span.after)
-        received = self.resync.get(envelope.resync, ())
+        received = self.staging.resync.get(envelope.resync, ())
         if envelope.kind in CLAIMS and (
-            self.parts.waits(envelope.resync)
+            self.staging.parts.waits(envelope.resync)
             or envelope.count > len(received)
             or not all(index in received for index in range(envelope.count))
         ):
             for span in envelope.spans:
-                held = vector_get(&self.applied, span.origin)
+                held = vector_get(&self.keys.applied, span.origin)
                 if span.upto > held:
                     raise GapError(span.origin, held, span.upto)
-        status = self.clock.observe(newest)
+        status = self.keys.clock.observe(newest)
         if status < 0:
             raise ClockDriftError(
-                f"the batch has a timestamp {(newest >> 16) - self.clock.now_ms()} ms ahead of this node's clock; "
-                f"max_clock_drift is {self.clock.max_drift_ms} ms: set the sender's clock right"
+                f"the batch has a timestamp {(newest >> 16) - self.keys.clock.now_ms()} ms ahead of this node's clock; "
+                f"max_clock_drift is {self.keys.clock.max_drift_ms} ms: set the sender's clock right"
             )
 
     cdef dict _beyond(self, tuple spans):
         """The ends of those spans that go beyond what is applied."""
-        return {span.origin: span.upto for span in spans if vector_get(&self.applied, span.origin) < span.upto}
+        return {span.origin: span.upto for span in spans if vector_get(&self.keys.applied, span.origin) < span.upto}
 
-    def settle(self, bytes batch not None):
-        """Do a portion of what `apply_batch(batch)` has to do at the end of a resync; False when little is left of it.
-
-        That may take long, and others can use the store between two portions. Raises as `apply_batch`.
-        """
+    cdef object settle(self, bytes batch):
         if not is_claim(batch):
             return False
         envelope = decode_batch(batch)
         with nogil:
-            self.lock()
+            self.keys.lock()
         try:
-            self._check(Status.ERR_FAILED if self.failed else Status.OK)
+            self.keys.errors.check_usable()
             self._admit(envelope, max([span.upto for span in envelope.spans], default=0))
             if not self._beyond(envelope.spans):
                 return False
             horizon, scope = _settled_by(envelope)
-            return bool(self._settle_portion(envelope.resync, horizon, scope))
+            return bool(self.settler.settle_portion(envelope.resync, horizon, scope))
         finally:
-            self.unlock()
+            self.keys.unlock()
 
     def _accept_claim(self, envelope):
         horizon, scope = _settled_by(envelope)
         # What the sender has no key for any more, it has seen and collected.
-        while self._settle_portion(envelope.resync, horizon, scope):
+        while self.settler.settle_portion(envelope.resync, horizon, scope):
             pass
-        self._end_settling(envelope.resync)
-        self._log_vector(FRAME_CLAIM, &self.applied, {span.origin: span.upto for span in envelope.spans})
+        self.settler.end_settling(envelope.resync)
+        log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, {span.origin: span.upto for span in envelope.spans})
         if scope is not None:
             # Of other partitions the sender says nothing: its horizon can't be this store's. Streams find the claim.
             return
         if horizon:
             # All that this store has yet to see was made by stores that had this behind them, as for the sender.
-            self._log_vector(FRAME_HORIZON, &self.horizon, horizon)
+            log_vector(self.keys, FRAME_HORIZON, &self.keys.horizon, horizon)
         # The log before this point lacks what was claimed, of which a stream takes note where it is for these origins.
-        self.log_index.append((self.wal.end, vector_dict(&self.applied)))
+        self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
 
-    def claim(self, vector not None):
-        """Take all up to `vector`, a mapping of origin to timestamp, for applied: what there is of it came as states.
-
-        Whoever calls it answers for that. The log lacks it, as after a resync. Durable after `commit_log`.
-        """
+    cdef object claim(self, vector):
         with nogil:
-            self.lock()
+            self.keys.lock()
         try:
-            self._check(Status.ERR_FAILED if self.failed else Status.OK)
-            raised = {origin: stamp for origin, stamp in vector.items() if vector_get(&self.applied, origin) < stamp}
+            self.keys.errors.check_usable()
+            raised = (
+                {origin: stamp for origin, stamp in vector.items() if vector_get(&self.keys.applied, origin) < stamp}
+            )
             if raised:
-                self._log_vector(FRAME_CLAIM, &self.applied, raised)
+                log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, raised)
         finally:
-            self.unlock()
-
-    cdef int _validate(
-        self, int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest
-    ) noexcept nogil:
-        """Decode all of a batch without touching anything; *newest becomes its newest timestamp."""
-        cdef Reader r = reader_of(slice_of(data, size))
-        cdef Reader group
-        cdef Slice body
-        cdef uint64_t seen = 0
-        cdef int status
-        while reader_left(&r):
-            body = get_slice(&r)
-            group = reader_of(body)
-            while True:
-                if not states:
-                    body = get_slice(&group)
-                status = Status.ERR_DECODE if r.failed or group.failed else change_validate(body, states, newest)
-                if status < 0:
-                    return status
-                seen += 1
-                if states or reader_left(&group) == 0:
-                    break
-        return Status.OK if seen == count and not r.failed else Status.ERR_DECODE
+            self.keys.unlock()
 
     # ---- groups ----
 
@@ -283,7 +247,7 @@ cdef class InboundKeyspace(PurgingKeyspace):
         cdef Change change
         while reader_left(&group):
             change_parse(get_slice(&group), &change)
-            if change.dot.timestamp and not vector_covers(&self.applied, change.dot.origin, change.dot.timestamp):
+            if change.dot.timestamp and not vector_covers(&self.keys.applied, change.dot.origin, change.dot.timestamp):
                 return False
         return True
 
@@ -296,12 +260,12 @@ cdef class InboundKeyspace(PurgingKeyspace):
             change_parse(get_slice(&group), &change)
             if is_state(&change):
                 return 0
-            if vector_covers(&self.applied, change.dot.origin, change.dot.timestamp):
+            if vector_covers(&self.keys.applied, change.dot.origin, change.dot.timestamp):
                 continue
-            status = self.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
+            status = self.keys.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
             if status < 0:
                 return status
-            status = self.guard(&change)
+            status = check_guards(self.keys, &change)
             if status < 0:
                 return 0 if status == Status.ERR_GUARD else status
         return 1
@@ -325,14 +289,16 @@ cdef class InboundKeyspace(PurgingKeyspace):
             if is_state(&change):
                 reached[key] = merge(reached.get(key, {}), context_of(&change))
                 continue
-            if vector_covers(&self.applied, change.dot.origin, change.dot.timestamp):
+            if vector_covers(&self.keys.applied, change.dot.origin, change.dot.timestamp):
                 continue
-            self._check(self.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1)))
-            guarded = self.guard(&change)
+            self.keys.errors.check(
+                self.keys.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
+            )
+            guarded = check_guards(self.keys, &change)
             if guarded != Status.ERR_GUARD:
-                self._check(guarded)
+                self.keys.errors.check(guarded)
             elif not self._reaches(&change, reached.get(key, {})):
-                if self._reaches(&change, merge(reached.get(key, {}), self._kept_context(key))):
+                if self._reaches(&change, merge(reached.get(key, {}), self.staging.kept_context(key))):
                     used.add(key)
                 else:
                     needs.append(Need(key, change.dot.origin, change.dot.timestamp))
@@ -350,7 +316,7 @@ cdef class InboundKeyspace(PurgingKeyspace):
         cdef size_t i
         if context.get(change.dot.origin, 0) >= change.dot.timestamp:
             return True
-        if context.get(change.dot.origin, 0) < change.previous and not self.includes(
+        if context.get(change.dot.origin, 0) < change.previous and not self.keys.includes(
             change.dot.origin, change.previous
         ):
             return False
@@ -359,7 +325,7 @@ cdef class InboundKeyspace(PurgingKeyspace):
                 continue
             for i in range(part.dot_count):
                 dot = dot_at(part.dots, i)
-                if context.get(dot.origin, 0) < dot.timestamp and not self.includes(dot.origin, dot.timestamp):
+                if context.get(dot.origin, 0) < dot.timestamp and not self.keys.includes(dot.origin, dot.timestamp):
                     return False
         return True
 
@@ -372,22 +338,22 @@ cdef class InboundKeyspace(PurgingKeyspace):
             with nogil:
                 status = self._apply_fitting(&r, &body)
             if status != Status.ERR_GUARD:
-                self._check(status)
+                self.keys.errors.check(status)
                 return None
             used = set()
             needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
-            keys = self._keys_of_group(body)
-            kept = [self.kept[key][0] for key in keys if key in used]
+            keys = _keys_of_group(body)
+            kept = [self.staging.kept[key][0] for key in keys if key in used]
             size = sum(map(len, kept)) + body.size
             if size > STATE_BYTES_MAX:
                 raise TooLargeError(
                     f"a group of changes and the states that it needs have {size} bytes; the limit is {STATE_BYTES_MAX}"
                 )
-            self._check(self._apply_with_states(body, kept, size > FRAME_STATES_BYTES))
+            self.keys.errors.check(self._apply_with_states(body, kept, size > FRAME_STATES_BYTES))
             for key in keys:
-                self._drop_kept(key)
+                self.staging.drop_kept(key)
 
     cdef int _apply_fitting(self, Reader* r, Slice* body) noexcept nogil:
         """Apply groups whose guards hold on what is stored. ERR_GUARD: *body, the last one, needs a closer look."""
@@ -405,11 +371,11 @@ cdef class InboundKeyspace(PurgingKeyspace):
                 if status != 1:
                     return Status.ERR_GUARD if status == 0 else status
             # With room in the log for all of it, or none is applied.
-            status = self.reserve(body[0].size)
+            status = self.keys.log.reserve(body[0].size)
             if status < 0:
                 return status
-            self.batch_begin()
-            self.values_stay = True
+            self.keys.log.batch_begin()
+            self.keys.log.values_stay = True
             status = self._apply_group(body[0], reader_left(&group) == 0)
             if status < 0:
                 return status
@@ -418,38 +384,28 @@ cdef class InboundKeyspace(PurgingKeyspace):
     cdef int _apply_with_states(self, Slice body, list states, bint in_pieces) except? -1:
         """One frame for all of it: neither a reader nor a crash gets between the states and the changes."""
         cdef Slice state
-        cdef uint64_t pieces = self.log_pieces(states) if in_pieces else 0
+        cdef uint64_t pieces = log_pieces(self.keys, states) if in_pieces else 0
         cdef uint64_t size = 0 if in_pieces else sum(len(each) + CHANGE_HEAD_BYTES for each in states)
-        cdef int status = self.reserve(body.size + size + CHANGE_HEAD_BYTES)
+        cdef int status = self.keys.log.reserve(body.size + size + CHANGE_HEAD_BYTES)
         if status >= 0 and in_pieces:
-            status = self.join_begin(pieces)
+            status = join_begin(self.keys, pieces)
         if status < 0:
             return status
-        self.batch_begin()
-        self.values_stay = True
+        self.keys.log.batch_begin()
+        self.keys.log.values_stay = True
         for each in states:
             state = slice_of(<const uint8_t*><bytes>each, len(each))
             with nogil:
-                status = self.apply_change(state)
+                status = self.settler.apply(state)
                 if status >= 0 and not in_pieces:
-                    status = self.log_change(state)
+                    status = self.keys.log.add_change(state, False)
             if status < 0:
-                self.grouping = False
-                self.drop_group()
-                return self._fail(status)
+                self.keys.log.grouping = False
+                self.keys.log.drop_group()
+                return self.keys.errors.fail(status)
         with nogil:
             status = self._apply_group(body, False)
         return status
-
-    cdef list _keys_of_group(self, Slice body):
-        """The keys of a group, each once, in order."""
-        cdef Reader group = reader_of(body)
-        cdef Change change
-        keys = {}
-        while reader_left(&group):
-            change_parse(get_slice(&group), &change)
-            keys[change.key.data[: change.key.size]] = None
-        return list(keys)
 
     cdef int _apply_group(self, Slice body, bint unchecked) noexcept nogil:
         """Merge and log a group as the rest of a frame that has begun.
@@ -464,40 +420,40 @@ cdef class InboundKeyspace(PurgingKeyspace):
         while reader_left(&group):
             change_parse(get_slice(&group), &change)
             counts = not is_state(&change)
-            if counts and vector_covers(&self.applied, change.dot.origin, change.dot.timestamp):
+            if counts and vector_covers(&self.keys.applied, change.dot.origin, change.dot.timestamp):
                 continue
-            status = self.apply_change(change.body)
+            status = self.settler.apply(change.body)
             if status >= 0:
-                self.duplicate_changes += counts and status == DUPLICATE
-                self.applied_changes += counts
+                self.keys.duplicate_changes += counts and status == DUPLICATE
+                self.keys.applied_changes += counts
                 # Logged even if the state has it already: the log is where others recover it from.
-                status = self.log_change(change.body)
+                status = self.keys.log.add_change(change.body, False)
             if status >= 0 and counts:
-                status = vector_raise(&self.applied, change.dot.origin, change.dot.timestamp)
+                status = vector_raise(&self.keys.applied, change.dot.origin, change.dot.timestamp)
             if status < 0:
-                self.grouping = False
-                if unchecked and self.group.size == 0:
+                self.keys.log.grouping = False
+                if unchecked and self.keys.log.group.size == 0:
                     return status
                 # Half a group must be neither served nor logged.
-                self.drop_group()
-                return self._fail(status)
-        return self.batch_end()
+                self.keys.log.drop_group()
+                return self.keys.errors.fail(status)
+        return self.keys.log.batch_end()
 
-    cdef int _join_states(self, const uint8_t* data, size_t size, list whole) except -1:
+    cdef int join_states(self, const uint8_t* data, size_t size, list whole) except -1:
         """Join the states of a body, and those that its parts have completed. Needs the lock."""
         cdef Slice state
         cdef int status
         with nogil:
             status = self._apply_states(data, size)
-        self._check(status)
+        self.keys.errors.check(status)
         for _, each in whole:
             if len(each) > FRAME_STATES_BYTES:
-                self._check(self._apply_with_states(slice_of(NULL, 0), [each], True))
+                self.keys.errors.check(self._apply_with_states(slice_of(NULL, 0), [each], True))
                 continue
             state = slice_of(<const uint8_t*><bytes>each, len(each))
             with nogil:
-                status = self.join_state(state)
-            self._check(status)
+                status = self.settler.join_state(state)
+            self.keys.errors.check(status)
         return 0
 
     cdef int _apply_states(self, const uint8_t* data, size_t size) noexcept nogil:
@@ -509,8 +465,41 @@ cdef class InboundKeyspace(PurgingKeyspace):
             body = get_slice(&r)
             change_parse(body, &change)
             if not is_part(&change):
-                status = self.join_state(body)
+                status = self.settler.join_state(body)
         return status
+
+
+cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t count, uint64_t* newest) noexcept nogil:
+    """Decode all of a batch without touching anything; *newest becomes its newest timestamp."""
+    cdef Reader r = reader_of(slice_of(data, size))
+    cdef Reader group
+    cdef Slice body
+    cdef uint64_t seen = 0
+    cdef int status
+    while reader_left(&r):
+        body = get_slice(&r)
+        group = reader_of(body)
+        while True:
+            if not states:
+                body = get_slice(&group)
+            status = Status.ERR_DECODE if r.failed or group.failed else change_validate(body, states, newest)
+            if status < 0:
+                return status
+            seen += 1
+            if states or reader_left(&group) == 0:
+                break
+    return Status.OK if seen == count and not r.failed else Status.ERR_DECODE
+
+
+cdef list _keys_of_group(Slice body):
+    """The keys of a group, each once, in order."""
+    cdef Reader group = reader_of(body)
+    cdef Change change
+    keys = {}
+    while reader_left(&group):
+        change_parse(get_slice(&group), &change)
+        keys[change.key.data[: change.key.size]] = None
+    return list(keys)
 
 
 def _settled_by(envelope):
@@ -521,9 +510,7 @@ def _settled_by(envelope):
     return decode_horizon(envelope.body), None
 
 
-cdef int _check_spans(
-    const uint8_t* data, size_t size, Vector* held, const Vector* upto, bint complete
-) noexcept nogil:
+cdef int _check_spans(const uint8_t* data, size_t size, Vector* held, const Vector* upto, bint complete) noexcept nogil:
     """Whether a well-formed body holds, of each origin in its order, changes after `held` that end at `upto`.
 
     Unless it is `complete`, they may end before that.

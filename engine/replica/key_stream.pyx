@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.state cimport SPACE_USER
-from everwrite.keys.keyspace cimport FRAME_CHANGES, FRAME_JOIN, FRAME_PIECE, FRAME_STATE
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_JOIN, FRAME_PIECE, FRAME_STATE
 from everwrite.replica.store cimport Store
 from everwrite.storage.table_format cimport KEY_HASH_SEED
 from everwrite.util.coding cimport (
@@ -29,7 +29,7 @@ cdef class KeyStream:
         buffer_init(&self.found)
 
     def __init__(self, Store store not None):
-        if store.closed:
+        if store.errors.closed:
             raise ClosedError(f"{store.path}: the store is closed")
         self.store = store
         self.reader = WalReader(store.files, store._file("wal"), self._limit())
@@ -39,7 +39,7 @@ cdef class KeyStream:
 
     cdef uint64_t _limit(self) noexcept nogil:
         # What isn't durable yet was answered to nobody: a reply waits for the commit of what it tells of.
-        return self.store.wal.durable if self.store.sync_always else self.store.wal.written
+        return self.store.log.wal.durable if self.store.committer.sync_always else self.store.log.wal.written
 
     cdef int _take_change(self, Slice body) noexcept nogil:
         cdef Change change
@@ -84,7 +84,7 @@ cdef class KeyStream:
         cdef Slice payload
         cdef uint64_t limit
         cdef int status = 1
-        if self.store.closed:
+        if self.store.errors.closed:
             raise ClosedError("the store is closed")
         self.found.size = 0
         with nogil:

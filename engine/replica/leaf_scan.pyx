@@ -12,7 +12,6 @@ from libc.stdlib cimport free
 import numpy as np
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
-
 from everwrite.crdt.digest cimport (
     LEAF_BITS,
     LEAVES,
@@ -28,6 +27,7 @@ from everwrite.crdt.digest cimport (
 )
 from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator, Pin, pin_init, pin_release
 from everwrite.storage.memtable cimport Memtable, entry_key, entry_removed, memtable_walk, slot_entry
 from everwrite.storage.table_format cimport KEY_HASH_SEED, Table
@@ -52,6 +52,7 @@ from everwrite.util.hashing cimport hash64
 from everwrite.util.pins cimport counted_hold, counted_release
 from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, check, fault_corrupt
+
 
 ITEM = np.dtype([("hash", "<u8"), ("low", "<u8"), ("high", "<u8")])
 
@@ -144,9 +145,9 @@ cdef class _Leaves:
 
 # ---- all keys in order ----
 
-cdef int _scan_some(Keyspace store, _Leaves found) noexcept nogil:
+cdef int _scan_some(Keyspace keyspace, _Leaves found) noexcept nogil:
     """Add what lies in wanted leaves, and set `found.start` to where to go on: 1; 0: at the end."""
-    cdef LsmIterator* it = store.lsm.iterator()
+    cdef LsmIterator* it = keyspace.lsm.iterator()
     cdef Head head
     cdef Slice stored
     cdef uint64_t key_hash
@@ -155,9 +156,9 @@ cdef int _scan_some(Keyspace store, _Leaves found) noexcept nogil:
     if it == NULL:
         return Status.ERR_MEMORY
     head_init(&head)
-    status = store.lsm.seek(it, buffer_slice(&found.start))
+    status = keyspace.lsm.seek(it, buffer_slice(&found.start))
     while status == 1:
-        stored = store.lsm.key(it)
+        stored = keyspace.lsm.key(it)
         if stored.data[0] != SPACE_USER:
             status = 0
             break
@@ -168,23 +169,23 @@ cdef int _scan_some(Keyspace store, _Leaves found) noexcept nogil:
         left -= 1
         key_hash = hash64(stored, KEY_HASH_SEED)
         if found.has(key_hash):
-            status = found.add_item(&head, store.lsm.value(it), digest_key_from(key_hash, stored))
+            status = found.add_item(&head, keyspace.lsm.value(it), digest_key_from(key_hash, stored))
             if status == Status.OK:
                 status = found.add_name(stored)
             if status < 0:
                 break
-        status = store.lsm.next(it)
-    store.lsm.iterator_free(it)
+        status = keyspace.lsm.next(it)
+    keyspace.lsm.iterator_free(it)
     head_free(&head)
     return status
 
 
-cdef bint _scan_portion(Keyspace store, _Leaves found) except -1:
+cdef bint _scan_portion(Keyspace keyspace, _Leaves found) except -1:
     cdef int status
     with nogil:
-        store.lock()
-        status = store.failed if store.failed else _scan_some(store, found)
-        store.unlock()
+        keyspace.lock()
+        status = keyspace.errors.failed if keyspace.errors.failed else _scan_some(keyspace, found)
+        keyspace.unlock()
     return check(status)
 
 
@@ -208,42 +209,42 @@ cdef int _walk_some(Memtable* t, uint64_t* place, _Leaves found) noexcept nogil:
     return left
 
 
-cdef int _walk_leaf(Keyspace store, Table* table, uint64_t leaf, _Leaves found) noexcept nogil:
+cdef int _walk_leaf(Keyspace keyspace, Table* table, uint64_t leaf, _Leaves found) noexcept nogil:
     """Note the keys of one leaf in a table file."""
     cdef HashCursor c
     cdef int status
     hash_cursor_init(&c, table, leaf << (64 - LEAF_BITS), ((leaf + 1) << (64 - LEAF_BITS)) - 1)
-    store.lock()
-    status = store.failed if store.failed else hash_cursor_next(&c, store.lsm.cache)
+    keyspace.lock()
+    status = keyspace.errors.failed if keyspace.errors.failed else hash_cursor_next(&c, keyspace.lsm.cache)
     while status == 1:
         if not c.removed and c.key.data[0] == SPACE_USER and found.add_name(c.key) < 0:
             status = Status.ERR_MEMORY
             break
-        status = hash_cursor_next(&c, store.lsm.cache)
+        status = hash_cursor_next(&c, keyspace.lsm.cache)
     hash_cursor_free(&c)
-    store.unlock()
+    keyspace.unlock()
     return status
 
 
 cdef class _Walk:
     """A walk that notes the keys in some leaves, some of them repeatedly, and some that were removed since."""
 
-    cdef Keyspace store
+    cdef Keyspace keyspace
     cdef Memtable* active
     cdef Version* version
 
-    def __init__(self, Keyspace store):
-        self.store = store
+    def __init__(self, Keyspace keyspace):
+        self.keyspace = keyspace
         with nogil:
-            store.lock()
-            self.active = store.lsm.active
+            keyspace.lock()
+            self.active = keyspace.lsm.active
             counted_hold(&self.active.counted)
-            self.version = store.lsm.versions.hold()
-            store.unlock()
+            self.version = keyspace.lsm.versions.hold()
+            keyspace.unlock()
 
     def __dealloc__(self):
         if self.version != NULL:
-            self.store.lsm.versions.release(self.version)
+            self.keyspace.lsm.versions.release(self.version)
             counted_release(&self.active.counted)
 
     cdef bint memtable_portion(self, size_t index, uint64_t* place, _Leaves found) except -1:
@@ -252,9 +253,9 @@ cdef class _Walk:
         cdef int status
         with nogil:
             # Frozen meanwhile, it doesn't need the lock, but nor does it need much of it.
-            self.store.lock()
+            self.keyspace.lock()
             status = _walk_some(t, place, found)
-            self.store.unlock()
+            self.keyspace.unlock()
         return check(status)
 
     cdef int leaf(self, uint64_t leaf, _Leaves found) except -1:
@@ -264,12 +265,12 @@ cdef class _Walk:
         with nogil:
             for i in range(self.version.table_count):
                 if status == Status.OK:
-                    status = _walk_leaf(self.store, self.version.tables[i], leaf, found)
+                    status = _walk_leaf(self.keyspace, self.version.tables[i], leaf, found)
         check(status)
         return 0
 
 
-cdef int _look_up(Keyspace store, bytes entry, _Leaves found) except -1:
+cdef int _look_up(Keyspace keyspace, bytes entry, _Leaves found) except -1:
     """Add a key's item: 1; 0: the key isn't there any more."""
     cdef Slice key = slice_of(<const uint8_t*>entry, len(entry))
     cdef Slice value
@@ -279,22 +280,22 @@ cdef int _look_up(Keyspace store, bytes entry, _Leaves found) except -1:
     head_init(&head)
     pin_init(&pin)
     with nogil:
-        store.lock()
-        status = store.failed if store.failed else store.lsm.get(key, &pin, &value)
+        keyspace.lock()
+        status = keyspace.errors.failed if keyspace.errors.failed else keyspace.lsm.get(key, &pin, &value)
         if status == 1:
             status = found.add_item(&head, value, digest_key(key))
             status = 1 if status == Status.OK else status
         pin_release(&pin)
-        store.unlock()
+        keyspace.unlock()
     head_free(&head)
     return check(status)
 
 
-def _name_portions(Keyspace store, leaves, _Leaves found):
+def _name_portions(Keyspace keyspace, leaves, _Leaves found):
     """Find names by hash, portion by portion; returns them, those that are gone, too."""
     cdef uint64_t place
     cdef size_t i
-    cdef _Walk walk = _Walk(store)
+    cdef _Walk walk = _Walk(keyspace)
     for i in range(walk.version.frozen_count + 1):
         place = 0
         while walk.memtable_portion(i, &place, found):
@@ -305,33 +306,33 @@ def _name_portions(Keyspace store, leaves, _Leaves found):
     return list(dict.fromkeys(found.take_names()))
 
 
-def _few_portions(Keyspace store, leaves, _Leaves found):
+def _few_portions(Keyspace keyspace, leaves, _Leaves found):
     """Scan by hash, portion by portion; returns the keys."""
-    names = yield from _name_portions(store, leaves, found)
+    names = yield from _name_portions(keyspace, leaves, found)
     keys = []
     space = bytes([SPACE_USER])
     for at, name in enumerate(names):
-        if _look_up(store, space + name, found):
+        if _look_up(keyspace, space + name, found):
             keys.append(name)
         if at % Tuning.KEYS_AT_ONCE == 0:
             yield
     return keys
 
 
-cdef bint _are_few(Keyspace store, size_t leaves) noexcept nogil:
+cdef bint _are_few(Keyspace keyspace, size_t leaves) noexcept nogil:
     """Whether reading so many leaves by hash costs less than a scan of everything."""
-    cdef Version* version = store.lsm.versions.hold()
+    cdef Version* version = keyspace.lsm.versions.hold()
     cdef size_t entries = 0
     cdef size_t looked_at = 0
     cdef size_t i
     for i in range(version.table_count):
         entries += version.tables[i].entries
         looked_at += leaves * max(version.tables[i].entries // LEAVES, PAGE_ENTRIES)
-    store.lsm.versions.release(version)
+    keyspace.lsm.versions.release(version)
     return looked_at * BY_HASH_COST < entries
 
 
-def scan_portions(Keyspace store not None, leaves, horizon=None, *, by_hash=None):
+def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None):
     """What a store has in these leaves of its tree, a portion each time that this generator is resumed.
 
     `leaves` is an array of their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is an array
@@ -345,11 +346,11 @@ def scan_portions(Keyspace store not None, leaves, horizon=None, *, by_hash=None
     if not len(wanted):
         return found.take_items(), []
     if by_hash is None:
-        by_hash = _are_few(store, len(wanted))
+        by_hash = _are_few(store.keyspace, len(wanted))
     if by_hash:
-        keys = yield from _few_portions(store, wanted, found)
+        keys = yield from _few_portions(store.keyspace, wanted, found)
     else:
-        while _scan_portion(store, found):
+        while _scan_portion(store.keyspace, found):
             yield
         keys = found.take_names()
     items = found.take_items()
@@ -357,21 +358,21 @@ def scan_portions(Keyspace store not None, leaves, horizon=None, *, by_hash=None
     return items[order], [keys[at] for at in order.tolist()]
 
 
-def sum_portions(Keyspace store not None, leaves, horizon not None):
+def sum_portions(Store store not None, leaves, horizon not None):
     """The sums of the items of `scan_portions` in these leaves, portion by portion; as in `Store.digest_leaves`."""
     cdef _Leaves found = _Leaves(leaves, horizon, True)
-    while _scan_portion(store, found):
+    while _scan_portion(store.keyspace, found):
         yield
     return leaves_bytes(found.sums)
 
 
-def keys_in(Keyspace store not None, leaves):
+def keys_in(Keyspace keyspace not None, leaves):
     """The keys in these leaves, deleted ones too, as a list of bytes; some may be gone, or come, meanwhile."""
     wanted = np.unique(np.asarray(leaves, np.uint64))
-    return finished(_name_portions(store, wanted, _Leaves(wanted, None, False)))
+    return finished(_name_portions(keyspace, wanted, _Leaves(wanted, None, False)))
 
 
-def scan_leaves(Keyspace store not None, leaves, *, by_hash=None):
+def scan_leaves(Store store not None, leaves, *, by_hash=None):
     """`scan_portions` at once."""
     return finished(scan_portions(store, leaves, by_hash=by_hash))
 

@@ -1,20 +1,20 @@
-"""What a store says of the partitions that it holds; see purge.pyx."""
-
-from libc.stdint cimport uint64_t
+"""Marking partitions as filled or unfilled, and dropping the keys of those that a store no longer holds."""
 
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.replica.horizon cimport HorizonKeyspace
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.commit cimport Committer
 from everwrite.util.coding cimport Buffer
 
 
-cdef class PurgingKeyspace(HorizonKeyspace):
+cdef class Purger:
+    cdef Keyspace keys
+    cdef Committer committer
     # Of each leaf that is being purged: whether it was looked through.
     cdef dict purging
     # What was found in some of them and is yet to be taken out, and these leaves.
     cdef list purge_keys
     cdef dict purge_leaves
 
-    cdef int _mark(self, int what, PartitionSet partitions) except -1
+    cdef int mark(self, int what, PartitionSet partitions) except -1            # `what`: a Holding
+    cdef object purge(self, bytes partitions, int bits, size_t keys_max)        # as `Store.purge`
     cdef int _log_buffer(self, Buffer* frame) except -1
-    cdef int _weigh(self, Buffer* start, int bits, uint64_t* counts) noexcept nogil
-    cdef object _sum_of(self, int bits, size_t partition)

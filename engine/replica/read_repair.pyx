@@ -12,6 +12,8 @@ from libc.string cimport memcpy
 from everwrite.crdt.change cimport Change, change_parse, is_part, put_seen
 from everwrite.crdt.clock cimport Dot, Vector, vector_covers, vector_free, vector_init, vector_load, vector_raise
 from everwrite.crdt.state cimport MAX_KEY, SPACE_USER, ContextWalk, Row, context_next, context_walk, rows_find
+from everwrite.keys.deltas cimport delta_begin, delta_end
+from everwrite.keys.elements cimport encode_state
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, get_bytes, get_slice, get_varint, load_u64,
@@ -48,11 +50,11 @@ cdef int put_question(Store store, Slice key, bint of_members, Buffer* out) noex
     cdef Dot dot
     cdef uint8_t* at
     cdef size_t pairs = 0
-    cdef int status = store.failed if store.failed else store.load(SPACE_USER, key)
+    cdef int status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, key)
     if status < 0:
         return status
-    behind = &store.nothing if of_members else store.background()
-    walk = context_walk(&store.head, behind)
+    behind = &store.keyspace.nothing if of_members else store.keyspace.background()
+    walk = context_walk(&store.keyspace.head, behind)
     while context_next(&walk, &dot):
         pairs += 1
     if buffer_reserve(out, key.size + PAIR_BYTES * pairs + 2 * VARINT_BYTES_MAX) < 0:
@@ -62,7 +64,7 @@ cdef int put_question(Store store, Slice key, bint of_members, Buffer* out) noex
     memcpy(at, key.data, key.size)
     at += key.size
     at += store_varint(at, pairs)
-    walk = context_walk(&store.head, behind)
+    walk = context_walk(&store.keyspace.head, behind)
     while context_next(&walk, &dot):
         store_u64(at, dot.origin)
         store_u64(at + 8, dot.timestamp)
@@ -158,7 +160,7 @@ cdef bint _next_beyond(
 ) noexcept nogil:
     """The walk's next dot that the item's context doesn't cover, nor, if `of_members`, the horizon."""
     while context_next(walk, dot):
-        if of_members and vector_covers(store.background(), dot.origin, dot.timestamp):
+        if of_members and vector_covers(store.keyspace.background(), dot.origin, dot.timestamp):
             continue
         while i[0] < item.count and _pair_at(item.pairs, i[0]).origin < dot.origin:
             i[0] += 1
@@ -171,7 +173,7 @@ cdef bint _next_beyond(
 
 cdef bint _is_covered(Store store, bint of_members, const Item* item) noexcept nogil:
     """Whether the item's context covers the loaded key's."""
-    cdef ContextWalk walk = context_walk(&store.head, store.background())
+    cdef ContextWalk walk = context_walk(&store.keyspace.head, store.keyspace.background())
     cdef Dot dot
     cdef size_t i = 0
     return not _next_beyond(store, &walk, of_members, item, &i, &dot)
@@ -187,7 +189,7 @@ cdef int _next_uncovered(Store store, Reader* r, bint of_members, Item* item, si
         _next_item(r, item)
         looks[0] -= 1
         store.lock()
-        status = store.failed if store.failed else store.load(SPACE_USER, item.key)
+        status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, item.key)
         if status >= 0:
             status = not _is_covered(store, of_members, item)
         store.unlock()
@@ -200,14 +202,14 @@ cdef bint _is_large(Store store) noexcept nogil:
     """Whether the loaded key's state is large."""
     cdef uint64_t elements = 0
     cdef int i
-    for i in range(store.head.collection_count):
-        elements += store.head.collections[i].count
-    return elements > LARGE_ELEMENTS or store.head.value.size > <size_t>LARGE_VALUE_BYTES
+    for i in range(store.keyspace.head.collection_count):
+        elements += store.keyspace.head.collections[i].count
+    return elements > LARGE_ELEMENTS or store.keyspace.head.value.size > <size_t>LARGE_VALUE_BYTES
 
 
 cdef object _add_positions(Store store, const Item* item, dict positions):
     """Raise `positions` to what the loaded key's context has beyond the item's."""
-    cdef ContextWalk walk = context_walk(&store.head, store.background())
+    cdef ContextWalk walk = context_walk(&store.keyspace.head, store.keyspace.background())
     cdef Dot dot
     cdef size_t i = 0
     while _next_beyond(store, &walk, True, item, &i, &dot):
@@ -220,7 +222,7 @@ cdef bint _answer_by_positions(Store store, const Item* item, dict positions) ex
     cdef bint large
     with nogil:
         store.lock()
-        status = store.failed if store.failed else store.load(SPACE_USER, item.key)
+        status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, item.key)
     try:
         large = status >= 0 and _is_large(store)
         if large:
@@ -236,9 +238,9 @@ cdef int _put_state(Store store, Slice key, Buffer* into) noexcept nogil:
     cdef int status
     none.origin = none.timestamp = 0
     store.lock()
-    status = store.failed if store.failed else store.load(SPACE_USER, key)
+    status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, key)
     if status >= 0:
-        status = store.encode_state(into, none)
+        status = encode_state(store.keyspace, into, none)
     store.unlock()
     return status
 
@@ -294,7 +296,7 @@ def answer(
         if states:
             with nogil:
                 # What a crash of this store could take back must not leave it.
-                status = store._write_log(store.sync_always)
+                status = store.keyspace.write_log(store.committer.sync_always)
             store._check(status)
         return states, r.at[: reader_left(&r)]
     finally:
@@ -344,8 +346,8 @@ def forget_parts(Store store not None, conversation not None):
     with nogil:
         store.lock()
     try:
-        for named in [named for named in store.parts.waiting if named[0] is conversation]:
-            store.parts.forget(named)
+        for named in [named for named in store.receiver.staging.parts.waiting if named[0] is conversation]:
+            store.receiver.staging.parts.forget(named)
     finally:
         store.unlock()
 
@@ -381,26 +383,26 @@ cdef int _write_after(Store store, Slice key, const Vector* wanted) noexcept nog
     cdef Dot dot
     cdef const Row* row
     cdef size_t i
-    cdef int status = store.begin(key)
+    cdef int status = store.keyspace.begin(key)
     if status < 0:
         return status
     status = Status.OK
     vector_init(&dots)
     for i in range(wanted.size):
         dot = wanted.dots[i]
-        row = rows_find(store.head.rows, store.head.size, dot.origin)
+        row = rows_find(store.keyspace.head.rows, store.keyspace.head.size, dot.origin)
         if (
-            dot.origin != store.own_origin
+            dot.origin != store.keyspace.own_origin
             and (row == NULL or row.seen < dot.timestamp)
-            and not vector_covers(&store.horizon, dot.origin, dot.timestamp)
+            and not vector_covers(&store.keyspace.horizon, dot.origin, dot.timestamp)
         ):
             status = min(status, vector_raise(&dots, dot.origin, dot.timestamp))
     if dots.size and status == Status.OK:
-        status = store.delta_begin()
+        status = delta_begin(store.keyspace)
         if status == Status.OK:
-            status = put_seen(&store.delta, dots.dots, dots.size)
+            status = put_seen(&store.keyspace.delta, dots.dots, dots.size)
         if status == Status.OK:
-            status = store.delta_end()
+            status = delta_end(store.keyspace)
     vector_free(&dots)
     return min(status, Status.OK)
 
@@ -419,11 +421,11 @@ def seen_by_writers(Store store not None, keys):
         name = slice_of(<const uint8_t*><bytes>key, len(key))
         with nogil:
             store.lock()
-            status = store.failed if store.failed else store.load(SPACE_USER, name)
+            status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
         try:
-            for i in range(store.head.size if status > 0 else 0):
-                row = &store.head.rows[i]
-                if row.seen and not vector_covers(&store.horizon, row.origin, row.seen):
+            for i in range(store.keyspace.head.size if status > 0 else 0):
+                row = &store.keyspace.head.rows[i]
+                if row.seen and not vector_covers(&store.keyspace.horizon, row.origin, row.seen):
                     positions[row.origin] = max(positions.get(row.origin, 0), row.seen)
         finally:
             store.unlock()

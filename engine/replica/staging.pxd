@@ -7,16 +7,18 @@ from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.parts cimport PartStore
-from everwrite.replica.durable cimport DurableKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 
 
-cdef class AsideKeyspace(DurableKeyspace):
+cdef class Staging:
+    cdef Keyspace keys
     cdef dict resync                    # states of a resync received so far: id -> indexes
     cdef dict kept                      # pulled states that their groups wait for: key -> (bytes, context)
     cdef size_t kept_bytes
     cdef PartStore parts                # of states that aren't whole yet
     cdef int64_t set_aside_ms           # when one of either came last
-    cdef list _take_parts(self, object scope, const uint8_t* data, size_t size, bint groups)
+    cdef list take_parts(self, object scope, const uint8_t* data, size_t size, bint groups)
+    cdef object supply_state(self, need, bytes state)       # as `Store.supply_state`
 
 
 # The causal context of a full state that is valid, as a dict of origin to timestamp.

@@ -5,13 +5,11 @@ Bounded, in memory only, and forgotten when nobody adds to it for long: whoever 
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.change cimport (
-    Change, Part, change_parse, change_validate, full_state_covers, is_part, part_next,
-)
+from everwrite.crdt.change cimport Change, Part, change_parse, change_validate, full_state_covers, is_part, part_next
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.parts cimport PartStore, part_slices
 from everwrite.crdt.state cimport MAX_STATE, Head, head_context_dict, head_decode, head_free, head_init
-from everwrite.replica.durable cimport DurableKeyspace
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 
@@ -27,19 +25,20 @@ IDLE_MS = 600_000
 """After so long without another, states that were pulled and parts of states are forgotten."""
 
 
-cdef class AsideKeyspace(DurableKeyspace):
-    """A store that sets aside what it can't join yet: `InboundKeyspace` says when it can."""
+cdef class Staging:
+    """Received states that can't be joined yet: `Receiver` decides when they can."""
 
-    def __cinit__(self, *args, **kwargs):
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
         self.resync = {}
         self.kept = {}
         self.parts = PartStore()
 
-    def _kept_context(self, bytes key):
+    def kept_context(self, bytes key):
         kept = self.kept.get(key)
         return {} if kept is None else kept[1]
 
-    cdef list _take_parts(self, object scope, const uint8_t* data, size_t size, bint groups):
+    cdef list take_parts(self, object scope, const uint8_t* data, size_t size, bint groups):
         """Set aside the parts of states in a body: (key, state) pairs of those that are whole now. Needs the lock."""
         cdef uint64_t newest = 0
         cdef size_t start
@@ -50,7 +49,7 @@ cdef class AsideKeyspace(DurableKeyspace):
         for offset, count in part_slices(data, size, groups):
             start = offset
             length = count
-            self.set_aside_ms = self.clock.now_ms()
+            self.set_aside_ms = self.keys.clock.now_ms()
             whole = self.parts.take(scope, slice_of(data + start, length))
             while self.parts.forgotten:
                 # Its batches don't count as received any more: the claim would mark what was dropped as applied.
@@ -60,21 +59,14 @@ cdef class AsideKeyspace(DurableKeyspace):
             state = slice_of(<const uint8_t*><bytes>whole, len(whole))
             if change_validate(state, True, &newest) < 0:
                 raise ProtocolError("malformed state: its parts don't make a whole; nothing of it was joined")
-            if self.clock.observe(newest) < 0:
+            if self.keys.clock.observe(newest) < 0:
                 raise ClockDriftError("a state has a timestamp too far ahead of this node's clock; it wasn't joined")
             change_parse(state, &change)
             _check_size(change.key.data[: change.key.size], len(whole))
             done.append((change.key.data[: change.key.size], whole))
         return done
 
-    def supply_state(self, need, bytes state not None):
-        """Keep the state of the key that `need` (a `Need`) names, as the sender's `key_state` gave it.
-
-        Or a part of it (`parts.split_state`); returns whether the state is whole now. It is joined with
-        the group that needs it, once all that the group needs is there. Raises ProtocolError when it isn't
-        that key's state or doesn't reach what was needed, ClockDriftError when it holds a timestamp too far
-        ahead, TooLargeError when it is larger than all that may be kept.
-        """
+    cdef object supply_state(self, need, bytes state):
         cdef Change change
         cdef Dot dot
         cdef uint64_t newest = 0
@@ -93,51 +85,51 @@ cdef class AsideKeyspace(DurableKeyspace):
             )
         if is_part(&change):
             with nogil:
-                self.lock()
+                self.keys.lock()
             try:
-                self.set_aside_ms = self.clock.now_ms()
+                self.set_aside_ms = self.keys.clock.now_ms()
                 state = self.parts.take(need, given)
             finally:
-                self.unlock()
+                self.keys.unlock()
             return state is not None and self.supply_state(need, state)
         dot.origin = need.origin
         dot.timestamp = need.timestamp
         with nogil:
-            self.lock()
+            self.keys.lock()
         try:
-            self._check(Status.ERR_FAILED if self.failed else Status.OK)
+            self.keys.errors.check_usable()
             if not full_state_covers(&change, dot):
                 raise ProtocolError(
                     f"the state that the peer sent for key {shown_key(key[1:])} lacks update {need.timestamp} of "
                     f"origin {need.origin:#018x}; nothing was applied"
                 )
-            if self.clock.observe(newest) < 0:
+            if self.keys.clock.observe(newest) < 0:
                 raise ClockDriftError(
                     f"the state of key {shown_key(key[1:])} has a timestamp too far ahead of this node's clock; "
                     "nothing was merged"
                 )
-            if not vector_covers(&self.applied, dot.origin, dot.timestamp):
-                self._keep(key, state)
+            if not vector_covers(&self.keys.applied, dot.origin, dot.timestamp):
+                self.keep(key, state)
             return True
         finally:
-            self.unlock()
+            self.keys.unlock()
 
-    def _keep(self, bytes key, bytes state):
+    def keep(self, bytes key, bytes state):
         """Keep a valid state for the group that needs it."""
         cdef Change change
         _check_size(key, len(state))
         change_parse(slice_of(<const uint8_t*>state, len(state)), &change)
-        self._drop_kept(key)
-        self.set_aside_ms = self.clock.now_ms()
+        self.drop_kept(key)
+        self.set_aside_ms = self.keys.clock.now_ms()
         self.kept[key] = state, context_of(&change)
         self.kept_bytes += len(state)
         while self.kept_bytes > KEPT_BYTES:
             # Asked for by a link that has gone, most likely. Whoever still needs it asks again.
-            self._drop_kept(next(iter(self.kept)))
+            self.drop_kept(next(iter(self.kept)))
 
-    def _forget_idle(self):
+    def forget_idle(self):
         """Let go of states and parts that nobody has added to for long: the link that asked for them has gone."""
-        cdef int64_t now = self.clock.now_ms()
+        cdef int64_t now = self.keys.clock.now_ms()
         if (self.kept or self.parts.waiting) and abs(now - self.set_aside_ms) > IDLE_MS:
             self.kept.clear()
             self.kept_bytes = 0
@@ -146,7 +138,7 @@ cdef class AsideKeyspace(DurableKeyspace):
                 self.resync.pop(named[0], None)
                 self.parts.forget(named)
 
-    def _drop_kept(self, bytes key):
+    def drop_kept(self, bytes key):
         kept = self.kept.pop(key, None)
         if kept is not None:
             self.kept_bytes -= len(kept[0])

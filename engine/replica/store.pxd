@@ -1,33 +1,61 @@
-"""The store: typed keys over files, and what goes between stores.
+"""The store: a keyspace in a directory, and the objects that work on it.
 
 Native callers (the server's tick) take the lock once, run many operations, let go of the
-lock, then call `commit`, and only then answer.
+lock, then call `committer.commit`, and only then answer.
+No component refers back to the store, so a store that is dropped without `close` is freed at once.
 """
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.clock cimport Vector
-from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.keys.datatypes cimport (
-    KIND_MAP,
-    KIND_NONE,
-    KIND_SET,
-    KIND_STRING,
-    SET_KEEPTTL,
-    SET_NX,
-    SET_WANT_OLD,
-    SET_XX,
-    Kind,
-    SetFlag,
-)
-from everwrite.keys.scans cimport Elements, Keys
-from everwrite.replica.inbound cimport InboundKeyspace
-from everwrite.util.coding cimport Buffer
+from everwrite.crdt.clock cimport HybridClock
+from everwrite.keys.bounded_counters cimport BoundedCounters
+from everwrite.keys.change_log cimport ChangeLog
+from everwrite.keys.error_state cimport ErrorState
+from everwrite.keys.hyperloglog cimport Sketches
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.sequences cimport Sequences
+from everwrite.replica.commit cimport Committer
+from everwrite.replica.identity_file cimport IdentityFile
+from everwrite.replica.inbound cimport Receiver
+from everwrite.replica.maintenance cimport Maintenance
+from everwrite.replica.purge cimport Purger
 
 
-cdef class Store(InboundKeyspace):
-    cdef object _collect_states(
-        self, bytes start, const Vector* held, bint settled, const Vector* only, PartitionSet scope, Buffer* body
-    )
-    cdef bint _lets_go(self, PartitionSet answered) except -1
+cdef class Store:
+    cdef object __weakref__
+
+    cdef HybridClock clock
+    cdef ErrorState errors
+    cdef ChangeLog log
+    cdef Keyspace keyspace
+    cdef IdentityFile identity_file
+    cdef Maintenance maintenance
+    cdef Committer committer
+    cdef Receiver receiver
+    cdef Purger purger
+
+    # The data types that need working memory; the others are functions of the keyspace.
+    cdef Sketches sketches
+    cdef BoundedCounters bounded_counters
+    cdef Sequences sequences
+
+    cdef readonly object durability
+    cdef readonly uint64_t store_id
+    cdef readonly object files
+    cdef object lock_file
+    cdef object snapshots               # a WeakSet of FrozenStore; under the lock
+    cdef uint64_t torn_bytes            # cut off the log's end at the last open
+
     cdef uint64_t average_change_bytes(self) noexcept nogil
+
+    cdef inline void lock(self) noexcept nogil:
+        self.keyspace.lock()
+
+    cdef inline bint trylock(self) noexcept nogil:
+        return self.keyspace.trylock()
+
+    cdef inline void unlock(self) noexcept nogil:
+        self.keyspace.unlock()
+
+    cdef inline int _check(self, int status) except? -1:
+        return status if status >= 0 else self.errors.check(status)

@@ -2,11 +2,14 @@ import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Self
 
+from typing_extensions import disjoint_base
+
 from everwrite.crdt.need import Need
 from everwrite.fs.files import Files
 from everwrite.replica.identity import Identity
 from everwrite.replica.stream import Stream
 
+@disjoint_base
 class Store:
     path: str
     durability: str

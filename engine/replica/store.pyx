@@ -1,51 +1,322 @@
-"""What a store hands out: streams, resyncs, states; see store.pxd.
+"""Opening and closing a store, and its Python interface; see store.pxd.
 
 `database.Database` puts the Python mapping on top.
 """
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+cimport cython
+from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.clock cimport (
-    Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load,
-)
-from everwrite.crdt.digest cimport LEAF_BITS, LEAVES, leaves_bytes, leaves_root
+import os
+import weakref
+from functools import partial
+
+from everwrite.crdt.clock cimport HybridClock, vector_dict
+from everwrite.crdt.digest cimport leaves_bytes, leaves_root
 from everwrite.crdt.partitions cimport PartitionSet
-from everwrite.crdt.state cimport SPACE_SYSTEM, SPACE_USER
-from everwrite.replica.inbound cimport InboundKeyspace
-from everwrite.storage.lsm cimport LsmIterator
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_of
+from everwrite.crdt.state cimport SPACE_SYSTEM
+from everwrite.keys.bounded_counters cimport BoundedCounters
+from everwrite.keys.change_log cimport ChangeLog
+from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, ErrorState
+from everwrite.keys.expiry cimport op_reap, reap_due
+from everwrite.keys.hyperloglog cimport Sketches
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.sequences cimport Sequences
+from everwrite.replica.checkpoint cimport flushed_position
+from everwrite.replica.commit cimport Committer, uncertain
+from everwrite.replica.frames cimport note_gap
+from everwrite.replica.holdings cimport FILLED, UNFILLED, unfilled_partitions
+from everwrite.replica.horizon cimport raise_horizon
+from everwrite.replica.identity_file cimport IdentityFile
+from everwrite.replica.inbound cimport Receiver
+from everwrite.replica.maintenance cimport Maintenance
+from everwrite.replica.partition_stats cimport partition_sizes, partition_sum
+from everwrite.replica.purge cimport Purger
+from everwrite.replica.recovery cimport recover
+from everwrite.replica.resync cimport key_state, wanted_partitions
+from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
+from everwrite.util.threads cimport ew_recursive_mutex_init
 from everwrite.wal.reader cimport WalReader
 
-from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch, encode_horizon
 from everwrite.crdt.clock import covers
-from everwrite.crdt.parts import as_body, split_state
 from everwrite.crdt.selection import select_changes
-from everwrite.errors import ClosedError, LogCutError, ProtocolError
+from everwrite.errors import ClosedError, ConfigError, LogCutError, StorageError
+from everwrite.fs.files import PosixFiles
+from everwrite.replica.background import close_in_forks
+from everwrite.replica.options import number_of, path_of
+from everwrite.replica.resync import resync_batches
 from everwrite.replica.stream import Stream
-cdef enum Tuning:
-    RESYNC_BATCH = 1 << 20       # bytes of states a resync batch
-    RESYNC_KEYS = 2048           # keys that are looked at for one: others wait for the lock meanwhile
+from everwrite.wal.recovery import SEGMENT_BYTES_MIN
+
+DURABILITIES = ("always", "interval", "os")
 
 
-cdef class Store(InboundKeyspace):
+# A `Scan` in the same garbage cycle needs the components while it is deallocated.
+@cython.no_gc_clear
+cdef class Store:
     """A store of typed keys in one directory. Open it with `everwrite.open`.
 
     Thread safety: all methods may be called from any thread.
     """
+
+    def __cinit__(self, *args, **kwargs):
+        # Assembled before it is opened, so that using a store that failed to open raises ClosedError.
+        self.clock = HybridClock(0)
+        self.errors = ErrorState()
+        self.identity_file = IdentityFile(self.clock, self.errors)
+        self.log = ChangeLog(self.errors, self.identity_file)
+        self.keyspace = Keyspace(self.clock, self.log)
+        self.maintenance = Maintenance(self.keyspace, self.identity_file)
+        self.committer = Committer(self.keyspace, self.maintenance)
+        self.receiver = Receiver(self.keyspace)
+        self.purger = Purger(self.keyspace, self.committer)
+        self.sketches = Sketches(self.keyspace)
+        self.bounded_counters = BoundedCounters(self.keyspace)
+        self.sequences = Sequences(self.keyspace)
+        self.snapshots = weakref.WeakSet()
+
+    def __init__(
+        self,
+        path,
+        durability="always",
+        *,
+        create=True,
+        max_clock_drift_ms=500,
+        memtable_bytes=64 << 20,
+        block_cache_bytes=256 << 20,
+        mapped_reads=True,
+        log_keep_bytes=256 << 20,
+        log_keep_seconds=0,
+        segment_bytes=64 << 20,
+        files=None,
+        background=True,
+        store_id=None,
+        now_ms=0,
+        note_conflicts=False,
+    ):
+        cdef Maintenance maintenance = self.maintenance
+        if self.keyspace.lsm is not None:
+            raise RuntimeError(f"{self.path}: this object was opened before; make another one with everwrite.open")
+        if durability not in DURABILITIES:
+            raise ConfigError(f"durability is {durability!r}; it must be one of {', '.join(DURABILITIES)}")
+        self.errors.path = path_of(path)
+        self.durability = durability
+        self.committer.sync_always = durability == "always"
+        self.files = PosixFiles() if files is None else files
+        maintenance.sync_interval = durability == "interval"
+        maintenance.log_keep_bytes = number_of("log_keep_bytes", log_keep_bytes, 0)
+        maintenance.log_keep_ms = 1000 * min(number_of("log_keep_seconds", log_keep_seconds, 0), 10**12)
+        maintenance.memtable_bytes = number_of("memtable_bytes", memtable_bytes, 1)
+        segment_bytes = number_of("segment_bytes", segment_bytes, SEGMENT_BYTES_MIN)
+        tables = {
+            "memtable_bytes": maintenance.memtable_bytes,
+            "block_cache_bytes": number_of("block_cache_bytes", block_cache_bytes, 0),
+            "mapped_reads": mapped_reads,
+        }
+        self.clock.max_drift_ms = number_of("max_clock_drift_ms", max_clock_drift_ms, 0)
+        self.clock.manual_ms = now_ms
+        if store_id is None:
+            store_id = int.from_bytes(os.urandom(6), "big")
+        if not create and not self.files.exists(self._file("IDENTITY")):
+            raise StorageError(f"{self.path}: no store here, and none is to be made")
+        self.files.mkdir(self.path)
+        self.lock_file = self.files.lock(self._file("LOCK"))
+        self.errors.failed = Status.OK
+        self.keyspace.notes.wanted = note_conflicts
+        try:
+            self.torn_bytes = recover(
+                self.keyspace, self.identity_file, self.files, self.path, store_id, tables, segment_bytes,
+                self.committer.sync_always,
+            )
+            self.store_id = self.identity.store_id
+            maintenance.frozen_at = flushed_position(self.keyspace)
+            maintenance.durable_vector = vector_dict(&self.keyspace.applied)
+        except BaseException:
+            self.errors.failed = Status.ERR_CLOSED
+            self.lock_file.release()
+            raise
+        self.errors.closed = False
+        close_in_forks(self)
+        if background:
+            maintenance.start(self)
+
+    @property
+    def path(self):
+        """The store's directory."""
+        return self.errors.path
+
+    @property
+    def identity(self):
+        """The `Identity` that the store has persisted."""
+        return self.identity_file.identity
+
+    @property
+    def _keyspace(self):
+        return self.keyspace
+
+    def _file(self, name):
+        return os.path.join(self.errors.path, name)
+
+    # ---- closing and failures ----
+
+    def close(self):
+        """Stop, make everything durable, and let go of the directory. Idempotent.
+
+        Raises StorageError when the log can't be made durable; the store is closed all the same. What a signal
+        handler raises meanwhile (KeyboardInterrupt) is raised when it is closed.
+        """
+        cdef bint served
+        if self.errors.closed:
+            return
+        self.errors.closed = True
+        with nogil:
+            # From here on no other thread gets past the lock to what is taken apart below.
+            self.lock()
+            served = not self.errors.failed
+            if served:
+                self.errors.failed = Status.ERR_CLOSED
+            self.unlock()
+        interruption = self.maintenance.stop()
+        try:
+            if served and self.errors.failure is None:
+                self._check(uncertain(self.keyspace.write_log(True)))
+                self.maintenance.finish()
+                self.log.wal.close()
+                self.errors.attempt(NO_SPACE_FOR_IDENTITY, partial(self.identity_file.sign_off, self.log.wal.end))
+        finally:
+            try:
+                self.log.wal.abandon()
+                for snapshot in self._open_snapshots():
+                    snapshot.let_go()
+                self.keyspace.lsm.close()
+            finally:
+                self.lock_file.release()
+        if interruption is not None:
+            raise interruption
+
+    def closing(self):
+        """Whether `close` was called."""
+        return bool(self.errors.closed)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.close()
+
+    def _open_snapshots(self):
+        with nogil:
+            self.lock()
+        try:
+            return list(self.snapshots)
+        finally:
+            self.unlock()
+
+    def _forked(self):
+        """In the child of a fork: the files are the parent's, and whoever held the locks isn't here."""
+        ew_recursive_mutex_init(self.keyspace.mutex)
+        self.log.wal.abandon(forked=True)
+        self.errors.failed = Status.ERR_CLOSED
+        self.errors.closed = True
+        self.errors.forked = True
+        self.maintenance.thread = None
+        for snapshot in list(self.snapshots):
+            snapshot._forked()
+
+    def stop_writing(self, error):
+        """Refuse all writes from now on, because of this exception, unless there was one before."""
+        self.errors.stop_writing(error)
+
+    @property
+    def failed_with(self):
+        """The exception after which this store stopped accepting writes for good, or None."""
+        return self.errors.failure
+
+    @property
+    def read_only_because(self):
+        """The exception for want of space after which writes are refused at the moment, or None."""
+        return self.errors.shortage if self.errors.lacking else None
+
+    # ---- maintenance ----
+
+    @property
+    def crowded(self):
+        """Whether writers outrun the flush of memory tables, and should wait.
+
+        A writer waits in its commit then, which may take seconds. Who has better to do than that sets `writers_look`,
+        and looks here before it writes: then no commit waits before there is twice as much.
+        """
+        return self.maintenance.crowded()
+
+    @property
+    def writers_look(self):
+        """Whether the writers check `crowded` themselves."""
+        return self.maintenance.writers_look
+
+    @writers_look.setter
+    def writers_look(self, bint value):
+        self.maintenance.writers_look = value
+
+    @property
+    def before_flush(self):
+        """None, or a function that is called before memory tables are flushed, which cuts what a restart replays."""
+        return self.maintenance.before_flush
+
+    @before_flush.setter
+    def before_flush(self, value):
+        self.maintenance.before_flush = value
+
+    def maintain(self):
+        """What the background threads do, ten times a second; call it when opened with `background=False`.
+
+        Extends the clock's bound, flushes frozen tables, cuts the log; without threads it compacts and syncs
+        (durability `interval`), too.
+        """
+        self.maintenance.maintain()
+
+    def sync_when_due(self):
+        """Have on the device what was written, if that was last done a second ago (durability `interval`)."""
+        self.maintenance.sync_when_due()
+
+    def merge_tables(self):
+        """Merge table files when there are too many. Returns whether there were."""
+        return self.maintenance.merge_tables()
+
+    def compact_all(self, bint keep_log=False):
+        """Merge all that is held into one table; cut the log to what recovery needs, unless `keep_log`."""
+        self.maintenance.compact_all(keep_log)
+
+    def commit_log(self):
+        """Make all that was applied or written reach the log, as durably as this store was opened for.
+
+        Raises StorageError when that fails; the store serves nothing from then on.
+        """
+        self.committer.checked_commit(0)
+
+    def reap_expired(self, int limit=1000):
+        """Remove keys that are past their deadline, until these and their elements are `limit`. Less than that is
+        returned when there are no more for now."""
+        cdef int status = 0
+        if self.errors.closed or not reap_due(self.keyspace):
+            return 0
+        with nogil:
+            self.lock()
+            status = op_reap(self.keyspace, limit)
+            self.unlock()
+        return self.committer.checked_commit(status)
 
     # ---- what it holds ----
 
     @property
     def origin(self):
         """The 64-bit origin of this store's own updates: store id (48 bits) and incarnation (16)."""
-        return self.own_origin
+        return self.keyspace.own_origin
 
     def applied_dict(self):
         """The applied vector as a new dict of origin to timestamp."""
         with nogil:
             self.lock()
-        held = vector_dict(&self.applied)
+        held = vector_dict(&self.keyspace.applied)
         self.unlock()
         return held
 
@@ -55,12 +326,53 @@ cdef class Store(InboundKeyspace):
         cdef uint64_t end
         with nogil:
             self.lock()
-            end = self.wal.end
-        held = vector_dict(&self.applied)
+            end = self.log.wal.end
+        held = vector_dict(&self.keyspace.applied)
         self.unlock()
-        if self.wal.durable >= end:
-            self.durable_vector = held
-        return dict(self.durable_vector)
+        if self.log.wal.durable >= end:
+            self.maintenance.durable_vector = held
+        return dict(self.maintenance.durable_vector)
+
+    def durable_vector_now(self):
+        """The applied vector as it is now, made durable."""
+        held = self.applied_dict()
+        self.committer.sync()
+        return held
+
+    def horizon_dict(self):
+        """The horizon as a new dict of origin to timestamp."""
+        with nogil:
+            self.lock()
+        try:
+            return vector_dict(&self.keyspace.horizon)
+        finally:
+            self.unlock()
+
+    def raise_horizon(self, horizon, holders=None, *, bint wait=True):
+        """Raise the horizon, durably on return if `wait`; whoever calls it answers for `stability.stable_horizon`.
+
+        `holders`: `stability.holders` of what the horizon is then.
+        """
+        raise_horizon(self.keyspace, horizon, holders)
+        if wait:
+            self.committer.sync()
+
+    def system_write(self, bytes name not None):
+        """The newest write of a system register: (origin, timestamp, value), or None."""
+        cdef Slice key = slice_of(<const unsigned char*>name, len(name))
+        cdef int status
+        with nogil:
+            self.lock()
+            status = Status.ERR_FAILED if self.errors.failed else self.keyspace.load(SPACE_SYSTEM, key)
+        try:
+            self._check(status)
+            if status == 1 and self.keyspace.head.has_register and not self.keyspace.head.tombstone:
+                return self.keyspace.head.dot.origin, self.keyspace.head.dot.timestamp, self.keyspace.head.value.data[
+                    : self.keyspace.head.value.size
+                ]
+            return None
+        finally:
+            self.unlock()
 
     @property
     def newest_timestamp(self):
@@ -68,14 +380,14 @@ cdef class Store(InboundKeyspace):
         cdef uint64_t newest
         with nogil:
             self.lock()
-            newest = self.last_timestamp()
+            newest = self.keyspace.last_timestamp()
             self.unlock()
         return newest
 
     @property
     def user_changes(self):
         """How many updates of users' keys, local and remote, were merged since this store was opened."""
-        return self.user_change_count
+        return self.keyspace.user_change_count
 
     def digest(self):
         """16 bytes that tell what users' keys hold: stores that show the same have the same.
@@ -85,7 +397,7 @@ cdef class Store(InboundKeyspace):
         with nogil:
             self.lock()
         try:
-            return leaves_root(self.leaves)
+            return leaves_root(self.keyspace.leaves)
         finally:
             self.unlock()
 
@@ -94,7 +406,7 @@ cdef class Store(InboundKeyspace):
         with nogil:
             self.lock()
         try:
-            return leaves_bytes(self.leaves)
+            return leaves_bytes(self.keyspace.leaves)
         finally:
             self.unlock()
 
@@ -107,10 +419,38 @@ cdef class Store(InboundKeyspace):
         return self.clock.now_ms()
 
     cdef uint64_t average_change_bytes(self) noexcept nogil:
-        cdef uint64_t changes = self.local_changes + self.applied_changes
-        return self.wal.appended_bytes // changes + 1 if changes else 128
+        cdef uint64_t changes = self.keyspace.local_changes + self.keyspace.applied_changes
+        return self.log.wal.appended_bytes // changes + 1 if changes else 128
 
-    # ---- streams out ----
+    def statistics(self):
+        """Counters and sizes as a flat dict of name to int."""
+        numbers = {
+            "keys": self.keyspace.live_keys,
+            "local_changes": self.keyspace.local_changes,
+            "applied_changes": self.keyspace.applied_changes,
+            "duplicate_changes": self.keyspace.duplicate_changes,
+            "conflicts_lww": self.keyspace.conflicts_lww,
+            "conflicts_type": self.keyspace.conflicts_type,
+            "conflicts_add_remove": self.keyspace.conflicts_add_remove,
+            "siblings_unseen": self.keyspace.siblings_unseen,
+            "rank_indexes_made": self.keyspace.order.ranks_made,
+            "rank_entries_visited": self.keyspace.order.rank_steps,
+            "pulls": self.receiver.pulls,
+            "resyncs": self.receiver.resyncs,
+            "log_start": self.log.wal.start,
+            "log_end": self.log.wal.end,
+            "log_durable": self.log.wal.durable,
+            "log_bytes": self.log.wal.end - self.log.wal.start,
+            "log_appended_bytes": self.log.wal.appended_bytes,
+            "log_torn_bytes": self.torn_bytes,
+            "syncs": self.log.wal.syncs,
+            "sync_nanoseconds": self.log.wal.sync_nanoseconds,
+            "read_only": int(self.errors.log_full or self.errors.refused == Status.ERR_READ_ONLY),
+        }
+        numbers.update(self.keyspace.lsm.statistics())
+        return numbers
+
+    # ---- sending ----
 
     def open_stream(self, since, store_ids=None, partitions=None, int bits=0):
         """A `Stream` of all that a store whose applied vector is `since` lacks.
@@ -121,20 +461,22 @@ cdef class Store(InboundKeyspace):
         Raises LogCutError when the log no longer reaches back that far, or this store may have collected what
         the receiver still has: use `resync_batches` first.
         """
-        if self.closed:
-            raise ClosedError(f"{self.path}: the store is closed")
+        if self.errors.closed:
+            raise ClosedError(f"{self.errors.path}: the store is closed")
         wanted = None if store_ids is None else set(store_ids)
-        partitions, bits = self._one_by_one(store_ids, partitions, bits)
+        partitions, bits = wanted_partitions(self.keyspace, store_ids, partitions, bits)
         with nogil:
             self.lock()
-        index = list(self.log_index)
-        horizon = vector_dict(&self.horizon)
+        index = list(self.log.index)
+        horizon = vector_dict(&self.keyspace.horizon)
         self.unlock()
         if partitions is not None and wanted is not None:
             # What others had behind them when this store collected it, they tell the receiver themselves.
             horizon = {origin: stamp for origin, stamp in horizon.items() if origin >> 16 in wanted}
         if not covers(since, horizon):
-            raise LogCutError(f"{self.path}: the receiver lacks what lies behind the horizon; a full resync is needed")
+            raise LogCutError(
+                f"{self.errors.path}: the receiver lacks what lies behind the horizon; a full resync is needed"
+            )
         best = None
         for position, vector in index:
             if all(
@@ -146,7 +488,9 @@ cdef class Store(InboundKeyspace):
             else:
                 break
         if best is None:
-            raise LogCutError(f"{self.path}: the log was cut past what the receiver holds; a full resync is needed")
+            raise LogCutError(
+                f"{self.errors.path}: the log was cut past what the receiver holds; a full resync is needed"
+            )
         return Stream(self, WalReader(self.files, self._file("wal"), best), since, store_ids, partitions, bits)
 
     def resync_batches(self, since, store_ids=None, partitions=None, int bits=0, progress=None):
@@ -163,188 +507,7 @@ cdef class Store(InboundKeyspace):
 
         `progress` is called with the number of keys looked at so far, deleted ones among them.
         """
-        cdef PartitionSet scope = None
-        cdef Vector held
-        cdef Vector only
-        cdef uint64_t count
-        cdef size_t batches = 0
-        cdef uint64_t looked_at = 0
-        cdef Buffer states
-        cdef int status
-        claim, horizon = self._applied_and_horizon()
-        behind = horizon
-        partitions, bits = self._one_by_one(store_ids, partitions, bits)
-        if partitions is not None:
-            unfilled = self.unfilled_partitions(bits)
-            scope = PartitionSet(bytes([each & ~lacks for each, lacks in zip(partitions, unfilled, strict=True)]), bits)
-            if store_ids is not None:
-                claim = {origin: upto for origin, upto in claim.items() if origin >> 16 in store_ids}
-                behind = {origin: stamp for origin, stamp in horizon.items() if origin >> 16 in store_ids}
-        settled = covers(since, behind)
-        # Of a key that was collected nothing is sent: whoever lacks what the horizon covers gets all others.
-        sent = since if settled else {}
-        resync = self._name_resync()
-        start = bytes([SPACE_SYSTEM])
-        # What is claimed must be durable before it leaves, and so must states, which may carry what was written since.
-        with nogil:
-            status = self._write_log(True)
-        self._check(status)
-        while start is not None:
-            vector_init(&held)
-            vector_init(&only)
-            buffer_init(&states)
-            try:
-                vector_load(&held, sent)
-                if scope is not None and settled:
-                    vector_load(&only, claim)
-                start, count, large, keys = self._collect_states(
-                    start, &held, settled, &only if scope is not None and settled else NULL, scope, &states
-                )
-                data = states.data[: states.size] if states.size else b""
-            finally:
-                vector_free(&held)
-                vector_free(&only)
-                buffer_free(&states)
-            if self.horizon_dict() != horizon or (store_ids is not None and self._lets_go(scope)):
-                # Keys that were collected meanwhile must not be taken for ones that the old horizon speaks of, nor
-                # those that were purged for deleted ones.
-                yield from self.resync_batches(since, store_ids, partitions, bits, progress)
-                return
-            looked_at += keys
-            if progress is not None:
-                progress(looked_at)
-            if count or large is not None:
-                with nogil:
-                    status = self._write_log(True)
-                self._check(status)
-            if count or (start is not None and large is None):
-                yield encode_batch(STATES, [], count, data, resync=resync, index=batches)
-                batches += 1
-            if large is not None:
-                for part in split_state(large):
-                    yield encode_batch(STATES, [], 1, as_body([part]), resync=resync, index=batches)
-                    batches += 1
-        # Only for whoever holds `since`: states that it covers weren't sent.
-        spans = [(origin, min(since.get(origin, 0), upto), upto) for origin, upto in claim.items()]
-        body = b"" if settled else encode_horizon(horizon)
-        if scope is not None:
-            body = bytes([bits]) + scope.bitmap + body
-        kind = CLAIM if scope is None else SELECTED_CLAIM
-        yield encode_batch(kind, spans, batches, body, resync=resync, index=batches)
-
-    def _one_by_one(self, store_ids, partitions, int bits):
-        """What is wanted (None: everything), as a set of partitions while this store may lack keys of some.
-
-        It can't answer for everything then: that a key isn't there, or that its context doesn't have what lies behind
-        the horizon, says nothing in those. Who names no stores takes what there is, as a salvage does.
-        """
-        if partitions is None and store_ids is not None and self.unfilled.words != NULL:
-            return b"\xff" * (LEAVES // 8), LEAF_BITS
-        return partitions, bits
-
-    cdef bint _lets_go(self, PartitionSet answered) except -1:
-        """Whether this store may lack keys of partitions that were filled (None: all were)."""
-        if self.unfilled.words == NULL:
-            return False
-        if answered is None:
-            return True
-        lacking = self.unfilled_partitions(answered.bits)
-        return any(lacks & had for lacks, had in zip(lacking, answered.bitmap, strict=True))
-
-    def _applied_and_horizon(self):
-        with nogil:
-            self.lock()
-        try:
-            return vector_dict(&self.applied), vector_dict(&self.horizon)
-        finally:
-            self.unlock()
-
-    def _name_resync(self):
-        """A number that no other resync has: two that reach a store together must not be taken for one."""
-        cdef uint64_t moment
-        with nogil:
-            self.lock()
-            moment = self.clock.tick()
-            self.unlock()
-        # Clocks that have seen the same update agree to the bit, hence the origin; odd factors lose nothing.
-        return (moment * 0x9E3779B97F4A7C15 ^ self.own_origin) & 0xFFFFFFFFFFFFFFFF
-
-    cdef object _collect_states(
-        self, bytes start, const Vector* held, bint settled, const Vector* only, PartitionSet scope, Buffer* body
-    ):
-        """States of the next RESYNC_KEYS keys from the entry key `start` on, or RESYNC_BATCH bytes of them.
-
-        Returns (next start or None, count, large one, keys looked at).
-
-        Of those in `scope` (None: all) that have updates, by origins in
-        `only` (NULL: any), which `held` doesn't cover. It covers the horizon if `settled`: else that speaks for some
-        updates of any key.
-        """
-        cdef LsmIterator* it
-        cdef Slice stored
-        cdef Buffer state
-        cdef uint64_t count = 0
-        cdef size_t keys = 0
-        cdef bint large = False
-        cdef bint lacks
-        cdef Dot none
-        cdef Slice first = slice_of(<const uint8_t*>start, len(start))
-        cdef int status
-        cdef size_t i
-        none.origin = 0
-        none.timestamp = 0
-        following = whole = None
-        buffer_init(&state)
-        with nogil:
-            self.lock()
-            it = self.lsm.iterator()
-            status = Status.ERR_MEMORY if it == NULL else self.lsm.seek(it, first)
-            while status == 1:
-                stored = self.lsm.key(it)
-                if stored.data[0] > SPACE_USER or body.size >= Tuning.RESYNC_BATCH or keys == Tuning.RESYNC_KEYS:
-                    break
-                keys += 1
-                if scope is not None and not scope.has_entry(stored):
-                    status = self.lsm.next(it)
-                    continue
-                status = self.load(stored.data[0], slice_of(stored.data + 1, stored.size - 1))
-                if status < 0:
-                    break
-                lacks = not settled
-                for i in range(self.head.size):
-                    if only != NULL and not vector_get(only, self.head.rows[i].origin):
-                        continue
-                    if not vector_covers(held, self.head.rows[i].origin, self.head.rows[i].context):
-                        lacks = True
-                        break
-                if lacks:
-                    state.size = 0
-                    status = self.encode_state(&state, none)
-                    if status < 0:
-                        break
-                    if state.size > Tuning.RESYNC_BATCH:
-                        large = True
-                    else:
-                        status = put_slice(body, buffer_slice(&state))
-                        count += 1
-                if status >= 0:
-                    status = self.lsm.next(it)
-                if large:
-                    break
-        try:
-            self._check(status)
-            if large:
-                whole = state.data[: state.size]
-            if status == 1:
-                stored = self.lsm.key(it)
-                if stored.data[0] <= SPACE_USER:
-                    following = stored.data[: stored.size]
-        finally:
-            if it != NULL:
-                self.lsm.iterator_free(it)
-            self.unlock()
-            buffer_free(&state)
-        return following, count, whole, keys
+        yield from resync_batches(self.keyspace, since, store_ids, partitions, bits, progress)
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""
@@ -355,77 +518,106 @@ cdef class Store(InboundKeyspace):
 
         `key`: space byte and key, as in `Need.namespace_key`. Durable before it is returned.
         """
-        cdef Buffer state
-        cdef Dot none
-        cdef int status
-        cdef Slice name = slice_of(<const uint8_t*>key, len(key))
-        if len(key) < 1 or key[0] not in (SPACE_SYSTEM, SPACE_USER):
-            raise ProtocolError(f"malformed key {key!r}: it must begin with the byte 1 or 2")
-        none.origin = 0
-        none.timestamp = 0
-        buffer_init(&state)
-        try:
-            with nogil:
-                self.lock()
-                status = Status.ERR_FAILED if self.failed else self.load(
-                    name.data[0], slice_of(name.data + 1, name.size - 1)
-                )
-                if status >= 0:
-                    status = self.encode_state(&state, none)
-                self.unlock()
-                if status >= 0:
-                    status = self._write_log(True)
-            self._check(status)
-            return state.data[: state.size]
-        finally:
-            buffer_free(&state)
+        return key_state(self.keyspace, key)
 
-    def commit_log(self):
-        """Make all that was applied or written reach the log, as durably as this store was opened for.
+    # ---- receiving ----
 
-        Raises StorageError when that fails; the store serves nothing from then on.
+    def apply_batch(self, bytes batch not None):
+        """Apply a batch from another store; durable after `commit_log`.
+
+        Returns None, or a `Need`: a change builds on updates that this store lacks. Nothing of its atomic
+        group is applied then. Hand the sender's `key_state` to `supply_state`, which keeps it until all that
+        the group needs is there, and apply the batch again: what is in is skipped.
+        Raises GapError (the batch starts beyond what this store holds), ProtocolError (malformed),
+        ClockDriftError, TooLargeError; nothing was applied then.
         """
-        self._checked_commit(0)
+        return self.receiver.apply_batch(batch)
 
-    def reap_expired(self, int limit=1000):
-        """Remove keys that are past their deadline, until these and their elements are `limit`. Less than that is
-        returned when there are no more for now."""
-        cdef int status = 0
-        if self.closed or not self.reap_due():
-            return 0
-        with nogil:
-            self.lock()
-            status = self.op_reap(limit)
-            self.unlock()
-        return self._checked_commit(status)
+    def needs(self, bytes batch not None, size_t limit):
+        """Up to `limit` `Need`s that `apply_batch(batch)` is going to return, as far as can be told beforehand.
 
-    def statistics(self):
-        """Counters and sizes as a flat dict of name to int."""
-        numbers = {
-            "keys": self.live_keys,
-            "local_changes": self.local_changes,
-            "applied_changes": self.applied_changes,
-            "duplicate_changes": self.duplicate_changes,
-            "conflicts_lww": self.conflicts_lww,
-            "conflicts_type": self.conflicts_type,
-            "conflicts_add_remove": self.conflicts_add_remove,
-            "siblings_unseen": self.siblings_unseen,
-            "rank_indexes_made": self.ranks_made,
-            "rank_entries_visited": self.rank_steps,
-            "pulls": self.pulls,
-            "resyncs": self.resyncs,
-            "log_start": self.wal.start,
-            "log_end": self.wal.end,
-            "log_durable": self.wal.durable,
-            "log_bytes": self.wal.end - self.wal.start,
-            "log_appended_bytes": self.wal.appended_bytes,
-            "log_torn_bytes": self.torn_bytes,
-            "syncs": self.wal.syncs,
-            "sync_nanoseconds": self.wal.sync_nanoseconds,
-            "read_only": int(self.log_full or self.refused == Status.ERR_READ_ONLY),
-        }
-        numbers.update(self.lsm.statistics())
-        return numbers
+        So that a receiver can ask for many keys at once. Of each key only the first group that isn't applied
+        yet counts: whether a later one fits depends on that. Raises ProtocolError as `apply_batch`.
+        """
+        return self.receiver.needs(batch, limit)
+
+    def supply_state(self, need, bytes state not None):
+        """Keep the state of the key that `need` (a `Need`) names, as the sender's `key_state` gave it.
+
+        Or a part of it (`parts.split_state`); returns whether the state is whole now. It is joined with
+        the group that needs it, once all that the group needs is there. Raises ProtocolError when it isn't
+        that key's state or doesn't reach what was needed, ClockDriftError when it holds a timestamp too far
+        ahead, TooLargeError when it is larger than all that may be kept.
+        """
+        return self.receiver.staging.supply_state(need, state)
+
+    def settle(self, bytes batch not None):
+        """Do a portion of what `apply_batch(batch)` has to do at the end of a resync; False when little is left of it.
+
+        That may take long, and others can use the store between two portions. Raises as `apply_batch`.
+        """
+        return self.receiver.settle(batch)
+
+    def claim(self, vector not None):
+        """Take all up to `vector`, a mapping of origin to timestamp, for applied: what there is of it came as states.
+
+        Whoever calls it answers for that. The log lacks it, as after a resync. Durable after `commit_log`.
+        """
+        self.receiver.claim(vector)
+
+    def note_gap(self, vector):
+        """Note in the log that it lacks some of the updates up to `vector`, a mapping of origin to timestamp.
+
+        A stream to a receiver that doesn't hold all up to there raises LogCutError from now on, where it would pass
+        over the gap: the receiver takes a resync, which brings what this store holds. Durable after `commit_log`.
+        """
+        note_gap(self.keyspace, vector)
+
+    # ---- partitions ----
+
+    def mark_unfilled(self, bytes partitions not None, int bits):
+        """Note that this store may lack keys of some of 2 ** `bits` partitions (see `partitions.PartitionSet`).
+
+        From then on a key that isn't there is one that never came; before, and after `mark_filled`, it is one that
+        was deleted, if `applied` or the horizon covers what others have of it. To be called before the first
+        stream that wants a partition is opened. Durable when it returns.
+        """
+        self.purger.mark(UNFILLED, PartitionSet(partitions, bits))
+        self.committer.sync()
+
+    def mark_filled(self, bytes partitions not None, int bits):
+        """Take `mark_unfilled` back: by a stream and from other replicas, all of these partitions is here now.
+
+        Durable when it returns: only then may others be told.
+        """
+        self.purger.mark(FILLED, PartitionSet(partitions, bits))
+        self.committer.sync()
+
+    def unfilled_partitions(self, int bits):
+        """The bitmap of those of 2 ** `bits` partitions of which this store may lack keys."""
+        return unfilled_partitions(self.keyspace, bits)
+
+    def purge(self, bytes partitions not None, int bits, size_t keys_max=1000):
+        """Let go of all keys of these partitions, here only: nothing is deleted, and no other store hears of it.
+
+        `partitions`: a bitmap of 2 ** `bits` partitions, see `partitions.PartitionSet`. Takes out up to `keys_max` keys
+        and returns a measure of what it has done; to be called until it returns 0: nothing is left then. Partitions may
+        join on the way. All are unfilled from the first call with them on. What a crash leaves is found by the calls
+        that follow it. Snapshots keep what they show.
+        """
+        return self.purger.purge(partitions, bits, keys_max)
+
+    def partition_digest(self, size_t partition, int bits):
+        """16 bytes that tell what the keys of one of 2 ** `bits` partitions hold: as `Store.digest`."""
+        return partition_sum(self.keyspace, bits, partition).to_bytes(16, "little")
+
+    def partition_sizes(self, int bits):
+        """(keys, bytes) of each of 2 ** `bits` partitions, as lists of int: what moving it would come to, about.
+
+        Heads, those of deleted keys too, and elements, as they are stored, before compression. All of them are read;
+        others may use the store meanwhile.
+        """
+        return partition_sizes(self.keyspace, bits)
 
 
 def take_timestamp(Store store not None):

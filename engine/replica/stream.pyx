@@ -12,7 +12,8 @@ from everwrite.crdt.clock cimport (
 )
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.state cimport Head, head_context_dict
-from everwrite.keys.keyspace cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON, FRAME_JOIN
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON, FRAME_JOIN
+from everwrite.keys.elements cimport encode_state
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer,
@@ -112,7 +113,7 @@ cdef class Stream:
 
     cdef uint64_t _limit(self) noexcept nogil:
         # Nothing leaves that a crash of this node could take back (with durability `always`).
-        return self.store.wal.durable if self.store.sync_always else self.store.wal.written
+        return self.store.log.wal.durable if self.store.committer.sync_always else self.store.log.wal.written
 
     cdef int _take(self, Slice payload, size_t* taken) noexcept nogil:
         """Append what the receiver lacks of one log frame to the body, as one group."""
@@ -240,10 +241,12 @@ cdef class Stream:
         try:
             with nogil:
                 self.store.lock()
-                status = self.store.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
+                status = self.store.keyspace.load(
+                    change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1)
+                )
                 if status >= 0:
-                    status = self.store.encode_state(&state, none)
-            head = &self.store.head
+                    status = encode_state(self.store.keyspace, &state, none)
+            head = &self.store.keyspace.head
             context = head_context_dict(head)
             self.store.unlock()
             check(status)
@@ -279,7 +282,7 @@ cdef class Stream:
         cdef uint64_t limit
         cdef uint64_t end = self.reader.position + log_bytes if log_bytes else UINT64_MAX
         cdef int status = 1
-        if self.closed or self.store.closed:
+        if self.closed or self.store.errors.closed:
             raise ClosedError("the stream or its store is closed")
         self.body.size = 0
         while status == 1:
@@ -319,7 +322,7 @@ cdef class Stream:
         if self.pushed:
             # States may carry what was written since: it must be durable before it leaves.
             with nogil:
-                status = self.store._write_log(True)
+                status = self.store.keyspace.write_log(True)
             check(status)
             self.pushed = False
         self.changes += count

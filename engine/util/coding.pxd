@@ -36,6 +36,10 @@ cdef inline Slice slice_of(const void* data, size_t size) noexcept nogil:
     return s
 
 
+cdef inline Slice empty_slice() noexcept nogil:
+    return slice_of(NULL, 0)
+
+
 cdef inline int slice_compare(Slice a, Slice b) noexcept nogil:
     cdef int c = memcmp(a.data, b.data, a.size if a.size < b.size else b.size)
     if c != 0:

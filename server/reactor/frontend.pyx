@@ -173,7 +173,7 @@ cdef class Frontend(TalliedConnections):
             self.ready.size -= resumed
         self._serve(count)
         # A commit costs far more than a look at the poller: let those join it that have become ready meanwhile.
-        while gathered < GATHERS_MAX and self.locked and self.store.last_timestamp() != self.round_timestamp:
+        while gathered < GATHERS_MAX and self.locked and self.store.keyspace.last_timestamp() != self.round_timestamp:
             if self.round_over:
                 break
             more = poller_take(self.poller, self.events, POLL_EVENTS_MAX)
@@ -222,7 +222,7 @@ cdef class Frontend(TalliedConnections):
         cdef Connection* c
         cdef bint wrote
         if self.locked:
-            wrote = self.store.last_timestamp() != self.round_timestamp
+            wrote = self.store.keyspace.last_timestamp() != self.round_timestamp
             self.commit_ns = 0
             self.store.unlock()
             self.locked = False
@@ -230,11 +230,11 @@ cdef class Frontend(TalliedConnections):
                 self.wrote = True
                 self.counters.commits += 1
                 elapsed = monotonic_ns()
-                status = self.store.commit()
+                status = self.store.committer.commit()
                 self.commit_ns = monotonic_ns() - elapsed
                 if status < 0:
                     # Without space the log gets it later: this round is answered as failed, but not those to come.
-                    self.store_failed = self.store.failed != 0 or self.store.refused == Status.ERR_FAILED
+                    self.store_failed = self.store.errors.failed != 0 or self.store.errors.refused == Status.ERR_FAILED
                     status = Status.ERR_FAILED
         for i in range(self.touched.size):
             c = self.touched.items[i]
@@ -479,7 +479,7 @@ cdef class Frontend(TalliedConnections):
                     self._hand_up(c, HANDED_BYTES_MAX, True)
                     return
                 if command.family == Family.FAMILY_WRITE:
-                    timestamp = self.store.last_timestamp()
+                    timestamp = self.store.keyspace.last_timestamp()
                     changed = timestamp != self.seen_timestamp
                     # "It is there already" promises as much as "it is there now"; an error promises nothing.
                     if changed or (shared_level and c.output.size > start and c.output.data[start] != b"-"):

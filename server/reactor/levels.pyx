@@ -203,7 +203,7 @@ cdef class LeveledConnections(Connections):
         if not self.locked:
             self.store.lock()
             self.locked = True
-            self.round_timestamp = self.seen_timestamp = self.store.last_timestamp()
+            self.round_timestamp = self.seen_timestamp = self.store.keyspace.last_timestamp()
 
     # -- the first phase
 

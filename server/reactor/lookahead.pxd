@@ -52,9 +52,7 @@ cdef inline size_t plain_command(const uint8_t* data, size_t size, Slice* key) n
     return at
 
 
-cdef inline void look_ahead(
-    Lookahead* ahead, Store store, const uint8_t* data, size_t size, size_t at
-) noexcept nogil:
+cdef inline void look_ahead(Lookahead* ahead, Store store, const uint8_t* data, size_t size, size_t at) noexcept nogil:
     """Call before the command that ends at `at` runs; the store is locked."""
     cdef size_t length
     cdef Slice key
@@ -67,8 +65,8 @@ cdef inline void look_ahead(
         if length == 0:
             ahead.at = size
             break
-        ahead.hashes[ahead.seen % DISTANCE] = store.prefetch(key)
+        ahead.hashes[ahead.seen % DISTANCE] = store.keyspace.prefetch(key)
         ahead.seen += 1
         ahead.at += length
     if ahead.seen > ahead.executed + 1:
-        store.prefetch_entry(ahead.hashes[(ahead.executed + 1) % DISTANCE])
+        store.keyspace.prefetch_entry(ahead.hashes[(ahead.executed + 1) % DISTANCE])

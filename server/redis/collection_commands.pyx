@@ -2,7 +2,12 @@
 
 from libc.stdint cimport int64_t
 
-from everwrite.replica.store cimport Elements, Kind, Store
+from everwrite.crdt.state cimport Kind
+from everwrite.keys.collections cimport (
+    op_cardinality, op_map_get, op_map_increment, op_map_set, op_remove_elements, op_set_add, op_set_contains,
+)
+from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
+from everwrite.replica.store cimport Store
 from everwrite.server.redis.commands cimport Call, note_lookup, reply_value
 from everwrite.server.redis.replies cimport reply_count, reply_not_integer, reply_status, reply_wrong_arity
 from everwrite.server.redis.resp cimport (
@@ -21,13 +26,15 @@ from everwrite.util.status cimport Status
 
 cdef void run_sadd(Store store, Call* call) noexcept nogil:
     cdef int64_t added = 0
-    cdef int status = store.op_set_add(call.args[1], call.args + 2, call.count - 2, &added)
+    cdef int status = op_set_add(store.keyspace, call.args[1], call.args + 2, call.count - 2, &added)
     reply_count(call.reply, status, added)
 
 
 cdef void run_srem(Store store, Call* call) noexcept nogil:
     cdef int64_t removed = 0
-    cdef int status = store.op_remove_elements(call.args[1], Kind.KIND_SET, call.args + 2, call.count - 2, &removed)
+    cdef int status = op_remove_elements(
+        store.keyspace, call.args[1], Kind.KIND_SET, call.args + 2, call.count - 2, &removed
+    )
     reply_count(call.reply, status, removed)
 
 
@@ -37,9 +44,9 @@ cdef void _reply_elements(Store store, Call* call, int kind) noexcept nogil:
     cdef Slice name, value
     cdef int64_t count = 0, sent = 0
     cdef size_t mark = call.reply.out.size
-    cdef int status = store.op_cardinality(call.args[1], kind, &count)
+    cdef int status = op_cardinality(store.keyspace, call.args[1], kind, &count)
     if status >= 0:
-        status = store.elements_open(call.args[1], kind, &it)
+        status = elements_open(store.keyspace, call.args[1], kind, &it)
     if status < 0:
         reply_status(call.reply, status)
         return
@@ -51,14 +58,14 @@ cdef void _reply_elements(Store store, Call* call, int kind) noexcept nogil:
     if status == 0:
         return
     while not call.reply.failed:
-        status = store.elements_next(it, &name, &value)
+        status = elements_next(store.keyspace, it, &name, &value)
         if status <= 0:
             break
         reply_bulk(call.reply, name)
         if kind == Kind.KIND_MAP:
             reply_bulk(call.reply, value)
         sent += 1
-    store.elements_close(it)
+    elements_close(store.keyspace, it)
     if call.reply.failed:
         return
     if status < 0 or sent != count:
@@ -75,7 +82,7 @@ cdef void run_smembers(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_sismember(Store store, Call* call) noexcept nogil:
-    cdef int found = store.op_set_contains(call.args[1], call.args[2])
+    cdef int found = op_set_contains(store.keyspace, call.args[1], call.args[2])
     if found >= 0:
         note_lookup(call, found)
     reply_count(call.reply, found, found)
@@ -83,7 +90,7 @@ cdef void run_sismember(Store store, Call* call) noexcept nogil:
 
 cdef void run_scard(Store store, Call* call) noexcept nogil:
     cdef int64_t count = 0
-    cdef int status = store.op_cardinality(call.args[1], Kind.KIND_SET, &count)
+    cdef int status = op_cardinality(store.keyspace, call.args[1], Kind.KIND_SET, &count)
     if status >= 0:
         note_lookup(call, count > 0)
     reply_count(call.reply, status, count)
@@ -107,7 +114,7 @@ cdef int _set_fields(Store store, Call* call, const char* name, int64_t* added) 
     if status < 0:
         reply_status(call.reply, Status.ERR_MEMORY)
         return False
-    status = store.op_map_set(call.args[1], pairs, (call.count - 2) // 2, added)
+    status = op_map_set(store.keyspace, call.args[1], pairs, (call.count - 2) // 2, added)
     if status < 0:
         reply_status(call.reply, status)
         return False
@@ -128,7 +135,7 @@ cdef void run_hmset(Store store, Call* call) noexcept nogil:
 
 cdef void run_hget(Store store, Call* call) noexcept nogil:
     cdef Slice value
-    cdef int found = store.op_map_get(call.args[1], call.args[2], &value)
+    cdef int found = op_map_get(store.keyspace, call.args[1], call.args[2], &value)
     reply_value(call, found, value)
 
 
@@ -139,7 +146,7 @@ cdef void run_hmget(Store store, Call* call) noexcept nogil:
     cdef int found
     reply_array(call.reply, <int64_t>call.count - 2)
     for i in range(2, call.count):
-        found = store.op_map_get(call.args[1], call.args[i], &value)
+        found = op_map_get(store.keyspace, call.args[1], call.args[i], &value)
         if found < 0:
             call.reply.out.size = mark
             reply_status(call.reply, found)
@@ -155,13 +162,15 @@ cdef void run_hgetall(Store store, Call* call) noexcept nogil:
 
 cdef void run_hdel(Store store, Call* call) noexcept nogil:
     cdef int64_t removed = 0
-    cdef int status = store.op_remove_elements(call.args[1], Kind.KIND_MAP, call.args + 2, call.count - 2, &removed)
+    cdef int status = op_remove_elements(
+        store.keyspace, call.args[1], Kind.KIND_MAP, call.args + 2, call.count - 2, &removed
+    )
     reply_count(call.reply, status, removed)
 
 
 cdef void run_hexists(Store store, Call* call) noexcept nogil:
     cdef Slice value
-    cdef int found = store.op_map_get(call.args[1], call.args[2], &value)
+    cdef int found = op_map_get(store.keyspace, call.args[1], call.args[2], &value)
     if found >= 0:
         note_lookup(call, found)
     reply_count(call.reply, found, found)
@@ -169,7 +178,7 @@ cdef void run_hexists(Store store, Call* call) noexcept nogil:
 
 cdef void run_hlen(Store store, Call* call) noexcept nogil:
     cdef int64_t count = 0
-    cdef int status = store.op_cardinality(call.args[1], Kind.KIND_MAP, &count)
+    cdef int status = op_cardinality(store.keyspace, call.args[1], Kind.KIND_MAP, &count)
     if status >= 0:
         note_lookup(call, count > 0)
     reply_count(call.reply, status, count)
@@ -181,7 +190,7 @@ cdef void run_hincrby(Store store, Call* call) noexcept nogil:
     if not parse_integer(call.args[3], &amount):
         reply_not_integer(call.reply)
         return
-    status = store.op_map_increment(call.args[1], call.args[2], amount, &result)
+    status = op_map_increment(store.keyspace, call.args[1], call.args[2], amount, &result)
     if status == Status.ERR_NOT_INTEGER:
         reply_error(call.reply, b"ERR hash value is not an integer")
     else:

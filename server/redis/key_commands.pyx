@@ -5,7 +5,14 @@ from libc.stdio cimport snprintf
 from libc.string cimport memcmp
 
 from everwrite.crdt.digest cimport LEAF_BITS, partition_of_slice
-from everwrite.replica.store cimport Elements, Keys, Kind, Store
+from everwrite.crdt.state cimport Kind
+from everwrite.keys.collections cimport op_cardinality
+from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
+from everwrite.keys.scans cimport (
+    Elements, Keys, elements_close, elements_next, elements_open, keys_close, keys_next, keys_open,
+)
+from everwrite.keys.strings cimport op_get
+from everwrite.replica.store cimport Store
 from everwrite.server.redis.commands cimport Call, note_lookup
 from everwrite.server.redis.cursors cimport cursors_add, cursors_find
 from everwrite.server.redis.glob cimport glob_literal_prefix, glob_match
@@ -71,14 +78,14 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
     cdef int64_t removed = 0
     cdef int status = 0, ended = 0
     if call.count > 2:
-        store.batch_begin()
+        store.log.batch_begin()
     for i in range(1, call.count):
-        status = store.op_delete(call.args[i])
+        status = op_delete(store.keyspace, call.args[i])
         if status < 0:
             break
         removed += status
     if call.count > 2:
-        ended = store.batch_end()
+        ended = store.log.batch_end()
     reply_count(call.reply, status if status < 0 else ended, removed)
 
 
@@ -87,7 +94,7 @@ cdef void run_exists(Store store, Call* call) noexcept nogil:
     cdef int64_t found = 0
     cdef int kind
     for i in range(1, call.count):
-        kind = store.op_type(call.args[i])
+        kind = op_type(store.keyspace, call.args[i])
         if kind < 0:
             reply_status(call.reply, kind)
             return
@@ -97,7 +104,7 @@ cdef void run_exists(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_type(Store store, Call* call) noexcept nogil:
-    cdef int kind = store.op_type(call.args[1])
+    cdef int kind = op_type(store.keyspace, call.args[1])
     if kind < 0:
         reply_status(call.reply, kind)
     else:
@@ -105,13 +112,13 @@ cdef void run_type(Store store, Call* call) noexcept nogil:
 
 
 cdef void _time_left(Store store, Call* call, bint absolute, bint seconds) noexcept nogil:
-    cdef int64_t answer = store.op_deadline(call.args[1])
+    cdef int64_t answer = op_deadline(store.keyspace, call.args[1])
     if answer < DEADLINE_ERRORS_BELOW:
         reply_status(call.reply, <int>(answer - DEADLINE_ERRORS_BELOW))
         return
     if answer >= 0:
         if not absolute:
-            answer -= store.now_ms()
+            answer -= store.clock.now_ms()
             if answer < 0:
                 answer = 0
         if seconds:
@@ -188,14 +195,14 @@ cdef void _expire(Store store, Call* call, const char* name, bint seconds, bint 
         reply_not_integer(call.reply)
         return
     if relative:
-        base = store.now_ms()
+        base = store.clock.now_ms()
     if deadline > (INT64_MAX - base) // unit_ms or deadline < INT64_MIN // unit_ms:
         snprintf(text, sizeof(text), b"ERR invalid expire time in '%s' command", name)
         reply_error(call.reply, text)
         return
     deadline = deadline * unit_ms + base
     if flags:
-        current = store.op_deadline(call.args[1])
+        current = op_deadline(store.keyspace, call.args[1])
         if current < DEADLINE_ERRORS_BELOW:
             reply_status(call.reply, <int>(current - DEADLINE_ERRORS_BELOW))
             return
@@ -203,7 +210,7 @@ cdef void _expire(Store store, Call* call, const char* name, bint seconds, bint 
             reply_integer(call.reply, 0)
             return
     # The store takes positive times; whatever is before 1970 is past all the same.
-    status = store.op_expire_at(call.args[1], deadline if deadline > 0 else 1)
+    status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1)
     reply_count(call.reply, status, status)
 
 
@@ -224,12 +231,12 @@ cdef void run_pexpireat(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_persist(Store store, Call* call) noexcept nogil:
-    cdef int status = store.op_persist(call.args[1])
+    cdef int status = op_persist(store.keyspace, call.args[1])
     reply_count(call.reply, status, status)
 
 
 cdef void run_dbsize(Store store, Call* call) noexcept nogil:
-    reply_integer(call.reply, store.op_count())
+    reply_integer(call.reply, op_count(store.keyspace))
 
 
 cdef struct ScanRequest:
@@ -358,7 +365,7 @@ cdef int _scan_visit(
     cdef int kind = 0, status = 1
     cdef int64_t visited = 0
     cdef uint64_t steps = 0
-    cdef Keys* it = store.keys_open(start)
+    cdef Keys* it = keys_open(store.keyspace, start)
     if it == NULL:
         return Status.ERR_MEMORY
     it.looks_max = SCAN_LOOKS_MAX
@@ -367,7 +374,7 @@ cdef int _scan_visit(
     keys.failed = 0
     keys.limit = call.reply.limit
     while True:
-        status = store.keys_next(it, &key, &kind)
+        status = keys_next(store.keyspace, it, &key, &kind)
         if status <= 0 or (prefix.size and (key.size < prefix.size or memcmp(key.data, prefix.data, prefix.size) != 0)):
             break
         if status == 2:
@@ -378,8 +385,8 @@ cdef int _scan_visit(
             break
         if is_record(key):
             # However many there are: they lie side by side.
-            store.keys_close(it)
-            it = store.keys_open(slice_of(<const uint8_t*>record_end(), MARK_BYTES))
+            keys_close(store.keyspace, it)
+            it = keys_open(store.keyspace, slice_of(<const uint8_t*>record_end(), MARK_BYTES))
             if it == NULL:
                 return Status.ERR_MEMORY
             it.looks_max = SCAN_LOOKS_MAX
@@ -394,7 +401,7 @@ cdef int _scan_visit(
             if cursor[0] == 0:
                 status = Status.ERR_MEMORY
             break
-    store.keys_close(it)
+    keys_close(store.keyspace, it)
     if keys.failed:
         return Status.ERR_MEMORY
     return status if status < 0 else Status.OK
@@ -445,20 +452,20 @@ cdef int64_t _elements_bytes(Store store, Slice key, int kind, int64_t samples) 
     cdef Elements* it = NULL
     cdef Slice name, value
     cdef int64_t seen = 0, total = 0, count = 0
-    cdef int status = store.op_cardinality(key, kind, &count)
+    cdef int status = op_cardinality(store.keyspace, key, kind, &count)
     if status < 0:
         return status
-    status = store.elements_open(key, kind, &it)
+    status = elements_open(store.keyspace, key, kind, &it)
     if status <= 0:
         return status
     while samples == 0 or seen < samples:
         value.size = 0
-        status = store.elements_next(it, &name, &value)
+        status = elements_next(store.keyspace, it, &name, &value)
         if status <= 0:
             break
         total += <int64_t>(key.size + name.size + value.size) + ENTRY_OVERHEAD_BYTES
         seen += 1
-    store.elements_close(it)
+    elements_close(store.keyspace, it)
     if status < 0:
         return status
     return total * count // seen if seen else 0
@@ -484,7 +491,7 @@ cdef void run_memory(Store store, Call* call) noexcept nogil:
         if samples < 0:
             reply_syntax_error(call.reply)
             return
-    kind = store.op_type(call.args[2])
+    kind = op_type(store.keyspace, call.args[2])
     if kind < 0:
         reply_status(call.reply, kind)
         return
@@ -492,7 +499,7 @@ cdef void run_memory(Store store, Call* call) noexcept nogil:
         reply_null(call.reply)
         return
     if kind == Kind.KIND_STRING:
-        status = store.op_get(call.args[2], &value)
+        status = op_get(store.keyspace, call.args[2], &value)
         if status > 0:
             bytes_used = <int64_t>value.size
         elif status < 0:

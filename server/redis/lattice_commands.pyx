@@ -4,7 +4,9 @@ from libc.stdint cimport INT64_MIN, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, row_live, wide_t
-from everwrite.keys.datatypes cimport SetFlag
+from everwrite.keys.generic cimport op_expire_at, op_type
+from everwrite.keys.keyspace cimport SetFlag
+from everwrite.keys.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.commands cimport Call, note_lookup
 from everwrite.server.redis.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
@@ -53,7 +55,7 @@ for _kind, _name in enumerate(_LATTICES):
 
 
 cdef void run_siblings(Store store, Call* call) noexcept nogil:
-    cdef int count = store.op_siblings(call.args[1])
+    cdef int count = op_siblings(store.keyspace, call.args[1])
     if count < 0:
         reply_status(call.reply, count)
         return
@@ -106,7 +108,9 @@ cdef void run_resolve(Store store, Call* call) noexcept nogil:
         reply_error(call.reply, b"ERR the context must be one that EW.SIBLINGS has answered; nothing was changed")
     else:
         if status == Status.OK:
-            status = store.op_sibling_write(call.args[1], call.args[3], SetFlag.SET_KEEPTTL, 0, &seen, &old, &found)
+            status = op_sibling_write(
+                store.keyspace, call.args[1], call.args[3], SetFlag.SET_KEEPTTL, 0, &seen, &old, &found
+            )
         if status == Status.ERR_GUARD:
             reply_error(call.reply, b"BEHIND this node lacks some of what the context names; nothing was done: try "
                         b"again, or ask another node")
@@ -118,14 +122,14 @@ cdef void run_resolve(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_lattice(Store store, Call* call) noexcept nogil:
-    cdef int kind = store.op_type(call.args[1])
+    cdef int kind = op_type(store.keyspace, call.args[1])
     cdef size_t i
     if kind < 0:
         reply_status(call.reply, kind)
         return
     if kind == KIND_STRING:
-        for i in range(store.head.size):
-            if row_live(&store.head.rows[i]):
+        for i in range(store.keyspace.head.size):
+            if row_live(&store.keyspace.head.rows[i]):
                 reply_simple(call.reply, b"counter")
                 return
         reply_simple(call.reply, b"register")
@@ -143,8 +147,8 @@ cdef int64_t _rights(Store store) noexcept nogil:
     cdef wide_t held = 0
     cdef wide_t rights
     cdef size_t i
-    for i in range(store.generation_count):
-        rights = store.bounded_rights(i, store.own_origin)
+    for i in range(store.bounded_counters.generation_count):
+        rights = store.bounded_counters.rights(i, store.keyspace.own_origin)
         if rights > 0:
             held = held + rights
     return <int64_t>held if held < (<wide_t>1 << 62) else <int64_t>1 << 62
@@ -158,14 +162,14 @@ cdef void _want_rights(Store store, Slice key, int64_t needed, int64_t limit, in
 
 cdef int _take(Store store, Slice key, int64_t amount, int64_t limit, int64_t until_ms, int64_t* value) noexcept nogil:
     """Take from a bounded counter, and have others asked for rights when this store runs out of them."""
-    cdef int status = store.op_bounded_decrement(key, <uint64_t>amount, value)
+    cdef int status = store.bounded_counters.decrement(key, <uint64_t>amount, value)
     cdef int64_t left
     if status == Status.ERR_NO_RIGHTS:
         _want_rights(store, key, amount, limit, until_ms)
-    elif status >= 0 and store.bounded_read(key) > 0:
+    elif status >= 0 and store.bounded_counters.read(key) > 0:
         # Before they are used up, so that as a rule nobody is refused while others have some left.
         left = _rights(store)
-        if left < RIGHTS_AHEAD * amount and left < value[0] - store.bounded_minimum():
+        if left < RIGHTS_AHEAD * amount and left < value[0] - store.bounded_counters.minimum():
             _want_rights(store, key, 0, limit, until_ms)
     return status
 
@@ -179,10 +183,10 @@ cdef void add_to_bounded(Store store, Call* call, int64_t amount) noexcept nogil
     if amount >= 0:
         status = Status.OK
         if amount:
-            status = store.op_bounded_increment(call.args[1], 0, <uint64_t>amount, &value)
+            status = store.bounded_counters.increment(call.args[1], 0, <uint64_t>amount, &value)
         else:
-            status = min(0, store.bounded_read(call.args[1]))
-            value = store.bounded_value()
+            status = min(0, store.bounded_counters.read(call.args[1]))
+            value = store.bounded_counters.value()
     else:
         status = _take(store, call.args[1], -amount, 0, 0, &value)
     if status < 0:
@@ -207,7 +211,7 @@ cdef void run_bounded(Store store, Call* call) noexcept nogil:
     ):
         reply_not_integer(call.reply)
         return
-    kind = store.op_type(call.args[1])
+    kind = op_type(store.keyspace, call.args[1])
     if kind > 0 and kind != KIND_BOUNDED:
         kind = Status.ERR_WRONG_TYPE
     if kind < 0:
@@ -218,17 +222,17 @@ cdef void run_bounded(Store store, Call* call) noexcept nogil:
         return
     if kind == 0 or amount:
         # Only an increment creates it.
-        status = store.op_bounded_increment(call.args[1], minimum, <uint64_t>(amount if amount else 1), &value)
+        status = store.bounded_counters.increment(call.args[1], minimum, <uint64_t>(amount if amount else 1), &value)
         if status >= 0 and amount == 0:
-            status = store.op_bounded_decrement(call.args[1], 1, &value)
+            status = store.bounded_counters.decrement(call.args[1], 1, &value)
     if status >= 0:
-        status = store.bounded_read(call.args[1])
+        status = store.bounded_counters.read(call.args[1])
     if status < 0:
         reply_status(call.reply, status)
         return
     reply_array(call.reply, 3)
-    reply_integer(call.reply, store.bounded_value())
-    reply_integer(call.reply, store.bounded_minimum())
+    reply_integer(call.reply, store.bounded_counters.value())
+    reply_integer(call.reply, store.bounded_counters.minimum())
     reply_integer(call.reply, _rights(store))
 
 
@@ -238,10 +242,10 @@ cdef void run_bounded(Store store, Call* call) noexcept nogil:
 cdef bint _has_share(Store store) noexcept nogil:
     """Whether this store, in any incarnation, has added to the counter that was read last."""
     cdef size_t i
-    for i in range(store.cell_count):
+    for i in range(store.bounded_counters.cell_count):
         if (
-            store.cells[i].origin == store.cells[i].target
-            and store.cells[i].origin >> 16 == store.own_origin >> 16
+            store.bounded_counters.cells[i].origin == store.bounded_counters.cells[i].target
+            and store.bounded_counters.cells[i].origin >> 16 == store.keyspace.own_origin >> 16
         ):
             return True
     return False
@@ -256,23 +260,23 @@ cdef int _open_quota(Store store, Slice key, int64_t limit, int64_t until_ms) no
     """Add this store's share to a quota, unless it has."""
     cdef int64_t value = 0, share, deadline
     cdef int ended = Status.OK
-    cdef bint alone = not store.grouping
-    cdef int status = store.bounded_read(key)
+    cdef bint alone = not store.log.grouping
+    cdef int status = store.bounded_counters.read(key)
     # A request that was under way for long is about a window that is over.
-    if status < 0 or (status > 0 and _has_share(store)) or until_ms <= store.now_ms():
+    if status < 0 or (status > 0 and _has_share(store)) or until_ms <= store.clock.now_ms():
         return min(status, 0)
-    deadline = head_deadline(&store.head) if status > 0 else 0
+    deadline = head_deadline(&store.keyspace.head) if status > 0 else 0
     share = _share(store, key, limit)
     if share <= 0:
         return Status.OK
     if alone:
-        store.batch_begin()
-    status = store.op_bounded_increment(key, 0, <uint64_t>share, &value)
+        store.log.batch_begin()
+    status = store.bounded_counters.increment(key, 0, <uint64_t>share, &value)
     if status >= 0 and until_ms > deadline:
         # Never earlier: what others count would be over, and everybody would get another share.
-        status = store.op_expire_at(key, until_ms)
+        status = op_expire_at(store.keyspace, key, until_ms)
     if alone:
-        ended = store.batch_end()
+        ended = store.log.batch_end()
     return min(status, ended, 0)
 
 
@@ -284,12 +288,12 @@ def open_quota(Store store not None, bytes key not None, int64_t limit, int64_t 
         store.lock()
         status = _open_quota(store, name, limit, until_ms)
         store.unlock()
-    store._checked_commit(status)
+    store.committer.checked_commit(status)
 
 
 cdef void run_quota(Store store, Call* call) noexcept nogil:
     """EW.QUOTA key limit seconds [amount]: whether it may be taken, what this node has left, and ms to the end."""
-    cdef int64_t limit = 0, seconds = 0, amount = 1, value = 0, now = store.now_ms(), until_ms
+    cdef int64_t limit = 0, seconds = 0, amount = 1, value = 0, now = store.clock.now_ms(), until_ms
     cdef int status
     if call.count > 5 or not parse_integer(call.args[2], &limit) or not parse_integer(call.args[3], &seconds) or (
         call.count == 5 and not parse_integer(call.args[4], &amount)
@@ -303,7 +307,7 @@ cdef void run_quota(Store store, Call* call) noexcept nogil:
     until_ms = (now // (1000 * seconds) + 1) * 1000 * seconds
     status = _open_quota(store, call.args[1], limit, until_ms)
     if status >= 0:
-        status = store.bounded_read(call.args[1])
+        status = store.bounded_counters.read(call.args[1])
     if status > 0:
         status = _take(store, call.args[1], amount, limit, until_ms, &value)
     elif status == 0:
@@ -315,5 +319,5 @@ cdef void run_quota(Store store, Call* call) noexcept nogil:
         return
     reply_array(call.reply, 3)
     reply_integer(call.reply, status >= 0)
-    reply_integer(call.reply, _rights(store) if store.bounded_read(call.args[1]) > 0 else 0)
+    reply_integer(call.reply, _rights(store) if store.bounded_counters.read(call.args[1]) > 0 else 0)
     reply_integer(call.reply, until_ms - now)

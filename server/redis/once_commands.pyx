@@ -3,6 +3,8 @@
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from everwrite.crdt.digest cimport partition_of_slice
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.commands cimport Call, Command, Family, check_call, find_command
 from everwrite.server.redis.replies cimport reply_error_about, reply_status
@@ -106,11 +108,11 @@ cdef int _record(
     status |= put_bytes(call.scratch, call.reply.out.data + mark, call.reply.out.size - mark)
     if status != 0:
         return Status.ERR_MEMORY
-    status = store.op_set(
-        slice_of(call.scratch.data, name_size),
+    status = op_set(
+        store.keyspace, slice_of(call.scratch.data, name_size),
         slice_of(call.scratch.data + name_size, call.scratch.size - name_size),
         0,
-        store.now_ms() + RECORD_MS,
+        store.clock.now_ms() + RECORD_MS,
         &old,
         &found,
     )
@@ -123,7 +125,7 @@ cdef void _run_recorded(
     """Run the command and record its reply, together or not at all."""
     cdef size_t mark = call.reply.out.size
     cdef int protocol = call.reply.protocol
-    cdef int status = store.atomic_begin()
+    cdef int status = atomic_begin(store.keyspace)
     if status < 0:
         reply_status(call.reply, status)
         return
@@ -134,13 +136,13 @@ cdef void _run_recorded(
     call.reply.protocol = protocol
     if call.reply.failed or call.reply.out.data[mark] == c'-':
         # Nothing was done that would have to be remembered.
-        store.atomic_rollback()
+        atomic_rollback(store.keyspace)
         return
     status = _record(store, call, call.args[1], inner.args[1], salt, hash, mark)
     if status < 0:
-        store.atomic_rollback()
+        atomic_rollback(store.keyspace)
     else:
-        status = store.atomic_end()
+        status = atomic_end(store.keyspace)
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)
@@ -176,7 +178,7 @@ cdef void run_once(Store store, Call* call) noexcept nogil:
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     salt = load_u32(call.scratch.data + SALT_AT)
-    found = store.op_get(buffer_slice(call.scratch), &record)
+    found = op_get(store.keyspace, buffer_slice(call.scratch), &record)
     if found < 0:
         reply_status(call.reply, found)
     elif found == 0 or not _replay(call, record, call.args[1], hash):

@@ -4,7 +4,10 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.state cimport KIND_BOUNDED
-from everwrite.replica.store cimport SetFlag, Store
+from everwrite.keys.generic cimport op_delete, op_type
+from everwrite.keys.keyspace cimport SetFlag
+from everwrite.keys.strings cimport op_get, op_increment, op_set
+from everwrite.replica.store cimport Store
 from everwrite.server.redis.commands cimport Call, note_lookup, reply_value
 from everwrite.server.redis.lattice_commands cimport add_to_bounded
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_not_integer, reply_status, reply_syntax_error
@@ -29,11 +32,11 @@ cdef struct SetOptions:
 cdef void run_get(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef uint8_t text[24]
-    cdef int found = store.op_get(call.args[1], &value)
-    if found == Status.ERR_WRONG_TYPE and store.op_type(call.args[1]) == KIND_BOUNDED:
-        found = store.bounded_read(call.args[1])
+    cdef int found = op_get(store.keyspace, call.args[1], &value)
+    if found == Status.ERR_WRONG_TYPE and op_type(store.keyspace, call.args[1]) == KIND_BOUNDED:
+        found = store.bounded_counters.read(call.args[1])
         if found > 0:
-            value = slice_of(text, write_decimal(text, store.bounded_value()))
+            value = slice_of(text, write_decimal(text, store.bounded_counters.value()))
             found = 1
     reply_value(call, found, value)
 
@@ -50,7 +53,7 @@ cdef bint _deadline(Store store, Slice text, bint seconds, bint relative, Call* 
         if not relative:
             deadline[0] = value
             return True
-        deadline[0] = store.now_ms()
+        deadline[0] = store.clock.now_ms()
         if value <= INT64_MAX - deadline[0]:
             deadline[0] += value
             return True
@@ -112,7 +115,7 @@ cdef inline bint _is_same(Slice one, Slice other) noexcept nogil:
 cdef bint _holds_expected(Store store, Call* call, const SetOptions* options) noexcept nogil:
     """Whether the key holds what SET was told to replace. False: that was replied."""
     cdef Slice value
-    cdef int found = store.op_get(call.args[1], &value)
+    cdef int found = op_get(store.keyspace, call.args[1], &value)
     if found > 0 and _is_same(value, options.expected[0]):
         return True
     if found < 0:
@@ -130,7 +133,7 @@ cdef void run_set(Store store, Call* call) noexcept nogil:
     cdef bint found = False
     cdef int written
     if call.count == 3:
-        written = store.op_set(call.args[1], call.args[2], 0, 0, &old, &found)
+        written = op_set(store.keyspace, call.args[1], call.args[2], 0, 0, &old, &found)
         if written < 0:
             reply_status(call.reply, written)
         else:
@@ -140,7 +143,7 @@ cdef void run_set(Store store, Call* call) noexcept nogil:
         return
     if options.expected != NULL and not _holds_expected(store, call, &options):
         return
-    written = store.op_set(call.args[1], call.args[2], options.flags, options.deadline_ms, &old, &found)
+    written = op_set(store.keyspace, call.args[1], call.args[2], options.flags, options.deadline_ms, &old, &found)
     if written < 0:
         reply_status(call.reply, written)
     elif options.flags & SetFlag.SET_WANT_OLD and found:
@@ -158,7 +161,7 @@ cdef void run_mget(Store store, Call* call) noexcept nogil:
     cdef Slice value
     reply_array(call.reply, <int64_t>call.count - 1)
     for i in range(1, call.count):
-        found = store.op_get(call.args[i], &value)
+        found = op_get(store.keyspace, call.args[i], &value)
         if found == Status.ERR_WRONG_TYPE:
             # Like in Redis, another type counts as absent here.
             found = 0
@@ -177,13 +180,13 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
     if call.count % 2 == 0:
         reply_error(call.reply, b"ERR wrong number of arguments for 'mset' command")
         return
-    store.batch_begin()
-    store.values_stay = True
+    store.log.batch_begin()
+    store.log.values_stay = True
     for i in range(1, call.count, 2):
-        status = store.op_set(call.args[i], call.args[i + 1], 0, 0, &old, &found)
+        status = op_set(store.keyspace, call.args[i], call.args[i + 1], 0, 0, &old, &found)
         if status < 0:
             break
-    ended = store.batch_end()
+    ended = store.log.batch_end()
     if status < 0 or ended < 0:
         reply_status(call.reply, status if status < 0 else ended)
     else:
@@ -193,12 +196,12 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
 cdef void run_getdel(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef size_t mark = call.reply.out.size
-    cdef int status = store.op_get(call.args[1], &value)
+    cdef int status = op_get(store.keyspace, call.args[1], &value)
     # The value goes first: it lives until the next operation only.
     reply_value(call, status, value)
     if status <= 0 or call.reply.failed:
         return
-    status = store.op_delete(call.args[1])
+    status = op_delete(store.keyspace, call.args[1])
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)
@@ -206,15 +209,15 @@ cdef void run_getdel(Store store, Call* call) noexcept nogil:
 
 cdef void run_delifeq(Store store, Call* call) noexcept nogil:
     cdef Slice value
-    cdef int status = store.op_get(call.args[1], &value)
+    cdef int status = op_get(store.keyspace, call.args[1], &value)
     if status > 0:
-        status = store.op_delete(call.args[1]) if _is_same(value, call.args[2]) else 0
+        status = op_delete(store.keyspace, call.args[1]) if _is_same(value, call.args[2]) else 0
     reply_count(call.reply, status, status)
 
 
 cdef void run_strlen(Store store, Call* call) noexcept nogil:
     cdef Slice value
-    cdef int found = store.op_get(call.args[1], &value)
+    cdef int found = op_get(store.keyspace, call.args[1], &value)
     if found >= 0:
         note_lookup(call, found)
     call.unresolved = found == Status.ERR_SIBLINGS
@@ -223,8 +226,8 @@ cdef void run_strlen(Store store, Call* call) noexcept nogil:
 
 cdef void _increment(Store store, Call* call, int64_t amount) noexcept nogil:
     cdef int64_t result = 0
-    cdef int status = store.op_increment(call.args[1], amount, &result)
-    if status == Status.ERR_WRONG_TYPE and store.op_type(call.args[1]) == KIND_BOUNDED:
+    cdef int status = op_increment(store.keyspace, call.args[1], amount, &result)
+    if status == Status.ERR_WRONG_TYPE and op_type(store.keyspace, call.args[1]) == KIND_BOUNDED:
         add_to_bounded(store, call, amount)
     else:
         reply_count(call.reply, status, result)

@@ -5,7 +5,11 @@ from libc.stdlib cimport free
 
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport SPACE_USER
-from everwrite.replica.store cimport SetFlag, Store
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.deltas cimport put_tombstone
+from everwrite.keys.keyspace cimport SetFlag
+from everwrite.keys.strings cimport op_get, op_set
+from everwrite.replica.store cimport Store
 from everwrite.server.redis.commands cimport Call, Command, find_command, reply_unknown, run_command
 from everwrite.server.redis.replies cimport reply_status
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply
@@ -34,17 +38,20 @@ def newest_write(Store store not None, bytes key not None):
     newest.timestamp = newest.origin = 0
     with nogil:
         store.lock()
-        status = store.failed if store.failed else store.load(SPACE_USER, name)
+        status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
         if status > 0:
-            if store.head.has_register:
-                _raise_to(&newest, store.head.dot.timestamp, store.head.dot.origin)
-            if store.head.has_expiry:
-                _raise_to(&newest, store.head.expiry_dot.timestamp, store.head.expiry_dot.origin)
-            for i in range(store.head.size):
-                _raise_to(&newest, store.head.rows[i].counter, store.head.rows[i].origin)
-                _raise_to(&newest, store.head.rows[i].floor, store.head.rows[i].origin)
-            for i in range(<size_t>store.head.collection_count):
-                _raise_to(&newest, store.head.collections[i].newest.timestamp, store.head.collections[i].newest.origin)
+            if store.keyspace.head.has_register:
+                _raise_to(&newest, store.keyspace.head.dot.timestamp, store.keyspace.head.dot.origin)
+            if store.keyspace.head.has_expiry:
+                _raise_to(&newest, store.keyspace.head.expiry_dot.timestamp, store.keyspace.head.expiry_dot.origin)
+            for i in range(store.keyspace.head.size):
+                _raise_to(&newest, store.keyspace.head.rows[i].counter, store.keyspace.head.rows[i].origin)
+                _raise_to(&newest, store.keyspace.head.rows[i].floor, store.keyspace.head.rows[i].origin)
+            for i in range(<size_t>store.keyspace.head.collection_count):
+                _raise_to(
+                    &newest, store.keyspace.head.collections[i].newest.timestamp,
+                    store.keyspace.head.collections[i].newest.origin
+                )
         store.unlock()
     store._check(status)
     return newest.timestamp, newest.origin
@@ -61,9 +68,9 @@ def newest_register(Store store not None, bytes key not None):
     newest.timestamp = newest.origin = 0
     with nogil:
         store.lock()
-        status = store.failed if store.failed else store.load(SPACE_USER, name)
-        if status > 0 and store.head.has_register:
-            newest = store.head.dot
+        status = store.errors.failed if store.errors.failed else store.keyspace.load(SPACE_USER, name)
+        if status > 0 and store.keyspace.head.has_register:
+            newest = store.keyspace.head.dot
         store.unlock()
     store._check(status)
     return newest.timestamp, newest.origin
@@ -73,27 +80,28 @@ cdef int _write_again(Store store, Slice key, Buffer* scratch) noexcept nogil:
     """Write what a key shows, so that it is newer than all that was written before. A Status."""
     cdef Slice value, old
     cdef bint found = False
-    cdef int status = store.op_get(key, &value)
+    cdef int status = op_get(store.keyspace, key, &value)
     if status == Status.ERR_WRONG_TYPE:
         return Status.OK
     if status < 0:
         return status
     if status == 0:
-        status = store.begin(key)
+        status = store.keyspace.begin(key)
         if status >= 0:
-            status = store.put_tombstone()
+            status = put_tombstone(store.keyspace)
     else:
         scratch.size = 0
         if put_bytes(scratch, value.data, value.size) != 0:
             return Status.ERR_MEMORY
-        status = store.op_set(key, buffer_slice(scratch), SetFlag.SET_KEEPTTL, 0, &old, &found)
+        status = op_set(store.keyspace, key, buffer_slice(scratch), SetFlag.SET_KEEPTTL, 0, &old, &found)
     return status if status < 0 else Status.OK
 
 
 cdef bint _is_whole(Store store, Slice key) noexcept nogil:
     """Whether the newest write of this store has written all that the key shows, value and deadline."""
-    return store.load(SPACE_USER, key) > 0 and store.head.has_register and (
-        store.head.dot.timestamp == store.last_timestamp() and store.head.dot.origin == store.own_origin
+    return store.keyspace.load(SPACE_USER, key) > 0 and store.keyspace.head.has_register and (
+        store.keyspace.head.dot.timestamp == store.keyspace.last_timestamp()
+        and store.keyspace.head.dot.origin == store.keyspace.own_origin
     )
 
 
@@ -132,31 +140,31 @@ def run_windowed(Store store not None, list words not None, int protocol, uint64
     try:
         with nogil:
             store.lock()
-            before = store.last_timestamp()
+            before = store.keyspace.last_timestamp()
             command = find_command(args[0])
             if command == NULL:
                 reply_unknown(&call)
             elif end == 0:
                 run_command(store, command, &call)
             else:
-                status = store.atomic_begin()
+                status = atomic_begin(store.keyspace)
                 if status == Status.OK:
                     run_command(store, command, &call)
-                    wrote = store.last_timestamp() != before
+                    wrote = store.keyspace.last_timestamp() != before
                     if (again and not wrote) or (wrote and not _is_whole(store, args[1])):
                         status = _write_again(store, args[1], &scratch)
-                    wrote = store.last_timestamp() != before
-                    late = wrote and store.last_timestamp() >= end
+                    wrote = store.keyspace.last_timestamp() != before
+                    late = wrote and store.keyspace.last_timestamp() >= end
                     if late or status < 0 or reply.failed:
-                        store.atomic_rollback()
+                        atomic_rollback(store.keyspace)
                     else:
-                        status = store.atomic_end()
-                    wrote = store.last_timestamp() != before
+                        status = atomic_end(store.keyspace)
+                    wrote = store.keyspace.last_timestamp() != before
                 if status < 0:
                     output.size = 0
                     reply_status(&reply, status)
             store.unlock()
-        store._checked_commit(Status.OK)
+        store.committer.checked_commit(Status.OK)
         if late:
             return None
         return output.data[: output.size], bool(wrote)

@@ -8,8 +8,6 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from mypy_extensions import mypyc_attr
-
 from everwrite.errors import StorageError
 from everwrite.server.peers.effects import (
     Answered,
@@ -51,7 +49,6 @@ PORT = ":1"
 SETTINGS = ReplicationSettings(heartbeat_interval=2.0, dead_after=6.0, dial_timeout=2.0, backoff_max=1.0)
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Node:
     """`up` while a process runs; `life` counts the processes, so that what an earlier one planned is dropped.
 

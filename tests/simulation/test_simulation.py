@@ -321,7 +321,7 @@ def collect_by_watermarks(scenario: DirectScenario) -> None:
 
 
 def test_the_simulator_finds_a_horizon_without_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("everwrite.api.upkeep.stable_horizon", what_one_holds)
+    monkeypatch.setattr("everwrite.api.garbage_collection.stable_horizon", what_one_holds)
     with pytest.raises(SeedFailed, match=r"must (show|have)"):
         run_seeds("direct", "engine", range(1000))
 

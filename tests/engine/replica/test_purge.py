@@ -14,6 +14,7 @@ from everwrite.crdt.batch import SELECTED_CLAIM, decode_batch, encode_batch
 from everwrite.errors import LogCutError, ProtocolError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
+from everwrite.replica.checkpoint import flushed_horizon
 from everwrite.replica.digest_rebuild import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 
@@ -401,17 +402,16 @@ def test_a_partition_that_becomes_unfilled_while_tables_are_merged_keeps_its_con
             db[key] = b"1"
             del db[key]
         db.raise_horizon(db.applied)
-        flushed_horizon = db._flushed_horizon
         asked = []
 
-        def interrupted() -> object:
-            asked.append(flushed_horizon())
+        def interrupted(keyspace: object) -> object:
+            asked.append(flushed_horizon(keyspace))
             if len(asked) == 2:  # what the merge goes by is settled now, and it begins
                 db.mark_unfilled(bitmap_of({1}), BITS)
             return asked[-1]
 
         before = db.partition_sizes(BITS)[0]
-        monkeypatch.setattr(db, "_flushed_horizon", interrupted)
+        monkeypatch.setattr("everwrite.replica.maintenance.flushed_horizon", interrupted)
         db.compact()
         assert asked[1]
         assert db.partition_sizes(BITS)[0] == before
@@ -430,17 +430,17 @@ def test_nothing_is_collected_that_a_restart_would_miss_while_a_partition_is_unf
         del db[key]
         db.raise_horizon(db.applied)
         db.compact()
-        assert db._flushed_horizon()
+        assert flushed_horizon(db._keyspace)
         db.mark_unfilled(bitmap_of({1}), BITS)
         db.mark_filled(bitmap_of({1}), BITS)
         # From here a restart goes through a time in which the horizon didn't speak for the partition.
-        assert not db._flushed_horizon()
+        assert not flushed_horizon(db._keyspace)
         db.commit()
         files.crash()
     with everwrite.open("a", "os", background=False, files=files) as db:
-        assert not db._flushed_horizon()
+        assert not flushed_horizon(db._keyspace)
         db.compact()
-        assert db._flushed_horizon()
+        assert flushed_horizon(db._keyspace)
 
 
 LOOK_BESIDE_A_THREAD = """
@@ -461,7 +461,7 @@ with everwrite.open(sys.argv[1], "os") as db:
     reader = threading.Thread(target=read)
     reader.start()
     for _ in range(2000):
-        keys_in(db, [1, 2, 3])
+        keys_in(db._keyspace, [1, 2, 3])
     looked.set()
     reader.join()
 """

@@ -1,10 +1,9 @@
-"""When writes are refused; see refusals.pxd."""
+"""Failures, full disks and closed stores; see error_state.pxd."""
 
 import errno
 import time
 
-from everwrite.keys.scans cimport ScannedKeyspace
-from everwrite.util.status cimport Status, check
+from everwrite.util.status cimport Status, check as check_status
 
 from everwrite.errors import ClosedError, ReadOnlyError, StorageError
 
@@ -12,8 +11,22 @@ from everwrite.errors import ClosedError, ReadOnlyError, StorageError
 RETRY_SECONDS = 1.0
 
 
-cdef class RefusingKeyspace(ScannedKeyspace):
-    """Keys whose writes are refused after a failure for good, and for want of space until there is some."""
+cdef class ErrorState:
+    """The conditions under which a store refuses requests. A new one is closed."""
+
+    def __cinit__(self):
+        self.closed = True
+        self.failed = Status.ERR_CLOSED
+
+    cdef int fail(self, int status) noexcept nogil:
+        # Memory may hold a half-merged change now: nothing may be served or written from it.
+        self.failed = status
+        return status
+
+    cdef void remember(self, int status) noexcept nogil:
+        # What waits for space in memory is written with what comes next.
+        if status != Status.ERR_READ_ONLY and self.refused != Status.ERR_FAILED:
+            self.stop_for(status)
 
     def stop_writing(self, error):
         """Refuse all writes from now on, because of this exception, unless there was one before."""
@@ -24,12 +37,12 @@ cdef class RefusingKeyspace(ScannedKeyspace):
 
     cdef void stop_for(self, int status) noexcept with gil:
         try:
-            check(status)
+            check_status(status)
         except BaseException as error:
             # Made only to be kept. Out of memory while it is made, it is that.
             self.stop_writing(error)
 
-    def _attempt(self, int work, job):
+    def attempt(self, int work, job):
         """Do what writes depend on sooner or later. Without space they are refused until it succeeds."""
         try:
             job()
@@ -46,9 +59,11 @@ cdef class RefusingKeyspace(ScannedKeyspace):
             if not self.lacking and self.refused == Status.ERR_READ_ONLY:
                 self.refused = Status.OK
 
-    cdef int _check(self, int status) except? -1:
+    cdef int check(self, int status) except? -1:
         if status >= 0:
             return status
+        if self.snapshot:
+            return self._check_snapshot(status)
         if self.closed and self.failure is None:
             raise ClosedError(f"{self.path}: the store is closed")
         if status == Status.ERR_READ_ONLY:
@@ -61,29 +76,31 @@ cdef class RefusingKeyspace(ScannedKeyspace):
         if self.failed or status == Status.ERR_FAILED:
             if self.failure is None:
                 try:
-                    check(status)
+                    check_status(status)
                 except Exception as error:
                     self.stop_writing(error)
             raise StorageError(
                 f"{self.path}: the store stopped after a failure ({self.failure}): no write is accepted any more; "
                 "close it, mend the cause and open it again"
             ) from self.failure
-        return check(status)
+        return check_status(status)
+
+    cdef int check_usable(self) except -1:
+        return self.check(Status.ERR_FAILED if self.failed else Status.OK)
+
+    cdef int _check_snapshot(self, int status) except? -1:
+        if self.failed:
+            raise ClosedError(f"{self.path}: the snapshot is closed, or the store that it is of")
+        if status == Status.ERR_READ_ONLY:
+            raise ReadOnlyError(
+                errno.EROFS, "a snapshot is for reading only: write to the store that it is of", self.path
+            )
+        return check_status(status)
 
     def _why_read_only(self, int status):
         if self.lacking:
             return self.shortage
         try:
-            check(status)
+            check_status(status)
         except ReadOnlyError as error:
             return error.filename
-
-    @property
-    def failed_with(self):
-        """The exception after which this store stopped accepting writes for good, or None."""
-        return self.failure
-
-    @property
-    def read_only_because(self):
-        """The exception for want of space after which writes are refused at the moment, or None."""
-        return self.shortage if self.lacking else None

@@ -1,0 +1,50 @@
+"""Garbage collection of an embedded store: its reports to other stores, and the horizon that theirs allow."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from everwrite.bindings import access
+from everwrite.crdt.stability import (
+    InStreamReport,
+    Stability,
+    decode_report,
+    encode_report,
+    holders,
+    report_name,
+    stable_horizon,
+)
+from everwrite.replica.store import Store
+
+__all__ = ["collect", "write_report"]
+
+
+def write_report(store: Store, *, changed: bool) -> bool:
+    """Log the store's durable applied vector, and return True, if user keys `changed` or it has a new origin."""
+    held = store.durable_vector_now()
+    written = store.system_write(report_name(store.store_id))
+    before = None if written is None else decode_report(written[2])
+    # Not for reports alone: two idle stores would answer each other for ever.
+    if before is not None and not changed and held.keys() <= before.keys():
+        return False
+    access.system_set(store, report_name(store.store_id), encode_report(held))
+    return True
+
+
+def collect(store: Store, members: Collection[int], wait: bool, upto: Mapping[int, int] | None) -> Stability:
+    """Raise the horizon to what all members have reported. `Database.collect` describes the arguments."""
+    reports = {}
+    for member in set(members):
+        written = store.system_write(report_name(member))
+        vector = None if written is None else decode_report(written[2])
+        if written is not None and vector is not None:
+            reports[member] = InStreamReport(written[0], written[1], vector)
+    applied = store.durable_vector_now() if wait else store.durable_applied
+    stability = stable_horizon(store.origin, applied, members, reports)
+    if not stability.silent:
+        horizon = stability.horizon
+        if upto is not None:
+            horizon = {origin: min(stamp, upto.get(origin, 0)) for origin, stamp in horizon.items()}
+        store.raise_horizon(horizon, partial(holders, store.origin, applied, members, reports), wait=wait)
+    return stability

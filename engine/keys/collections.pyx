@@ -1,0 +1,150 @@
+"""Sets and maps; see collections.pxd."""
+
+from libc.stdint cimport int64_t, uint64_t
+
+from everwrite.crdt.change cimport ELEMENT_WRITE
+from everwrite.crdt.state cimport MAX_KEY, MAX_VALUE, Kind, Row, element_live, head_count, rows_find, show_element
+from everwrite.keys.deltas cimport (
+    begins_anew, delta_begin, delta_begin_total, delta_end, next_total, put_element, put_element_total, put_removals,
+    sum_checked,
+)
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice, empty_slice
+from everwrite.util.decimals cimport parse_integer
+from everwrite.util.status cimport Status, fault_key
+
+
+cdef int _put_elements(
+    Keyspace keys, int kind, const Slice* items, size_t count, bint with_values, int64_t* added
+) noexcept nogil:
+    cdef uint64_t before = 0 if keys.expired else head_count(&keys.head, kind)
+    cdef size_t step = 2 if with_values else 1
+    cdef size_t i
+    cdef int status
+    added[0] = 0
+    for i in range(count * step):
+        if items[i].size > (<size_t>MAX_VALUE if with_values and i % 2 else <size_t>MAX_KEY):
+            return fault_key(Status.ERR_TOO_LARGE, keys.loaded_key())
+    status = delta_begin(keys)
+    if status == Status.OK:
+        status = put_removals(keys, kind)
+    for i in range(count):
+        if status < 0:
+            return status
+        status = keys.load_element(kind, items[i * step])
+        if status >= 0:
+            status = put_element(
+                keys, kind, items[i * step], ELEMENT_WRITE, items[i * step + 1] if with_values else empty_slice(), 0,
+                True
+            )
+    if status == Status.OK:
+        status = delta_end(keys)
+    if status == Status.OK:
+        added[0] = <int64_t>(head_count(&keys.head, kind) - before)
+    return status
+
+
+cdef int op_remove_elements(
+    Keyspace keys, Slice key, int kind, const Slice* names, size_t count, int64_t* removed
+) noexcept nogil:
+    cdef uint64_t before
+    cdef bint begun = False
+    cdef size_t i
+    cdef int status = keys.begin_as(key, kind)
+    removed[0] = 0
+    if status <= 0:
+        return status
+    before = head_count(&keys.head, kind)
+    for i in range(count):
+        if names[i].size > MAX_KEY:
+            continue
+        status = keys.load_element(kind, names[i])
+        if status < 0:
+            return status
+        if not element_live(&keys.element):
+            continue
+        if not begun:
+            begun = True
+            status = delta_begin(keys)
+            if status == Status.OK:
+                status = put_removals(keys, kind)
+            if status == Status.OK:
+                status = keys.load_element(kind, names[i])
+            if status < 0:
+                return status
+        status = put_element(keys, kind, names[i], 0, empty_slice(), 0, True)
+        if status < 0:
+            return status
+    if not begun:
+        return Status.OK
+    status = delta_end(keys)
+    if status == Status.OK:
+        removed[0] = <int64_t>(before - head_count(&keys.head, kind))
+    return status
+
+
+cdef int op_set_add(Keyspace keys, Slice key, const Slice* elements, size_t count, int64_t* added) noexcept nogil:
+    cdef int status = keys.begin_as(key, Kind.KIND_SET)
+    return status if status < 0 else _put_elements(keys, Kind.KIND_SET, elements, count, False, added)
+
+
+cdef int op_set_contains(Keyspace keys, Slice key, Slice element) noexcept nogil:
+    cdef int status = keys.load_as(key, Kind.KIND_SET, element)
+    return status if status <= 0 else element_live(&keys.element)
+
+
+cdef int op_cardinality(Keyspace keys, Slice key, int kind, int64_t* count) noexcept nogil:
+    cdef int status = keys.begin_as(key, kind)
+    count[0] = 0
+    if status <= 0:
+        return status
+    count[0] = <int64_t>head_count(&keys.head, kind)
+    return Status.OK
+
+
+cdef int op_map_set(Keyspace keys, Slice key, const Slice* pairs, size_t count, int64_t* added) noexcept nogil:
+    cdef int status = keys.begin_as(key, Kind.KIND_MAP)
+    return status if status < 0 else _put_elements(keys, Kind.KIND_MAP, pairs, count, True, added)
+
+
+cdef int _shown_element(Keyspace keys, Slice* value) noexcept nogil:
+    return show_element(&keys.element, keys.text, value)
+
+
+cdef int op_map_get(Keyspace keys, Slice key, Slice field, Slice* value) noexcept nogil:
+    cdef int status = keys.load_as(key, Kind.KIND_MAP, field)
+    return status if status <= 0 else _shown_element(keys, value)
+
+
+cdef int op_map_increment(Keyspace keys, Slice key, Slice field, int64_t amount, int64_t* result) noexcept nogil:
+    cdef const Row* row
+    cdef bint anew = False
+    cdef Slice shown
+    cdef int64_t current = 0
+    cdef int64_t total
+    cdef int kind = keys.begin_as(key, Kind.KIND_MAP)
+    cdef int status
+    if kind < 0:
+        return kind
+    if field.size > MAX_KEY:
+        return fault_key(Status.ERR_TOO_LARGE, key)
+    status = keys.load_element(Kind.KIND_MAP, field)
+    if status < 0:
+        return status
+    if kind and status and _shown_element(keys, &shown) and not parse_integer(shown, &current):
+        return fault_key(Status.ERR_NOT_INTEGER, key)
+    status = sum_checked(current, amount, result)
+    if status == Status.OK:
+        row = rows_find(keys.element.rows, keys.element.row_count, keys.own_origin)
+        anew = begins_anew(keys, row)
+        status = next_total(row, anew, amount, &total)
+    if status < 0:
+        return fault_key(status, key)
+    status = delta_begin_total(keys, anew)
+    if status == Status.OK:
+        status = put_removals(keys, Kind.KIND_MAP)
+    if status == Status.OK:
+        status = put_element_total(keys, Kind.KIND_MAP, field, total, anew, 0)
+    if status == Status.OK:
+        status = delta_end(keys)
+    return status

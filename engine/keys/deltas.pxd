@@ -1,0 +1,35 @@
+"""Local updates of the loaded key: building a guarded delta, merging it and logging it.
+
+Thread safety: needs the lock.
+"""
+
+from libc.stdint cimport int64_t, uint8_t
+
+from everwrite.crdt.state cimport Row
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
+
+
+# A local update of the loaded key: delta_begin, put_* parts into `delta`, delta_end.
+cdef int delta_begin(Keyspace keys) noexcept nogil
+cdef int delta_end(Keyspace keys) noexcept nogil
+cdef int put_large_register(Keyspace keys, Slice value) noexcept nogil
+
+cdef int put_removals(Keyspace keys, int keep) noexcept nogil
+cdef int put_resets(Keyspace keys) noexcept nogil
+cdef int put_element(
+    Keyspace keys, int kind, Slice name, uint8_t flags, Slice value, int64_t total, bint removes
+) noexcept nogil
+# Write a tombstone to the key that `begin` named, whether or not anything is there; 1.
+cdef int put_tombstone(Keyspace keys) noexcept nogil
+
+# Whether this store's next increment of the loaded key, or element, begins its running total anew, where nothing
+# of the old one is left, or may be left anywhere: `row` is its own. The change then carries a floor of `zero` under
+# the timestamp just below its own, so that it doesn't matter who still has the old total and its floor.
+cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil
+cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil  # the same, where there is no total of its own
+cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil
+cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil
+cdef int put_element_total(Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero) noexcept nogil
+cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil
+cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) noexcept nogil

@@ -1,0 +1,274 @@
+"""Local updates; see deltas.pxd."""
+
+from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
+
+from everwrite.crdt.change cimport (
+    ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, change_parse, put_change,
+    put_clear, put_deadline_over, put_dot, put_expiry, put_floor_list, put_floors, put_register,
+)
+from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
+from everwrite.crdt.digest cimport digest_key, leaf_of
+from everwrite.crdt.partitions cimport leaf_set_has
+from everwrite.crdt.state cimport (
+    KINDS_WITH_ROWS, Kind, Row, element_decode, head_context, head_deadline, head_live_kinds, head_string_live,
+    row_live,
+)
+from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
+from everwrite.keys.elements cimport cover_elements
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport merge_change
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport (
+    Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
+)
+from everwrite.util.status cimport Status, fault_corrupt, fault_key
+
+cdef enum:
+    # Of the length of a value that `delta` doesn't hold, where `delta` has a zero.
+    LENGTH_BYTES_MAX = 4
+
+
+cdef int delta_begin(Keyspace keys) noexcept nogil:
+    cdef Dot dot
+    cdef uint64_t previous = head_context(&keys.head, keys.own_origin)
+    cdef int status
+    if keys.errors.refused:
+        return keys.errors.refused
+    if previous == 0 and (keys.head.size or keys.head.collection_count):
+        # Collection may have left the row out.
+        status = cover_elements(keys)
+        if status < 0:
+            return status
+        previous = max(head_context(&keys.head, keys.own_origin), vector_get(keys.background(), keys.own_origin))
+    dot.origin = keys.own_origin
+    dot.timestamp = keys.clock.tick()
+    keys.delta.size = 0
+    keys.large.size = 0
+    return put_change(&keys.delta, 0, dot, previous, buffer_slice(&keys.key))
+
+
+cdef int delta_end(Keyspace keys) noexcept nogil:
+    cdef Change change
+    cdef int status
+    cdef size_t size = keys.delta.size
+    if keys.large.size:
+        size += keys.large.size + LENGTH_BYTES_MAX
+    # What other stores could not take in one batch must not get into the log.
+    if keys.log.group.size + keys.log.borrowed_bytes + size > GROUP_BYTES_LIMIT:
+        return fault_key(Status.ERR_TOO_LARGE, keys.loaded_key())
+    status = keys.log.reserve(size)
+    if status < 0:
+        return status
+    status = change_parse(buffer_slice(&keys.delta), &change)
+    if status < 0:
+        return keys.errors.fail(Status.ERR_MEMORY)
+    status = merge_change(keys, &change)
+    if status < 0:
+        return status
+    keys.local_changes += 1
+    if vector_raise(&keys.applied, change.dot.origin, change.dot.timestamp) < 0:
+        return keys.errors.fail(Status.ERR_MEMORY)
+    # The next update of a group builds its delta in the same buffer.
+    return _log_large(keys) if keys.large.size else keys.log.add_change(change.body, True)
+
+
+cdef int put_large_register(Keyspace keys, Slice value) noexcept nogil:
+    """The part of a register write, in `delta`, whose value goes straight from where it is to log and table."""
+    cdef int failed = put_register(&keys.delta, 0, keys.head.dot, slice_of(NULL, 0))
+    keys.large = value
+    keys.large_at = keys.delta.size - 1
+    return failed
+
+
+cdef int _log_large(Keyspace keys) noexcept nogil:
+    """Log the delta with the large value in its place."""
+    cdef uint8_t length[10]
+    cdef Slice before = slice_of(keys.delta.data, keys.large_at)
+    cdef Slice behind = slice_of(keys.delta.data + keys.large_at + 1, keys.delta.size - keys.large_at - 1)
+    cdef int length_size = store_varint(length, keys.large.size)
+    cdef int failed = 0
+    if keys.log.group.size == 0:
+        failed = put_u8(&keys.log.group, FrameKind.FRAME_CHANGES)
+    failed |= put_varint(&keys.log.group, before.size + length_size + keys.large.size + behind.size)
+    failed |= put_bytes(&keys.log.group, before.data, before.size) | put_bytes(&keys.log.group, length, length_size)
+    failed |= keys.log.group_put(keys.large) | put_bytes(&keys.log.group, behind.data, behind.size)
+    keys.large.size = 0
+    if failed:
+        return keys.errors.fail(Status.ERR_MEMORY)
+    return Status.OK if keys.log.grouping else keys.log.append_group()
+
+
+# ---- parts of a delta ----
+
+
+cdef int _put_element_floors(Keyspace keys, int kind) noexcept nogil:
+    """The floors of every element (a map's field, say) with live increments, as an element part each."""
+    cdef Walk walk
+    cdef Slice name
+    cdef size_t i
+    cdef int status = keys.walk_elements(kind, &walk)
+    while status >= 0:
+        status = walk_next(&walk, keys.lsm, &name)
+        if status <= 0:
+            break
+        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
+            break
+        for i in range(keys.element.row_count):
+            if row_live(&keys.element.rows[i]):
+                status = (
+                    put_u8(&keys.delta, PART_ELEMENT)
+                    | put_u8(&keys.delta, <uint8_t>kind)
+                    | put_slice(&keys.delta, name)
+                    | put_u8(&keys.delta, 0)
+                    | put_varint(&keys.delta, 0)
+                    | put_floor_list(&keys.delta, keys.element.rows, keys.element.row_count)
+                )
+                break
+    walk_free(&walk, keys.lsm)
+    return status if status < 0 else Status.OK
+
+
+cdef int _put_clears(Keyspace keys, int mask) noexcept nogil:
+    cdef int status = Status.OK
+    cdef int kind
+    if mask & KINDS_WITH_ROWS:
+        for kind in range(Kind.KIND_MAP, Kind.KIND_SEQUENCE):
+            if mask & KINDS_WITH_ROWS & (1 << kind) and status == Status.OK:
+                status = _put_element_floors(keys, kind)
+    if mask and status == Status.OK:
+        status = cover_elements(keys)
+    if mask and status == Status.OK:
+        status = put_clear(&keys.delta, mask, &keys.head, keys.background())
+    return status
+
+
+cdef int put_resets(Keyspace keys) noexcept nogil:
+    """Beside a register write: floors of the counter and removal of every element that was observed."""
+    cdef int mask = head_live_kinds(&keys.head)
+    cdef int status = put_floors(&keys.delta, keys.head.rows, keys.head.size)
+    return status if status < 0 else _put_clears(keys, mask)
+
+
+cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
+    """Remove what was observed of the other kinds, or, past the deadline, of every kind.
+
+    The register's tombstone takes the dot of the write that it ends: it competes with
+    nothing newer, as an observed removal must not.
+    """
+    cdef int mask
+    cdef int status = Status.OK
+    cdef bint anew = keep != Kind.KIND_NONE
+    cdef bint over = keys.absent and head_deadline(&keys.head) != 0
+    if keys.expired:
+        keep = Kind.KIND_NONE
+    if over:
+        # Before the removals, so that who has given the key a newer deadline knows what they are for.
+        status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
+    if keep != Kind.KIND_STRING and head_string_live(&keys.head):
+        if keys.head.has_register and not keys.head.tombstone:
+            status |= put_register(
+                &keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice()
+            )
+        status |= put_floors(&keys.delta, keys.head.rows, keys.head.size)
+    mask = head_live_kinds(&keys.head) & ~(1 << keep)
+    if status == Status.OK and mask:
+        status = _put_clears(keys, mask)
+    if over and anew and status == Status.OK:
+        # A key that is written anew must not inherit a deadline of what stood there before. Who only removes it
+        # leaves the newer one that others may have given it.
+        status = put_expiry(&keys.delta, 0)
+    return status
+
+
+cdef int put_element(
+    Keyspace keys, int kind, Slice name, uint8_t flags, Slice value, int64_t total, bint removes
+) noexcept nogil:
+    """One element part; with `removes`, it removes the observed dots of `element` and floors its counters."""
+    cdef size_t i
+    cdef int failed = put_u8(&keys.delta, PART_ELEMENT) | put_u8(&keys.delta, <uint8_t>kind)
+    failed |= put_slice(&keys.delta, name) | put_u8(&keys.delta, flags)
+    if flags & ELEMENT_WRITE:
+        failed |= put_slice(&keys.delta, value)
+    if flags & ELEMENT_TOTAL:
+        failed |= put_u64(&keys.delta, <uint64_t>total)
+    failed |= put_varint(&keys.delta, keys.element.size if removes else 0)
+    if removes:
+        for i in range(keys.element.size):
+            failed |= put_dot(&keys.delta, keys.element.dots[i].dot)
+        failed |= put_floor_list(&keys.delta, keys.element.rows, keys.element.row_count)
+    else:
+        failed |= put_varint(&keys.delta, 0)
+    return failed
+
+
+cdef int put_tombstone(Keyspace keys) noexcept nogil:
+    cdef int status = delta_begin(keys)
+    if status == Status.OK:
+        status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
+    if status == Status.OK:
+        status = put_resets(keys)
+    if status == Status.OK:
+        status = delta_end(keys)
+    return status if status < 0 else 1
+
+
+# ---- running totals ----
+
+
+cdef int sum_checked(int64_t a, int64_t b, int64_t* result) noexcept nogil:
+    if (b > 0 and a > INT64_MAX - b) or (b < 0 and a < INT64_MIN - b):
+        return Status.ERR_OVERFLOW
+    result[0] = a + b
+    return Status.OK
+
+
+cdef int64_t _wrapping_add(int64_t a, int64_t b) noexcept nogil:
+    return <int64_t>(<uint64_t>a + <uint64_t>b)
+
+
+cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) noexcept nogil:
+    """The origin's running total after `amount`; refuses when its own live part would overflow."""
+    cdef int64_t live
+    total[0] = amount
+    if row == NULL or anew:
+        return Status.OK
+    total[0] = _wrapping_add(row.total, amount)
+    live = <int64_t>(<uint64_t>row.total - <uint64_t>row.floor_total)
+    return sum_checked(live, amount, &live)
+
+
+cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil:
+    if row != NULL and (row.counter or row.floor):
+        return keys.absent or not row_live(row)
+    return begins_anew_in(keys, leaf_of(digest_key(buffer_slice(&keys.key))))
+
+
+cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:
+    # Collection, or a purge, may have left it out here, and others may have it still. Collection goes by the
+    # horizon even where the leaf isn't filled any more: what this store itself has counted there it had.
+    return vector_get(&keys.horizon, keys.own_origin) != 0 or leaf_set_has(&keys.left, leaf)
+
+
+cdef int delta_begin_total(Keyspace keys, bint anew) noexcept nogil:
+    if anew:
+        # The timestamp below the change's own must be nobody's: a reset of an increment there has the same floor.
+        keys.clock.tick()
+    return delta_begin(keys)
+
+
+cdef int put_floor_anew(Keyspace keys, int64_t zero) noexcept nogil:
+    cdef uint64_t below = keys.clock.last - 1
+    return (
+        put_varint(&keys.delta, 1)
+        | put_u64(&keys.delta, keys.own_origin)
+        | put_u64(&keys.delta, below)
+        | put_u64(&keys.delta, <uint64_t>zero)
+    )
+
+
+cdef int put_element_total(Keyspace keys, int kind, Slice name, int64_t total, bint anew, int64_t zero) noexcept nogil:
+    cdef int failed = put_u8(&keys.delta, PART_ELEMENT) | put_u8(&keys.delta, <uint8_t>kind)
+    failed |= put_slice(&keys.delta, name) | put_u8(&keys.delta, ELEMENT_TOTAL)
+    failed |= put_u64(&keys.delta, <uint64_t>total) | put_varint(&keys.delta, 0)
+    return failed | (put_floor_anew(keys, zero) if anew else put_varint(&keys.delta, 0))

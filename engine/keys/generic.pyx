@@ -1,0 +1,65 @@
+"""Type, deletion and TTL of a key; see generic.pxd."""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.change cimport put_expiry
+from everwrite.crdt.state cimport head_deadline
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_tombstone
+from everwrite.keys.fast_path cimport delete_quick
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
+from everwrite.util.status cimport Status
+
+
+cdef int op_type(Keyspace keys, Slice key) noexcept nogil:
+    return keys.begin(key)
+
+
+cdef int64_t op_count(Keyspace keys) noexcept nogil:
+    return <int64_t>keys.live_keys
+
+
+cdef int op_delete(Keyspace keys, Slice key) noexcept nogil:
+    cdef int status = delete_quick(keys, key, 0)
+    return status if status != Status.WOULD_BLOCK else _delete(keys, key)
+
+
+cdef int _delete(Keyspace keys, Slice key) noexcept nogil:
+    cdef int status = keys.begin(key)
+    return status if status <= 0 else put_tombstone(keys)
+
+
+cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms) noexcept nogil:
+    cdef int status
+    if deadline_ms <= keys.clock.now_ms():
+        return _delete(keys, key)
+    status = keys.begin(key)
+    if status <= 0:
+        return status
+    status = delta_begin(keys) | put_expiry(&keys.delta, deadline_ms)
+    if status == Status.OK:
+        status = delta_end(keys)
+    return status if status < 0 else 1
+
+
+cdef int op_persist(Keyspace keys, Slice key) noexcept nogil:
+    cdef int status = keys.begin(key)
+    if status <= 0:
+        return status
+    if head_deadline(&keys.head) == 0:
+        return 0
+    status = delta_begin(keys) | put_expiry(&keys.delta, 0)
+    if status == Status.OK:
+        status = delta_end(keys)
+    return status if status < 0 else 1
+
+
+cdef int64_t op_deadline(Keyspace keys, Slice key) noexcept nogil:
+    cdef int status = keys.begin(key)
+    cdef int64_t deadline
+    if status < 0:
+        return status - 100
+    if status == 0:
+        return -2
+    deadline = head_deadline(&keys.head)
+    return deadline if deadline else -1

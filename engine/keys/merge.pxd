@@ -1,0 +1,22 @@
+"""Joining a change, local or replicated, into the loaded key.
+
+Thread safety: needs the lock.
+"""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.change cimport Change
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
+
+
+cdef enum Merge:
+    MERGED = 0
+    DUPLICATE = 1          # the context covers it already
+
+
+cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil  # OK, ERR_GUARD, or DUPLICATE
+cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil
+cdef int apply_change(Keyspace keys, Slice body) noexcept nogil  # load, guard, merge; no logging
+# Move the loaded key in the index of expiries, from and to Unix ms; 0: no deadline.
+cdef int index_expiry(Keyspace keys, int64_t before, int64_t after) noexcept nogil

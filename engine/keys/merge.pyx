@@ -1,0 +1,307 @@
+"""Joining changes; see merge.pxd."""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.change cimport (
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_ELEMENT,
+    PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_REGISTER, PART_SEEN, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, Part,
+    change_parse, dot_at, floor_at, part_builds_on, part_next,
+)
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace
+from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_rows
+from everwrite.crdt.state cimport (
+    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, SPACE_USER, Collection, Row, Sum, element_add_dot, element_clear,
+    head_collection, head_deadline, head_decode, head_encode, head_kind, head_row, put_expiry_key,
+)
+from everwrite.keys.conflicts cimport (
+    Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
+)
+from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.memtable cimport LARGE_VALUE
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of
+from everwrite.util.status cimport Status
+
+
+cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil:
+    cdef int status = _check_guards(keys, change)
+    if status == Status.ERR_GUARD and keys.head.collection_count and keys.background() != &keys.horizon:
+        # Only then: this reads all of the key's elements.
+        status = cover_elements(keys)
+        return status if status < 0 else _check_guards(keys, change)
+    return status
+
+
+cdef int _check_guards(Keyspace keys, const Change* change) noexcept nogil:
+    """Whether the loaded key's context reaches all that the change builds on."""
+    cdef Reader r
+    cdef Part part
+    cdef Dot dot
+    cdef size_t i
+    if change.dot.timestamp and keys.key_context(change.dot.origin) >= change.dot.timestamp:
+        return Merge.DUPLICATE
+    if change.flags & CHANGE_FULL_STATE:
+        return Status.OK
+    if not keys.includes(change.dot.origin, change.previous):
+        return Status.ERR_GUARD
+    r = reader_of(change.parts)
+    while part_next(&r, &part) == 1:
+        if not part_builds_on(&part):
+            continue
+        for i in range(part.dot_count):
+            dot = dot_at(part.dots, i)
+            if not keys.includes(dot.origin, dot.timestamp):
+                return Status.ERR_GUARD
+    return Status.OK
+
+
+cdef int apply_change(Keyspace keys, Slice body) noexcept nogil:
+    cdef Change change
+    cdef int status = change_parse(body, &change)
+    if status < 0:
+        return status
+    status = keys.load(change.key.data[0], slice_of(change.key.data + 1, change.key.size - 1))
+    if status < 0:
+        return status
+    status = check_guards(keys, &change)
+    if status != Status.OK:
+        return status
+    return merge_change(keys, &change)
+
+
+cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
+    """state' = join(state, change), for the loaded key. A failure inside leaves the store failed."""
+    cdef int kind_before = head_kind(&keys.head)
+    cdef int64_t deadline_before = head_deadline(&keys.head)
+    cdef int alive_before = kinds_alive(&keys.head)
+    cdef bint known
+    cdef DigestKey place = digest_key(buffer_slice(&keys.key))
+    cdef Sum item = head_item(&keys.head, place)
+    cdef Row* row
+    cdef int status
+    if change.flags & CHANGE_FULL_STATE:
+        status = _merge_full(keys, change)
+    else:
+        status = _merge_delta(keys, change)
+    if status < 0:
+        return keys.errors.fail(status)
+    if change.dot.timestamp:
+        row = head_row(&keys.head, change.dot.origin)
+        if row == NULL:
+            return keys.errors.fail(Status.ERR_MEMORY)
+        if row.context < change.dot.timestamp:
+            row.context = change.dot.timestamp
+    if kinds_alive(&keys.head) > 1:
+        known = alive_before > 1 and head_kind(&keys.head) == kind_before
+        keys.conflicts_type += alive_before <= 1
+        status = note_kinds(&keys.notes, keys, keys.clock.now_ms(), change, known)
+        if status < 0:
+            return keys.errors.fail(status)
+    if keys.key.data[0] == SPACE_USER:
+        keys.user_change_count += 1
+    status = _store_head(keys, kind_before, deadline_before, place, item)
+    return keys.errors.fail(status) if status < 0 else Status.OK
+
+
+cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef Seen seen
+    cdef Row row
+    cdef Row* held
+    cdef Dot dot
+    cdef int status
+    cdef size_t i
+    cdef Written stood
+    cdef Written came
+    cdef bint own = change.dot.origin == keys.own_origin
+    seen.rows = NULL
+    seen.own = change.dot
+    keys.notes.moved = False
+    while True:
+        status = part_next(&r, &part)
+        if status == 0 and keys.notes.moved:
+            return note_expired(&keys.notes, buffer_slice(&keys.key), keys.clock.now_ms(), &keys.head, change.dot)
+        if status <= 0:
+            return status
+        seen.dots = part.dots
+        seen.dot_count = part.dot_count
+        seen.vector = part.tag == PART_CLEAR
+        if part.tag == PART_REGISTER:
+            if part.flags & REGISTER_EXPIRED:
+                if not keys.head.has_register or dot_compare(keys.head.dot, part.over) <= 0:
+                    status = join_register(&keys.head, part.over, True, part.value, part.over)
+            else:
+                if keys.large.size and change.body.data == keys.delta.data:
+                    part.value = keys.large
+                stood = written_in(&keys.head)
+                came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
+                status = join_register(&keys.head, came.dot, came.deleted, came.value, part.over)
+                if status & CONFLICT and not own:
+                    status = _note_lost(keys, &stood, &came)
+        elif part.tag == PART_COUNTER:
+            row.origin = change.dot.origin
+            row.context = row.seen = 0
+            row.counter = change.dot.timestamp
+            row.total = part.total
+            row.floor = 0
+            status = join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, &row, 1)
+        elif part.tag == PART_FLOORS:
+            for i in range(part.floor_count):
+                floor_at(part.floors, i, &row)
+                status = join_rows(&keys.head.rows, &keys.head.size, &keys.head.capacity, &row, 1)
+                if status < 0:
+                    break
+        elif part.tag == PART_EXPIRY:
+            status = join_expiry(&keys.head, change.dot, part.deadline)
+        elif part.tag == PART_SEEN:
+            for i in range(part.dot_count):
+                dot = dot_at(part.dots, i)
+                held = head_row(&keys.head, dot.origin)
+                if held == NULL:
+                    return Status.ERR_MEMORY
+                held.seen = max(held.seen, dot.timestamp)
+        elif part.tag == PART_DEADLINE_OVER:
+            status = Status.OK if own else note_standing(&keys.notes, keys, part.over, keys.clock.now_ms())
+            if status >= 0:
+                status = join_expiry(&keys.head, part.over, 0)
+        elif part.tag == PART_CLEAR:
+            status = clear_kinds(&keys.notes, keys, part.kind, &seen, keys.clock.now_ms(), change.dot)
+        elif part.tag == PART_ELEMENT:
+            status = _delta_element(keys, change, &part, &seen)
+        if status < 0:
+            return status
+
+
+cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, const Seen* seen) noexcept nogil:
+    cdef Row row
+    cdef Seen nothing
+    cdef Collection* held
+    cdef int status = Status.OK
+    cdef size_t i
+    element_clear(&keys.their_element)
+    if part.flags & ELEMENT_WRITE:
+        status = element_add_dot(&keys.their_element, change.dot, part.value)
+    if part.flags & ELEMENT_TOTAL:
+        row.origin = change.dot.origin
+        row.context = row.seen = 0
+        row.counter = change.dot.timestamp
+        row.total = part.total
+        row.floor = 0
+        status |= join_rows(
+            &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, &row, 1
+        )
+    for i in range(part.floor_count):
+        floor_at(part.floors, i, &row)
+        status |= join_rows(
+            &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, &row, 1
+        )
+    if status < 0:
+        return status
+    if part.flags:
+        held = head_collection(&keys.head, part.kind)
+        if held == NULL:
+            return Status.ERR_MEMORY
+        if dot_compare(change.dot, held.newest) > 0:
+            held.newest = change.dot
+    status = keys.load_element(part.kind, part.name)
+    if status < 0:
+        return status
+    status = merge_element(keys, part.kind, status == 1, seen)
+    if status == Status.OK and part.kind == KIND_BOUNDED and part.name.size == CREATION_NAME:
+        if keys.element.size == 0:
+            # No store of this release removes a creation but by a clear, which meets its amounts afterwards.
+            nothing.rows = NULL
+            nothing.dots = NULL
+            nothing.dot_count = 0
+            nothing.own.origin = nothing.own.timestamp = 0
+            status = sweep_kinds(keys, 1 << KIND_BOUNDED, &nothing, NULL)
+    return status
+
+
+cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef Seen seen
+    cdef Slice elements
+    cdef Written held
+    cdef Written came
+    cdef int status = part_next(&r, &part)
+    cdef size_t i
+    if status != 1 or part.tag != PART_HEAD:
+        return Status.ERR_DECODE
+    status = head_decode(&keys.theirs, part.value)
+    if status < 0:
+        return status
+    status = spell_out_context(keys)
+    if status < 0:
+        return status
+    elements = slice_of(r.at, reader_left(&r))
+    for i in range(keys.theirs.size):
+        # Whoever lets a state in has checked the drift. After a restart, too, what is written next must be newer.
+        if keys.theirs.rows[i].context > keys.clock.last:
+            keys.clock.last = keys.theirs.rows[i].context
+    seen.rows = keys.theirs.rows
+    seen.row_count = keys.theirs.size
+    seen.dots = NULL
+    seen.dot_count = 0
+    seen.vector = False
+    status = sweep_kinds(keys, ELEMENT_KINDS, &seen, &elements)
+    if status < 0:
+        return status
+    held, came = written_in(&keys.head), written_in(&keys.theirs)
+    status = join_head(&keys.head, &keys.theirs)
+    return _note_lost(keys, &held, &came) if status >= 0 and status & CONFLICT else status
+
+
+cdef int _note_lost(Keyspace keys, const Written* held, const Written* came) noexcept nogil:
+    keys.conflicts_lww += 1
+    return note_register(&keys.notes, buffer_slice(&keys.key), keys.clock.now_ms(), &keys.head, held, came)
+
+
+cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, DigestKey place, Sum item) noexcept nogil:
+    cdef int status
+    cdef int kind = head_kind(&keys.head)
+    cdef int64_t deadline
+    cdef Slice value = keys.head.value
+    keys.encoded.size = 0
+    if value.size >= LARGE_VALUE:
+        # It stands at the end of an encoded head, and needn't be copied to there first.
+        keys.head.value.size = 0
+    status = head_encode(&keys.head, &keys.encoded)
+    keys.head.value.size = value.size
+    if status < 0:
+        return status
+    if value.size >= LARGE_VALUE:
+        status = keys.lsm.put_parts(buffer_slice(&keys.key), buffer_slice(&keys.encoded), value)
+    else:
+        status = keys.lsm.put(buffer_slice(&keys.key), buffer_slice(&keys.encoded))
+    if status < 0 or keys.key.data[0] != SPACE_USER:
+        return status
+    leaf_replace(keys.leaves, place, item, head_item(&keys.head, place))
+    if kind and not kind_before:
+        keys.live_keys += 1
+    elif kind_before and not kind:
+        keys.live_keys -= 1
+    deadline = head_deadline(&keys.head) if kind else 0
+    if not kind_before:
+        deadline_before = 0
+    if deadline != deadline_before:
+        return index_expiry(keys, deadline_before, deadline)
+    return Status.OK
+
+
+cdef int index_expiry(Keyspace keys, int64_t before, int64_t after) noexcept nogil:
+    cdef int status = Status.OK
+    if before:
+        status = put_expiry_key(&keys.expiry_key, before, keys.loaded_key())
+        if status == 0:
+            status = keys.lsm.remove(buffer_slice(&keys.expiry_key))
+    if status >= 0 and after:
+        status = put_expiry_key(&keys.expiry_key, after, keys.loaded_key())
+        if status == 0:
+            status = keys.lsm.put(buffer_slice(&keys.expiry_key), slice_of(NULL, 0))
+        keys.next_deadline = min(keys.next_deadline, after)
+        keys.first_deadline = min(keys.first_deadline, after)
+    return status

@@ -1,0 +1,73 @@
+"""Checkpoints; see checkpoint.pxd."""
+
+import msgpack
+import zstandard
+
+from everwrite.crdt.clock cimport vector_dict, vector_load
+from everwrite.crdt.digest cimport leaves_bytes, leaves_load
+from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
+from everwrite.keys.keyspace cimport Keyspace
+
+
+cdef object encode_checkpoint(Keyspace keys, position):
+    partitions = {}
+    if keys.selective:
+        partitions["partitions"] = [leaf_set_bytes(&keys.unfilled), leaf_set_bytes(&keys.left)]
+    # Not `packb`, which is a function of Python: a signal handler that raises in there would fail the freeze.
+    return msgpack.Packer().pack(
+        {
+            "position": position,
+            "applied": vector_dict(&keys.applied),
+            "horizon": vector_dict(&keys.horizon),
+            # A horizon that was raised since, by a log or another store, may be more than they have said.
+            "holders": keys.held_by[1] if keys.held_by[0] == vector_dict(&keys.horizon) else {},
+            "live_keys": keys.live_keys,
+            "conflicts": [keys.conflicts_lww, keys.conflicts_type, keys.conflicts_add_remove],
+            "clock": keys.clock.last,
+            "index": keys.log.index,
+            "digest": zstandard.ZstdCompressor(level=1).compress(leaves_bytes(keys.leaves)),
+            **partitions,
+        }
+    )
+
+
+cdef object flushed_checkpoint(Keyspace keys):
+    return msgpack.unpackb(keys.lsm.checkpoint, strict_map_key=False) if keys.lsm.checkpoint else None
+
+
+cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1:
+    vector_load(&keys.applied, checkpoint["applied"])
+    vector_load(&keys.horizon, checkpoint["horizon"])
+    keys.held_by = checkpoint["horizon"], checkpoint["holders"]
+    keys.live_keys = checkpoint["live_keys"]
+    if "partitions" in checkpoint:
+        keys.selective = True
+        unfilled, left = checkpoint["partitions"]
+        leaf_set_load(&keys.unfilled, unfilled)
+        leaf_set_load(&keys.left, left)
+    keys.conflicts_lww, keys.conflicts_type, keys.conflicts_add_remove = checkpoint["conflicts"]
+    keys.log.index = [(at, vector) for at, vector in checkpoint["index"] if at >= keys.log.wal.start]
+    keys.clock.last = checkpoint["clock"]
+    leaves_load(keys.leaves, zstandard.ZstdDecompressor().decompress(checkpoint["digest"]))
+    return 0
+
+
+cdef object flushed_position(Keyspace keys):
+    flushed = flushed_checkpoint(keys)
+    return 0 if flushed is None else flushed["position"]
+
+
+def flushed_horizon(Keyspace keys):
+    """What to collect by, and where not: what `Lsm.compact` takes of it, nothing while it can't be told."""
+    if not keys.lsm.checkpoint:
+        return ()
+    # A restart goes on from these: what a later horizon covers must still be there then.
+    flushed = flushed_checkpoint(keys)
+    with nogil:
+        keys.lock()
+    marked_at = keys.marked_at
+    keys.unlock()
+    # Leaves that were unfilled since the checkpoint, if only for a while, are so once more when it is replayed.
+    if not flushed["horizon"] or flushed["position"] < marked_at:
+        return ()
+    return flushed["horizon"], flushed["holders"], flushed.get("partitions", [b""])[0], marked_at

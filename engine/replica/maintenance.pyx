@@ -1,0 +1,249 @@
+"""Background work; see maintenance.pxd."""
+
+from libc.stdint cimport int64_t, uint64_t
+
+import time
+from functools import partial
+
+from everwrite.crdt.clock cimport vector_dict
+from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, NO_SPACE_TO_COMPACT, NO_SPACE_TO_FLUSH
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_position
+from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
+from everwrite.util.status cimport Status
+
+from everwrite.crdt.collector import Collector
+from everwrite.keys.error_state import RETRY_SECONDS
+from everwrite.replica.background import new_worker, start_tending
+from everwrite.replica.checkpoint import flushed_horizon
+from everwrite.util.waiting import Alarm, end_threads, pause
+
+cdef enum Tuning:
+    SYNC_INTERVAL_MS = 1000      # durability `interval`
+    PROBE_BYTES = 1 << 16        # of room in the log, before a disk no longer counts as full
+    FROZEN_MAX = 2               # full memory tables that are frozen before writers wait for the flush
+
+
+cdef class Maintenance:
+    """Keeps the memory, table count and log size of a keyspace bounded."""
+
+    def __cinit__(self, Keyspace keys not None, IdentityFile identity_file not None):
+        self.keys = keys
+        self.identity_file = identity_file
+        self.durable_vector = {}
+
+    cdef object start(self, store):
+        self.wake = Alarm()
+        self.thread = new_worker(store, "maintain", self.wake, 0.1)
+        # Apart, so that a long compaction doesn't hold up the flush that writers may be waiting for.
+        self.compaction_wake = Alarm()
+        self.compaction_thread = new_worker(store, "merge_tables", self.compaction_wake, 1.0)
+        # Apart from both, so that writers find the next segment of the log ready, whatever else goes on.
+        self.log_thread = start_tending(store, self.keys.log.wal)
+        self.compaction_thread.start()
+        self.thread.start()
+
+    cdef object stop(self):
+        if self.thread is None:
+            return None
+        self.wake.set()
+        self.compaction_wake.set()
+        self.keys.log.wal.dismiss()
+        return end_threads((self.thread, self.compaction_thread, self.log_thread))
+
+    cdef object finish(self):
+        if self.keys.log.wal.end - flushed_position(self.keys) > INDEX_EVERY or self.keys.order.ranks_unlogged:
+            self.freeze()
+        # Without space all is in the log still, and the next open takes it from there.
+        self.keys.errors.attempt(NO_SPACE_TO_FLUSH, self.flush_frozen)
+
+    # ---- write stalls ----
+
+    cdef int make_room_late(self) noexcept with gil:
+        try:
+            self._make_room()
+        except BaseException as error:
+            # Native callers take no exception: the status says it, and the store keeps which it was.
+            self.keys.errors.stop_writing(error)
+            return Status.ERR_FAILED
+        return Status.OK
+
+    def _is_crowded(self, int times=1):
+        return self.keys.lsm.flushable_bytes() >= times * Tuning.FROZEN_MAX * self.memtable_bytes
+
+    cdef object crowded(self):
+        # On a full disk nothing waits: writes are refused, and nothing else.
+        refuses = (
+            self.keys.errors.failed or self.keys.errors.refused or self.keys.errors.log_full or self.keys.errors.lacking
+        )
+        return self.thread is not None and not refuses and self._is_crowded()
+
+    def _make_room(self):
+        if self.identity_file.reached():
+            self.identity_file.extend_bound()
+        if not self.keys.lsm.wants_freeze() or self.keys.errors.refused:
+            return
+        while (
+            self.thread is not None
+            and not self.keys.errors.failed
+            and not self.keys.errors.refused
+            and self._is_crowded(2 if self.writers_look else 1)
+        ):
+            # Writers outrun the flush: wait here rather than grow without bound.
+            self.wake.set()
+            pause(5000)
+        if self.keys.errors.closed or self.keys.errors.refused:
+            return
+        self.freeze()
+        if self.thread is None:
+            self.keys.errors.attempt(NO_SPACE_TO_FLUSH, self.flush_frozen)
+        else:
+            self.wake.set()
+
+    # ---- flushing and cutting the log ----
+
+    cdef object freeze(self):
+        with nogil:
+            self.keys.lock()
+        try:
+            self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
+            self.keys.lsm.freeze(encode_checkpoint(self.keys, self.keys.log.wal.end))
+            self.frozen_at = self.keys.log.wal.end
+            self.keys.order.ranks_unlogged = False
+        finally:
+            self.keys.unlock()
+
+    def flush_frozen(self):
+        """Write the frozen memory tables to files, and cut the log."""
+        cdef int status
+        if self.before_flush is not None:
+            self.before_flush()
+        while self.keys.lsm.frozen_count() > self.keys.lsm.set_aside_count():
+            # A table must never know more than the log: recovery starts in the log where the table ends.
+            with nogil:
+                status = self.keys.write_log(True)
+            self.keys.errors.check(status)
+            self.keys.lsm.flush_frozen()
+            if self.compaction_wake is not None:
+                self.compaction_wake.set()
+            self._cut_log(self.log_keep_bytes)
+
+    def _cut_log(self, uint64_t keep_bytes):
+        while self._cut_segment(keep_bytes):
+            # Others go on meanwhile.
+            self.keys.log.wal.sync_folder()
+
+    def _cut_segment(self, uint64_t keep_bytes):
+        """Delete the oldest segment of the log if nobody needs it. Whether it was deleted."""
+        cdef bint deleted = False
+        cdef uint64_t flushed = flushed_position(self.keys)
+        cdef uint64_t keep = self.keys.log.wal.end - keep_bytes if self.keys.log.wal.end > keep_bytes else 0
+        cdef int64_t now = self.keys.clock.now_ms()
+        with nogil:
+            self.keys.lock()
+        try:
+            if self.log_keep_ms:
+                # What lies before a position was written before the newest timestamp known there was given.
+                old = [
+                    at for at, vector in self.keys.log.index
+                    if vector and <int64_t>(max(vector.values()) >> 16) < now - self.log_keep_ms
+                ]
+                keep = max(keep, max(old, default=0))
+            keep = min(keep, flushed)
+            if keep > self.keys.log.wal.start:
+                deleted = self.keys.log.wal.cut_one(keep)
+                self.keys.log.index = [
+                    (at, vector) for at, vector in self.keys.log.index if at >= self.keys.log.wal.start
+                ]
+        finally:
+            self.keys.unlock()
+        return deleted
+
+    cdef object _note_position(self):
+        with nogil:
+            self.keys.lock()
+        try:
+            if self.keys.log.wal.end - self.keys.log.index[len(self.keys.log.index) - 1][0] >= INDEX_EVERY:
+                self.keys.log.index.append((self.keys.log.wal.end, vector_dict(&self.keys.applied)))
+        finally:
+            self.keys.unlock()
+
+    # ---- periodic work ----
+
+    cdef object maintain(self):
+        cdef int64_t now = self.keys.clock.now_ms()
+        if self.keys.errors.failed or self.keys.errors.refused == Status.ERR_FAILED:
+            return
+        if self.keys.errors.lacking and self.thread is not None and time.monotonic() < self.keys.errors.retry_at:
+            return
+        if self.thread is None:
+            self.keys.log.wal.tend()
+        if self.keys.errors.log_full and time.monotonic() >= self.keys.errors.retry_at:
+            # Nobody may write for long: find out whether there is space again.
+            self.keys.errors.retry_at = time.monotonic() + RETRY_SECONDS
+            with nogil:
+                self.keys.lock()
+                self.keys.log.reserve(Tuning.PROBE_BYTES)
+                self.keys.unlock()
+        if (
+            <uint64_t>(now + CLOCK_AHEAD_MS // 2) << 16 >= self.identity_file.limit
+            or self.keys.errors.lacking & NO_SPACE_FOR_IDENTITY
+        ):
+            self.keys.errors.attempt(NO_SPACE_FOR_IDENTITY, self.identity_file.extend_bound)
+        if self.thread is None:
+            self.sync_when_due()
+        self._note_position()
+        if (
+            self.keys.log.wal.end - self.frozen_at > 2 * self.memtable_bytes
+            or self.keys.lsm.set_aside > SET_ASIDE_MAX
+            or self.keys.order.ranks_unlogged
+        ):
+            # Overwrites don't grow the memory table, but the log that a restart would have to replay.
+            # Each read looks into all frozen tables. An index of ranks is in no log.
+            self.freeze()
+        self.keys.errors.attempt(NO_SPACE_TO_FLUSH, self.flush_frozen)
+        if self.thread is None:
+            self.merge_tables()
+
+    cdef object sync_when_due(self):
+        cdef int status
+        cdef int64_t now = self.keys.clock.now_ms()
+        if (
+            not self.sync_interval or abs(now - self.last_sync_ms) < Tuning.SYNC_INTERVAL_MS
+            or self.keys.errors.failed or self.keys.errors.refused == Status.ERR_FAILED
+        ):
+            return
+        self.last_sync_ms = now
+        with nogil:
+            self.keys.lock()
+        held = vector_dict(&self.keys.applied)
+        self.keys.unlock()
+        with nogil:
+            status = self.keys.write_log(True)
+        if status != Status.ERR_READ_ONLY:
+            self.keys.errors.check(status)
+            self.durable_vector = held
+
+    cdef object merge_tables(self):
+        if self.keys.errors.lacking and self.thread is not None and time.monotonic() < self.keys.errors.retry_at:
+            return False
+        merged = []
+        horizon = partial(flushed_horizon, self.keys)
+        self.keys.errors.attempt(NO_SPACE_TO_COMPACT, lambda: merged.append(self.keys.lsm.compact(horizon, Collector)))
+        return bool(merged and merged[0])
+
+    cdef object compact_all(self, bint keep_log):
+        cdef int status
+        self.keys.errors.check_usable()
+        if not keep_log:
+            # The log is cut by whole segments: begin one, so that all before it can go.
+            with nogil:
+                self.keys.lock()
+                status = self.keys.log.wal.begin_segment()
+                self.keys.unlock()
+            self.keys.errors.check(status)
+        self.freeze()
+        self.flush_frozen()
+        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), Collector)
+        if not keep_log:
+            self._cut_log(0)

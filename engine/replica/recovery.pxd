@@ -1,0 +1,11 @@
+"""Opening a store's directory: its identity, its tables and checkpoint, and the replay of the log after that."""
+
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.identity_file cimport IdentityFile
+
+
+# Fill an empty keyspace from the locked directory `path`. `tables`: options of `Lsm`. `store_id` is that of a new or
+# copied store. Returns how many bytes of a torn write were cut off the log.
+cdef object recover(
+    Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always
+)

@@ -1,0 +1,109 @@
+"""Recovery; see recovery.pxd."""
+
+from libc.stdint cimport uint64_t
+
+import os
+
+from everwrite.crdt.clock cimport vector_dict
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, restore_checkpoint
+from everwrite.replica.frames cimport Pieces, pieces_free, pieces_init, replay_frame
+from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
+from everwrite.storage.lsm cimport Lsm
+from everwrite.util.coding cimport Slice
+from everwrite.util.status cimport Status, check
+from everwrite.wal.reader cimport WalReader
+
+from everwrite.errors import CorruptionError
+from everwrite.fs.files import PosixFiles
+from everwrite.replica.identity import Identity, decode_identity, next_identity, place_of
+from everwrite.wal.recovery import open_log
+
+
+cdef object recover(
+    Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always
+):
+    old = None
+    name = os.path.join(path, "IDENTITY")
+    log_folder = os.path.join(path, "wal")
+    identity_file.files = files
+    identity_file.name = name
+    if files.exists(name):
+        old = decode_identity(bytes(files.read_file(name)), name)
+    elif files.exists(log_folder):
+        raise CorruptionError(
+            f"{name}: missing beside a log: the directory is not whole; restore it from a backup", path=name
+        )
+    place = place_of(path) if isinstance(files, PosixFiles) else "memory"
+    if old is None:
+        # Persisted before anything else, so that a crash here can't leave a log without an owner.
+        old = Identity(store_id, 0, False, 0, 0, 0, place, store_id)
+        identity_file.write(old)
+    keys.lsm = Lsm(files, os.path.join(path, "tables"), **tables)
+    checkpoint = flushed_checkpoint(keys)
+    opened = open_log(
+        files,
+        log_folder,
+        old.log_id,
+        replay_from=0 if checkpoint is None else checkpoint["position"],
+        durable_to=old.log_end if old.clean else 0,
+        segment_bytes=segment_bytes,
+    )
+    keys.log.wal = opened.writer
+    keys.log.wal.buffered = sync_always
+    if checkpoint is not None:
+        restore_checkpoint(keys, checkpoint)
+    else:
+        keys.log.index = [(keys.log.wal.start, {})]
+    _replay(keys, opened.reader)
+    identity_file.identity = next_identity(old, place=place, log_end=keys.log.wal.end, fresh_store_id=store_id)
+    # What an unclean stop issued and lost lies below the bound, and below now unless the wall clock was
+    # set back. Starting at the bound itself would put this node ahead of its peers' drift limit.
+    keys.clock.last = max(
+        keys.clock.last,
+        old.clock if old.clean else (old.clock_bound_ms - CLOCK_AHEAD_MS) << 16,
+        *vector_dict(&keys.applied).values(),
+        0,
+    )
+    keys.own_origin = identity_file.identity.origin
+    keys.local_changes = keys.applied_changes = keys.user_change_count = 0
+    identity_file.extend_bound()
+    marker = os.path.join(path, "BACKUP")
+    if files.exists(marker):
+        # From here on this is a store of its own, and no backup of another one.
+        files.remove(marker)
+        files.sync_folder(path)
+    return opened.dropped_bytes
+
+
+cdef int _replay(Keyspace keys, WalReader reader) except -1:
+    cdef Slice payload
+    cdef Pieces pieces
+    cdef uint64_t end = keys.log.wal.end
+    cdef uint64_t start = reader.position
+    cdef int status = 1
+    pieces_init(&pieces)
+    try:
+        while status == 1:
+            with nogil:
+                while True:
+                    status = reader.next(end, &payload)
+                    if status == 1:
+                        status = replay_frame(keys, &pieces, payload)
+                        if status == Status.OK:
+                            status = 1
+                    if status != 1 or keys.lsm.wants_freeze():
+                        break
+                    if reader.position - start >= INDEX_EVERY and pieces.count == 0:
+                        break
+            if status == 1:
+                start = reader.position
+                keys.log.index.append((start, vector_dict(&keys.applied)))
+                if keys.lsm.wants_freeze():
+                    keys.lsm.freeze(encode_checkpoint(keys, start))
+                    keys.lsm.flush_frozen()
+        check(status)
+    finally:
+        # The log may end before the frame that would have joined them.
+        pieces_free(&pieces)
+    return 0

@@ -1,0 +1,7 @@
+"""Whole states of keys, for a store that the log can't serve."""
+
+from everwrite.keys.keyspace cimport Keyspace
+
+
+cdef object key_state(Keyspace keys, bytes key)                                 # as `Store.key_state`
+cdef object wanted_partitions(Keyspace keys, store_ids, partitions, int bits)

@@ -1,0 +1,56 @@
+"""A store that is dropped without `close`, and its components, are freed safely."""
+
+import gc
+import os
+import subprocess
+import sys
+import weakref
+
+import pytest
+
+import everwrite
+
+SCAN_IN_A_CYCLE = """
+import gc, sys
+import everwrite
+
+db = everwrite.open(sys.argv[1], "os", background=False)
+db.put_many({b"%05d" % n: b"v" * 100 for n in range(20_000)})
+view = db.snapshot() if sys.argv[2] == "snapshot" else db
+scan = view.scan()
+next(scan)
+db.before_flush = cycle = [db, view, scan]
+del db, view, scan, cycle
+gc.collect()
+with everwrite.open(sys.argv[1], "os") as db:
+    print(len(db))
+"""
+
+
+def test_a_dropped_store_is_freed_without_the_cycle_collector(tmp_path):
+    def components():
+        kinds = (type(each) for each in gc.get_objects())
+        return sum(kind.__name__ in ("Keyspace", "Lsm", "WalWriter") for kind in kinds)
+
+    gc.collect()
+    gc.disable()
+    try:
+        before = components()
+        db = everwrite.open(tmp_path, "os", background=False)
+        db[b"key"] = b"value"
+        db.compact()
+        assert components() == before + 3
+        reference = weakref.ref(db)
+        del db
+        assert reference() is None
+        assert components() == before
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("of", ["store", "snapshot"])
+def test_an_unfinished_scan_is_collected_in_a_cycle_with_its_store(tmp_path, of):
+    # In a process of its own: the failure is a segmentation fault.
+    command = [sys.executable, "-c", SCAN_IN_A_CYCLE, tmp_path, of]
+    done = subprocess.run(command, env={**os.environ, "MALLOC_PERTURB_": "165"}, capture_output=True, timeout=120)
+    assert (done.returncode, done.stdout) == (0, b"20000\n"), done.stderr
