@@ -12,7 +12,9 @@ from typing import Any, Final
 MOVED: Final = {
     "everwrite.backup": "everwrite.integrity.backup",
     "everwrite.database": "everwrite.api.database",
+    "everwrite.discarded": "everwrite.bindings.discarded",
     "everwrite.faulty_files": "everwrite.fs.faulty_files",
+    "everwrite.files": "everwrite.fs.files",
     "everwrite.memory_files": "everwrite.fs.memory_files",
     "everwrite.ordered_views": "everwrite.api.ordered_views",
     "everwrite.register_views": "everwrite.api.register_views",
@@ -20,10 +22,12 @@ MOVED: Final = {
     "everwrite.server.cli": "everwrite.server.cmdline.cli",
     "everwrite.server.config": "everwrite.server.conf.config",
     "everwrite.server.node_config": "everwrite.server.conf.node_config",
+    "everwrite.siblings": "everwrite.bindings.siblings",
     "everwrite.snapshot": "everwrite.api.snapshot",
     "everwrite.stability": "everwrite.crdt.stability",
     "everwrite.version_vector": "everwrite.crdt.version_vector",
     "everwrite.watched_files": "everwrite.fs.watched_files",
+    "everwrite.write_batch": "everwrite.bindings.write_batch",
 }
 
 
