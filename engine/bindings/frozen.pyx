@@ -54,7 +54,7 @@ cdef class FrozenStore(StoreMapping):
 
     def __cinit__(self, *args, **kwargs):
         self.errors.snapshot = True
-        self.committer = _NoCommits(self.keyspace, self.maintenance)
+        self.committer = self.purger.committer = _NoCommits(self.keyspace, self.maintenance)
 
     def __init__(self, *args, **kwargs):
         raise TypeError("a snapshot is made by Database.snapshot")

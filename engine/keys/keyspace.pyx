@@ -66,6 +66,8 @@ cdef class Keyspace:
 
     cdef int write_log(self, bint sync) noexcept nogil:
         cdef int status = Status.OK
+        if self.log.wal is None:
+            return Status.ERR_CLOSED
         if self.log.wal.end != self.log.wal.written:
             self.lock()
             status = self.log.wal.flush()

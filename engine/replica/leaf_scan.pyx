@@ -6,6 +6,7 @@ leaves' share of the files, and a look at each key in memory tables. Else one sc
 What a digest leaves out can be made to count, see `scan_portions`: docs/protocols/reconcile.md, *Thorough*.
 """
 
+cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport free
 
@@ -226,6 +227,8 @@ cdef int _walk_leaf(Keyspace keyspace, Table* table, uint64_t leaf, _Leaves foun
     return status
 
 
+# __dealloc__ needs the keyspace.
+@cython.no_gc_clear
 cdef class _Walk:
     """A walk that notes the keys in some leaves, some of them repeatedly, and some that were removed since."""
 

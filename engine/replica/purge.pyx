@@ -31,6 +31,7 @@ cdef class Purger:
     cdef int mark(self, int what, PartitionSet partitions) except -1:
         cdef Buffer frame
         cdef int failed
+        self.keys.errors.check_usable()
         buffer_init(&frame)
         # A merge that collects must not end between its last look at what is filled and the moment at which it counts.
         self.keys.lsm.manifest_lock.acquire()

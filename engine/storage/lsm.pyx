@@ -1,5 +1,6 @@
 """The log-structured merge tree: what a key's newest value is, across memory tables and table files."""
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
@@ -57,6 +58,8 @@ cdef inline bytes _bytes(Slice s):
     return (<const char*>s.data)[:s.size] if s.size else b""
 
 
+# Iterators in the same garbage cycle release their version when they are deallocated.
+@cython.no_gc_clear
 cdef class Lsm(LsmFiles):
     """An ordered map of bytes to bytes.
 

@@ -1,5 +1,6 @@
 """A place in an Lsm's map that can be moved both ways: for tools and tests. Native callers use Lsm's own iterators."""
 
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint64_t
 
@@ -16,6 +17,8 @@ cdef inline bytes _bytes(Slice s):
     return (<const char*>s.data)[:s.size] if s.size else b""
 
 
+# __dealloc__ needs the tree.
+@cython.no_gc_clear
 cdef class LsmCursor:
     """Stands on an entry of `lsm`, or nowhere. Every move returns the (key, value) it leads to, or None.
 

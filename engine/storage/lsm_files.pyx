@@ -3,6 +3,7 @@
 See lsm_files.pxd for who may call what from where.
 """
 
+cimport cython
 from libc.stdint cimport uint64_t
 
 import os
@@ -31,6 +32,8 @@ _SCRATCH_NAME = re.compile(r"(\d{16}\.table|manifest)\.tmp", re.ASCII)
 _MANIFEST_NAME = "manifest"
 
 
+# See `Lsm`.
+@cython.no_gc_clear
 cdef class LsmFiles:
     """The files of a map in a folder; `Lsm` reads and writes it."""
 

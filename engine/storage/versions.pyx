@@ -151,7 +151,7 @@ cdef class Versions:
 
 
 # A collector that cleared the reference to `parent` first would leave the version held for good.
-@cython.no_gc
+@cython.no_gc_clear
 cdef class PinnedVersions(Versions):
     """One version of `parent`, as if it were the only one there ever was. Made by `pin_current`."""
 

@@ -60,6 +60,11 @@ WRITERS = {
     "compact": lambda db: db.compact(),
     "commit": lambda db: db.commit(),
     "backup": lambda db: db.backup("nowhere"),
+    "collect": lambda db: db.collect(),
+    "report": lambda db: db.report(),
+    "mark_filled": lambda db: db.mark_filled(b"\x01", 0),
+    "purge": lambda db: db.purge(b"\x01", 0),
+    "resync": lambda db: list(db.resync_batches({})),
 }
 
 

@@ -19,7 +19,13 @@ db.put_many({b"%05d" % n: b"v" * 100 for n in range(20_000)})
 view = db.snapshot() if sys.argv[2] == "snapshot" else db
 scan = view.scan()
 next(scan)
-db.before_flush = cycle = [db, view, scan]
+if sys.argv[2] == "closed":
+    db.close()
+cycle = [db, view, scan]
+if sys.argv[2] == "callback":
+    db.before_flush = cycle
+else:
+    cycle.append(cycle)
 del db, view, scan, cycle
 gc.collect()
 with everwrite.open(sys.argv[1], "os") as db:
@@ -48,7 +54,7 @@ def test_a_dropped_store_is_freed_without_the_cycle_collector(tmp_path):
         gc.enable()
 
 
-@pytest.mark.parametrize("of", ["store", "snapshot"])
+@pytest.mark.parametrize("of", ["store", "closed", "callback", "snapshot"])
 def test_an_unfinished_scan_is_collected_in_a_cycle_with_its_store(tmp_path, of):
     # In a process of its own: the failure is a segmentation fault.
     command = [sys.executable, "-c", SCAN_IN_A_CYCLE, tmp_path, of]
