@@ -22,7 +22,7 @@ async def ask(place: tuple[str, int], *paths: str) -> list[Any]:
 
     async def fetch(path: str) -> None:
         # Two round trips: the connection and the request.
-        _, documents[path] = await get_json(place, path, 2 * ANSWER_SECONDS)
+        _, documents[path] = await get_json(place, path, 2 * ANSWER_SECONDS, idle_seconds=ANSWER_SECONDS)
 
     try:
         # Concurrently, so that a slow node's delays don't add up.

@@ -1,6 +1,6 @@
 """The HTTP client of the CLI, the lab, health polling, webhooks and etcd, built on httpx2.
 
-Redirects are never followed. Proxy variables apply only where a caller asks for them.
+Redirects are never followed. Only webhooks use a proxy.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import ssl
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -27,10 +28,10 @@ _NO_TLS: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def async_client(
-    timeout: httpx2.Timeout | None = None, tls: ssl.SSLContext = _NO_TLS, *, use_proxies: bool = False
+    timeout: httpx2.Timeout | None = None, tls: ssl.SSLContext = _NO_TLS, proxy: str | None = None
 ) -> httpx2.AsyncClient:
     """A connection pool, which the caller closes. Without `timeout`, the caller's cancel scope is the deadline."""
-    return httpx2.AsyncClient(verify=tls, trust_env=use_proxies, timeout=timeout)
+    return httpx2.AsyncClient(verify=tls, trust_env=False, proxy=proxy, timeout=timeout)
 
 
 def request(node: tuple[str, int], method: str, target: str, body: bytes | None, seconds: float) -> tuple[int, bytes]:
@@ -44,14 +45,20 @@ def request(node: tuple[str, int], method: str, target: str, body: bytes | None,
         return response.status_code, response.content
 
 
-async def get_json(node: tuple[str, int], path: str, seconds: float) -> tuple[int, Any]:
+async def get_json(
+    node: tuple[str, int], path: str, seconds: float, idle_seconds: float | None = None
+) -> tuple[int, Any]:
     """GET `path` from `node` (host, port) and return the status and the decoded body.
 
-    Raises OSError without a complete response within `seconds`, ValueError if the body is too large or not JSON.
+    Raises OSError without a complete response within `seconds` or after `idle_seconds` without progress, and
+    ValueError if the body is too large or not JSON.
     """
     body = bytearray()
     with _os_errors(), trio.move_on_after(seconds) as scope:
-        async with async_client() as client, client.stream("GET", _url(node).join(path)) as response:
+        async with (
+            async_client(httpx2.Timeout(idle_seconds)) as client,
+            client.stream("GET", _url(node).join(path)) as response,
+        ):
             async for chunk in response.aiter_bytes():
                 body += chunk
                 if len(body) > BODY_BYTES_MAX:
@@ -70,7 +77,7 @@ async def post_json(url: str, body: bytes) -> None:
     The caller sets the deadline. Raises OSError on failure and unless the status is 2xx.
     """
     with _os_errors():
-        client = await trio.to_thread.run_sync(lambda: async_client(tls=ssl.create_default_context(), use_proxies=True))
+        client = await trio.to_thread.run_sync(lambda: async_client(None, ssl.create_default_context(), _proxy(url)))
         async with (
             client,
             client.stream("POST", url, content=body, headers={"Content-Type": "application/json"}) as reply,
@@ -91,6 +98,18 @@ def root_cause(error: BaseException) -> str:
     return found
 
 
+def _proxy(url: str) -> str | None:
+    """The proxy that `http_proxy`, `https_proxy` and `no_proxy` select. Unlike in httpx2, `all_proxy` is ignored."""
+    target = httpx2.URL(url)
+    proxy = urllib.request.getproxies().get(target.scheme)
+    if proxy is None or urllib.request.proxy_bypass(target.netloc.decode()):
+        return None
+    proxy = proxy if "://" in proxy else f"http://{proxy}"
+    if not proxy.startswith(("http://", "https://")):
+        raise OSError(f"{target.scheme}_proxy must be an HTTP or HTTPS proxy")
+    return proxy
+
+
 def _url(node: tuple[str, int]) -> httpx2.URL:
     return httpx2.URL(scheme="http", host=node[0], port=node[1])
 
@@ -99,6 +118,5 @@ def _url(node: tuple[str, int]) -> httpx2.URL:
 def _os_errors() -> Iterator[None]:
     try:
         yield
-    # ImportError: a SOCKS proxy variable needs an optional package.
-    except (httpx2.HTTPError, httpx2.InvalidURL, UnicodeError, ImportError) as error:
+    except (httpx2.HTTPError, httpx2.InvalidURL, UnicodeError) as error:
         raise OSError(root_cause(error)) from error

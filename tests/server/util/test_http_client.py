@@ -55,6 +55,23 @@ def test_only_webhooks_use_the_proxy(server, monkeypatch):
     assert [seen[1] for seen in server.seen] == ["/a", "/b", f"{url}/c"]
 
 
+@pytest.mark.parametrize(
+    "variables",
+    [{"ALL_PROXY": "socks5://{}"}, {"ALL_PROXY": "http://{}"}, {"http_proxy": "{}", "no_proxy": "127.0.0.1"}],
+)
+def test_webhooks_ignore_all_proxy_and_obey_no_proxy(server, monkeypatch, variables):
+    address = f"127.0.0.1:{server.server_port}"
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value.format(address))
+    trio.run(http_client.post_json, f"http://{address}/c", b"{}")
+    assert [seen[1] for seen in server.seen] == ["/c"]
+
+
+def test_a_silent_node_fails_after_the_idle_timeout():
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(OSError, match=r"^(Read|Connect)Timeout$"):
+        trio.run(http_client.get_json, silent.getsockname(), "/", 60, 0.05)
+
+
 def test_a_redirected_post_fails_and_keeps_the_password_secret(server, caplog):
     server.status = 302
     caplog.set_level("DEBUG")
