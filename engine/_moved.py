@@ -22,6 +22,8 @@ MOVED: Final = {
     "everwrite.server.cli": "everwrite.server.cmdline.cli",
     "everwrite.server.config": "everwrite.server.conf.config",
     "everwrite.server.node_config": "everwrite.server.conf.node_config",
+    # A running node starts it by name, also after the package was upgraded under it.
+    "everwrite.server.resolver_worker": "everwrite.server.services.resolver_worker",
     "everwrite.siblings": "everwrite.bindings.siblings",
     "everwrite.snapshot": "everwrite.api.snapshot",
     "everwrite.stability": "everwrite.crdt.stability",
