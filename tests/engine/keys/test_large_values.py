@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import subprocess
 import sys
@@ -175,6 +176,8 @@ def write_within(case: str, path: str) -> None:
 def test_the_largest_value_is_copied_once(case: str, tmp_path: Path) -> None:
     outcome = subprocess.run(
         [sys.executable, "-m", "tests.engine.keys.test_large_values", case, str(tmp_path / "store")],
+        # The address sanitizer would hold freed buffers back, and they would count toward the limit.
+        env={**os.environ, "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":quarantine_size_mb=0"},
         capture_output=True,
         text=True,
         check=False,
