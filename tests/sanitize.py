@@ -64,11 +64,13 @@ def build_sample() -> None:
     """Copy the in-place build and recompile the sampled packages with sanitizers."""
     shutil.rmtree(SAMPLE, ignore_errors=True)
     shutil.copytree(ROOT / "build" / "links", SAMPLE)
+    # Not in the threads: sysconfig initializes itself without a lock before Python 3.12.
+    suffix, include = sysconfig.get_config_var("EXT_SUFFIX"), sysconfig.get_path("include")
 
     def instrument(source: Path) -> None:
-        target = source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX"))
+        target = source.with_suffix(suffix)
         # Unoptimized, which compiles several times faster. Python builds its extensions with -fwrapv.
-        flags = [*FLAGS.split(), "-O0", "-fwrapv", "-DNDEBUG", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}"]
+        flags = [*FLAGS.split(), "-O0", "-fwrapv", "-DNDEBUG", "-shared", "-fPIC", f"-I{include}"]
         subprocess.run(["cc", *flags, source.with_suffix(".c"), "-o", target], check=True)
 
     sources = [source for name in SAMPLE_PACKAGES for source in (SAMPLE / "everwrite" / name).glob("*.pyx")]
