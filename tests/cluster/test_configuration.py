@@ -15,6 +15,8 @@ import pytest
 from tests.cluster.processes import HOST, REGIONS, Background, Lab, everwrite, http_get
 from tests.support import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def config(lab: Lab, region: str, *words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
     """`everwrite ... --node` of a region."""
@@ -72,7 +74,6 @@ def test_settings_hold_in_all_regions_at_once_and_live(lab: Lab) -> None:
     assert shown(lab, "apac")["settings"]["buckets"]["cart:"] == {"policy": "siblings", "consistency": "ONE"}
 
 
-@pytest.mark.slow
 def test_a_leader_that_is_cut_off_changes_nothing_and_another_one_does(lab: Lab) -> None:
     eventually(lambda: config(lab, "us-east", "config", "lead", "us-east", check=False).returncode == 0)
     config(lab, "us-east", "config", "set", "regions.us-east.weight=1")

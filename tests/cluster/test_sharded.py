@@ -12,6 +12,8 @@ from tests.cluster.processes import Node, Region, client, running_region
 from tests.cluster.quorum_load import Client
 from tests.support import eventually
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"key:{number}" for number in range(120)]
 
 

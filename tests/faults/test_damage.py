@@ -14,6 +14,7 @@ ALL_BITS = range(8)
 @pytest.mark.parametrize("mapped", [False, True], ids=["read", "mapped"])
 @pytest.mark.parametrize("clean", [True, False], ids=["closed", "killed"])
 @pytest.mark.parametrize("bits", [(1,), pytest.param(ALL_BITS, marks=pytest.mark.soak)], ids=["one", "all"])
+@pytest.mark.slow
 def test_flipped_bits(clean: bool, bits: Sequence[int], mapped: bool) -> None:
     disk, states = sample(clean=clean)
     disk.maps_for_reading = mapped

@@ -6,6 +6,7 @@ import http.client
 import json
 import random
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster.processes import HOST, REGIONS, Lab, http_get
@@ -76,6 +77,7 @@ def test_a_value_put_over_http_replicates(lab: Lab) -> None:
     eventually(lambda: http_get(lab.port(target, "http"), "/v1/keys/over-http") == (200, b"new"))
 
 
+@pytest.mark.slow
 def test_a_value_of_the_greatest_size_replicates(lab: Lab) -> None:
     source, target, _ = REGIONS
     value = random.Random(1).randbytes(64 << 20)
