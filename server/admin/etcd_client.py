@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import httpx2
@@ -18,7 +19,7 @@ import trio
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
 from everwrite.server.conf.node_config import Etcd
 from everwrite.server.util.file_changes import Signature, signature_of
-from everwrite.server.util.http_client import async_client, root_cause
+from everwrite.server.util.http_client import async_client, root_cause, tls_context
 
 __all__ = ["EtcdClient", "check_etcd"]
 
@@ -30,7 +31,10 @@ CALL_SECONDS: Final = 4.0
 SILENT_SECONDS: Final = 30.0
 # Codes of gRPC: the member has no majority, or was too slow; and what may be an old token.
 _AWAY: Final = (4, 14)
-_TOKEN: Final = (3, 16)
+_UNAUTHENTICATED: Final = 16
+_TOKEN: Final = (3, _UNAUTHENTICATED)
+# Older releases of etcd report a JWT that predates a change of users or roles with the code UNKNOWN.
+_OLD_REVISION: Final = "revision in header is old"
 SHOWN_BYTES: Final = 300
 # What comes of an address that no name can be looked up for.
 _NO_ADDRESS: Final = (httpx2.InvalidURL, UnicodeError)
@@ -39,8 +43,15 @@ _NO_ADDRESS: Final = (httpx2.InvalidURL, UnicodeError)
 class _Refusal(msgspec.Struct):
     """What the gateway answers when it doesn't do something."""
 
-    code: int
     message: str
+    code: int = 0
+    grpc_code: int = 0  # replaces `code` in the streaming errors of etcd 3.4 and 3.5
+
+
+class _StreamRefusal(msgspec.Struct):
+    """The error of a streaming call (watch, lease keepalive). Its HTTP status may be 200."""
+
+    error: _Refusal
 
 
 def check_etcd(config: Etcd) -> None:
@@ -53,10 +64,11 @@ def _context(config: Etcd) -> ssl.SSLContext:
     """Raises ConfigError."""
     file = config.ca
     try:
-        context = ssl.create_default_context(cafile=file)
+        context = tls_context(file)
         if config.cert is not None:
             file = config.cert
-            context.load_cert_chain(config.cert, config.key)
+            # The callback makes OpenSSL fail on an encrypted key instead of prompting on the terminal.
+            context.load_cert_chain(config.cert, config.key, password=lambda: b"")
     except (OSError, ValueError) as error:
         raise ConfigError(f"{file}: can't be used for etcd: {error}") from None
     return context
@@ -123,7 +135,7 @@ class EtcdClient:
         for _ in self._endpoints:
             endpoint = self._endpoints[self._at]
             try:
-                return await self._ask(endpoint, path, body)
+                return await self._with_login(endpoint, partial(self._post, endpoint, path, body))
             except (httpx2.ConnectError, httpx2.ConnectTimeout, *_NO_ADDRESS) as error:
                 reasons.append(f"{endpoint}: {root_cause(error)}")
             except (httpx2.TransportError, ConnectionLostError) as error:
@@ -139,48 +151,58 @@ class EtcdClient:
         Raises what `call` does.
         """
         endpoint = self._endpoints[self._at]
+        try:
+            await self._with_login(endpoint, partial(self._watch, endpoint, body, take))
+        except ConnectionLostError:
+            self._leave(endpoint)
+            raise
+        except (httpx2.TransportError, *_NO_ADDRESS) as error:
+            self._leave(endpoint)
+            raise UnreachableError(f"etcd can't be reached: {endpoint}: {root_cause(error)}") from None
+
+    async def _watch(self, endpoint: str, body: dict[str, Any], take: Callable[[Any], bool]) -> None:
         # A member that has lost the others ends it instead of telling nothing for ever.
         headers = {**self._headers(), "Grpc-Metadata-hasleader": "true"}
         patience = httpx2.Timeout(SILENT_SECONDS, connect=CONNECT_SECONDS)
         content = msgspec.json.encode(body)
-        try:
-            # With a connection of its own, which lasts when those of calls are replaced.
-            async with self._client() as http:
-                request = http.stream(
-                    "POST", f"{endpoint}/v3/watch", content=content, headers=headers, timeout=patience
-                )
-                with trio.CancelScope() as scope:
-                    async with request as response:
-                        if response.status_code != 200:
-                            raise _refused(response.status_code, await response.aread())
-                        async for line in response.aiter_lines():
-                            # Left by a cancellation, all generators below are closed, too.
-                            if scope.cancel_called or not line:
-                                continue
-                            if not take(_decoded(line.encode()).get("result", {"canceled": True})):
+        failure: Exception | None = None
+        # With a connection of its own, which lasts when those of calls are replaced.
+        async with self._client() as http:
+            request = http.stream("POST", f"{endpoint}/v3/watch", content=content, headers=headers, timeout=patience)
+            with suppress(httpx2.ReadTimeout), trio.CancelScope() as scope:
+                async with request as response:
+                    if response.status_code != 200:
+                        raise _refused(response.status_code, await response.aread())
+                    async for line in response.aiter_lines():
+                        # Left by a cancellation, all generators below are closed, too.
+                        if scope.cancel_called or not line:
+                            continue
+                        try:
+                            if not take(_watch_result(line.encode())):
                                 scope.cancel()
-        except httpx2.ReadTimeout:
-            return
-        except (httpx2.TransportError, *_NO_ADDRESS) as error:
-            self._leave(endpoint)
-            raise UnreachableError(f"etcd can't be reached: {endpoint}: {root_cause(error)}") from None
+                        except (ConnectionLostError, ServerError) as error:
+                            failure = error
+                            scope.cancel()
+        if failure is not None:
+            raise failure
 
     def _leave(self, endpoint: str) -> None:
         """Go on with the next one, unless another request has done so."""
         if self._endpoints[self._at] == endpoint:
             self._at = (self._at + 1) % len(self._endpoints)
 
-    async def _ask(self, endpoint: str, path: str, body: dict[str, Any]) -> Any:
+    async def _with_login(self, endpoint: str, request: Callable[[], Awaitable[Any]]) -> Any:
+        """Run `request`; if etcd rejects the token, log in again and retry once."""
         if self._config.user and not self._token:
             await self._authenticate(endpoint)
         try:
-            return await self._post(endpoint, path, body)
+            return await request()
         except ServerError as error:
-            if not self._config.user or int(error.code) not in _TOKEN:
+            if not self._config.user or not (int(error.code) in _TOKEN or _OLD_REVISION in str(error)):
                 raise
         # Tokens end after a while, with the member that gave them, and when rights change.
         await self._authenticate(endpoint)
-        return await self._post(endpoint, path, body)
+        return await request()
 
     async def _authenticate(self, endpoint: str) -> None:
         self._token = ""
@@ -193,9 +215,11 @@ class EtcdClient:
         response = await self._http.post(
             f"{endpoint}/v3/{path}", content=msgspec.json.encode(body), headers=self._headers()
         )
+        # Keepalive is a stream of JSON lines, of which the first answers the request.
+        content = response.content.partition(b"\n")[0] if path == "lease/keepalive" else response.content
         if response.status_code != 200:
-            raise _refused(response.status_code, response.content)
-        return _decoded(response.content)
+            raise _refused(response.status_code, content)
+        return _decoded(content)
 
     def _headers(self) -> dict[str, str]:
         return {"Authorization": self._token} if self._token else {}
@@ -213,20 +237,35 @@ def _password(config: Etcd) -> str:
 
 
 def _decoded(content: bytes) -> Any:
+    """A response with HTTP status 200. Raises ConnectionLostError or ServerError if it reports an error."""
     with suppress(msgspec.DecodeError):
         answer = msgspec.json.decode(content, type=dict[str, Any])
-        if answer.keys() & {"header", "result", "error"}:
+        if "error" in answer:
+            raise _refused(200, content)
+        if answer.keys() & {"header", "result"}:
             return answer
     raise ConnectionLostError(f"what answers isn't etcd: {content[:60]!r}")
 
 
+def _watch_result(line: bytes) -> Any:
+    result = _decoded(line).get("result", {"canceled": True})
+    if result.get("created") and result.get("canceled") and (reason := result.get("cancel_reason")):
+        # etcd rejects a watch's token in a result without a code, and older releases call it "permission denied".
+        raise ServerError(f"etcd refuses it: {reason}", code=str(_UNAUTHENTICATED))
+    return result
+
+
 def _refused(status: int, content: bytes) -> Exception:
-    try:
+    refusal = _Refusal("")
+    with suppress(msgspec.DecodeError):
         refusal = msgspec.json.decode(content, type=_Refusal)
-    except msgspec.DecodeError:
+    with suppress(msgspec.DecodeError):
+        refusal = msgspec.json.decode(content, type=_StreamRefusal).error
+    code = refusal.code or refusal.grpc_code
+    if not code:
         return ConnectionLostError(
             f"what answers isn't etcd 3.4 or newer: HTTP status {status}, {content[:SHOWN_BYTES]!r}"
         )
-    if refusal.code in _AWAY:
+    if code in _AWAY:
         return ConnectionLostError(refusal.message)
-    return ServerError(f"etcd refuses it: {refusal.message}", code=str(refusal.code))
+    return ServerError(f"etcd refuses it: {refusal.message}", code=str(code))

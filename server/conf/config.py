@@ -26,6 +26,7 @@ from everwrite.server.dns.setup import ZoneError, zone_of
 from everwrite.server.placement import ring
 from everwrite.server.placement.region_paths import Topology
 from everwrite.server.util.addresses import is_host, is_loopback, split_address
+from everwrite.server.util.urls import check_http_url
 
 __all__ = [
     "SETTINGS",
@@ -185,6 +186,7 @@ def _shown(value: Any) -> str:
         text = '"' + repr(value)[1:-1] + '"'
     else:
         text = _text(value) if isinstance(value, bool) else repr(value)
+    text = re.sub(r"://.*@", "://***@", text)  # credentials in a URL
     return text if len(text) <= 80 else text[:60] + "..." + text[-15:]
 
 
@@ -372,7 +374,8 @@ def _convert(path: str, value: Any, origin: str, problems: list[str], *, hint: A
         elif path.endswith("roles") and len(set(converted)) < len(converted):
             raise ValueError
     except ValueError:
-        problems.append(f"{_place(origin, path)} = {_shown(value)}: must be {_allowed(hint)}")
+        shown = "" if path == "alert_webhook" else f" = {_shown(value)}"  # its path is often a secret, too
+        problems.append(f"{_place(origin, path)}{shown}: must be {_allowed(hint)}")
         return None
     return converted
 
@@ -430,6 +433,11 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str]) -> Iterator[
         ports.setdefault(port, path)
     if config.agent_check and (taken := ports.get(split_address(config.agent_check)[1])) is not None:
         yield "agent_check", f'"{config.agent_check}" has the port of {taken}: each listener needs a port of its own'
+    if config.alert_webhook:
+        try:
+            check_http_url(config.alert_webhook)
+        except ValueError as error:
+            yield "alert_webhook", str(error)
     if config.dns is not None:
         yield from _wrong_names(config.dns, {config.region, *(peer.region for peer in config.peers)}, ports)
     if config.etcd is not None:

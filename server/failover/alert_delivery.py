@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import shlex
-import subprocess
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
@@ -55,7 +54,7 @@ class Alerts:
             with trio.move_on_after(SECONDS):
                 try:
                     await way(body)
-                except (OSError, ValueError, subprocess.SubprocessError) as error:
+                except (OSError, ValueError) as error:
                     reason = str(error) or type(error).__name__
                 else:
                     self.counts["sent"] += 1
@@ -65,7 +64,10 @@ class Alerts:
         logger.error("%s failed %d times: %s [event=alert_failed]", name, ATTEMPTS, reason)
 
     async def _run(self, body: bytes) -> None:
-        await trio.run_process(self._command, stdin=body, capture_stdout=True, capture_stderr=True)
+        done = await trio.run_process(self._command, stdin=body, capture_stdout=True, capture_stderr=True, check=False)
+        if done.returncode:
+            # The arguments stay out of the log: they often hold a webhook's URL or a token.
+            raise OSError(f"{self._command[0]} exited with status {done.returncode}")
 
     async def _post(self, body: bytes) -> None:
         await post_json(self._webhook, body)

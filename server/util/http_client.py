@@ -11,12 +11,15 @@ import ssl
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 import httpx2
 import trio
 
-__all__ = ["async_client", "get_json", "post_json", "request", "root_cause"]
+from everwrite.server.util.urls import check_http_url
+
+__all__ = ["async_client", "get_json", "post_json", "request", "root_cause", "tls_context"]
 
 # httpx2 logs every URL, and a webhook's URL is a secret.
 logging.getLogger("httpx2").setLevel(logging.WARNING)
@@ -27,8 +30,19 @@ BODY_BYTES_MAX: Final = 64 << 20
 _NO_TLS: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
+def tls_context(ca: Path | None = None) -> ssl.SSLContext:
+    """A client context that verifies servers against the PEM file `ca`, or else the system's authorities.
+
+    Raises OSError if the file is unusable.
+    """
+    context = ssl.create_default_context(cafile=ca)
+    # Python 3.13 sets this flag, which rejects an authority from a plain `openssl req -x509`: it has no key usage.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
 def async_client(
-    timeout: httpx2.Timeout | None = None, tls: ssl.SSLContext = _NO_TLS, proxy: str | None = None
+    timeout: httpx2.Timeout | None = None, tls: ssl.SSLContext = _NO_TLS, proxy: httpx2.Proxy | None = None
 ) -> httpx2.AsyncClient:
     """A connection pool, which the caller closes. Without `timeout`, the caller's cancel scope is the deadline."""
     return httpx2.AsyncClient(verify=tls, trust_env=False, proxy=proxy, timeout=timeout)
@@ -74,17 +88,22 @@ async def get_json(
 async def post_json(url: str, body: bytes) -> None:
     """POST a JSON `body` to an external `url`, with the system's certificates and proxy variables.
 
-    The caller sets the deadline. Raises OSError on failure and unless the status is 2xx.
+    Credentials in the URL are sent as basic authentication. The caller sets the deadline. Raises OSError on failure and
+    unless the status is 2xx; the message never contains the URL's credentials, path or query.
     """
+    _check_url(url, "the URL")
     with _os_errors():
-        client = await trio.to_thread.run_sync(lambda: async_client(None, ssl.create_default_context(), _proxy(url)))
-        async with (
-            client,
-            client.stream("POST", url, content=body, headers={"Content-Type": "application/json"}) as reply,
-        ):
-            if not reply.is_success:
-                hint = "; redirects are not followed" if reply.is_redirect else ""
-                raise OSError(f"it answers {reply.status_code}{hint}")
+        try:
+            async with (
+                await trio.to_thread.run_sync(_external_client, url) as client,
+                client.stream("POST", url, content=body, headers={"Content-Type": "application/json"}) as reply,
+            ):
+                if not reply.is_success:
+                    hint = "; redirects are not followed" if reply.is_redirect else ""
+                    raise OSError(f"it answers {reply.status_code}{hint}")
+        except httpx2.RemoteProtocolError:
+            # The library's message quotes the response, which may repeat the URL.
+            raise OSError("the server sent no valid HTTP response") from None
 
 
 def root_cause(error: BaseException) -> str:
@@ -98,16 +117,25 @@ def root_cause(error: BaseException) -> str:
     return found
 
 
-def _proxy(url: str) -> str | None:
-    """The proxy that `http_proxy`, `https_proxy` and `no_proxy` select. Unlike in httpx2, `all_proxy` is ignored."""
-    target = httpx2.URL(url)
+def _check_url(url: str, name: str) -> None:
+    try:
+        check_http_url(url)
+        httpx2.URL(url)
+    except httpx2.InvalidURL:
+        raise OSError(f"{name} is invalid") from None
+    except ValueError as error:
+        raise OSError(f"{name} {error}") from None
+
+
+def _external_client(url: str) -> httpx2.AsyncClient:
+    """A client that obeys `http_proxy`, `https_proxy` and `no_proxy`. Unlike in httpx2, `all_proxy` is ignored."""
+    target, tls = httpx2.URL(url), tls_context()
     proxy = urllib.request.getproxies().get(target.scheme)
     if proxy is None or urllib.request.proxy_bypass(target.netloc.decode()):
-        return None
+        return async_client(None, tls)
     proxy = proxy if "://" in proxy else f"http://{proxy}"
-    if not proxy.startswith(("http://", "https://")):
-        raise OSError(f"{target.scheme}_proxy must be an HTTP or HTTPS proxy")
-    return proxy
+    _check_url(proxy, f"{target.scheme}_proxy")
+    return async_client(None, tls, httpx2.Proxy(proxy, ssl_context=tls if proxy.startswith("https:") else None))
 
 
 def _url(node: tuple[str, int]) -> httpx2.URL:

@@ -11,15 +11,18 @@ from tests.support import eventually, free_port
 
 
 class Etcd:
-    """Keeps what it has in `folder` when it is stopped and started. `tls`: a certificate and its key, for clients."""
+    """Keeps what it has in `folder` when it is stopped and started. `tls`: a certificate and its key, for clients.
 
-    def __init__(self, folder: Path, tls: tuple[Path, Path] | None = None) -> None:
+    `options` are further command-line flags.
+    """
+
+    def __init__(self, folder: Path, tls: tuple[Path, Path] | None = None, *options: str) -> None:
         self._command = program("etcd", "etcd-server")
         self._folder = folder
         self._port, self._peer_port = free_port(), free_port()
         scheme = "http" if tls is None else "https"
         self.endpoint = f"{scheme}://{HOST}:{self._port}"
-        self._options = [] if tls is None else [f"--cert-file={tls[0]}", f"--key-file={tls[1]}"]
+        self._options = [*options] if tls is None else [f"--cert-file={tls[0]}", f"--key-file={tls[1]}", *options]
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> Self:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import http.server
+import json
 import ssl
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,7 @@ from everwrite.server.conf.config import Etcd as Settings
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST
 from tests.support import free_port
+from tests.support.openssl import plain_certificates, verify_strictly_by_default
 
 VIEW = View("/everwrite/shop/")
 
@@ -28,11 +31,7 @@ VIEW = View("/everwrite/shop/")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """With the files that clients of `etcd` need."""
     folder = tmp_path_factory.mktemp("etcd")
-    authority = trustme.CA()
-    authority.cert_pem.write_to_path(folder / "ca.pem")
-    issued = authority.issue_cert(HOST)
-    issued.private_key_pem.write_to_path(folder / "etcd.key")
-    issued.cert_chain_pems[0].write_to_path(folder / "etcd.pem")
+    plain_certificates(folder)
     (folder / "password").write_text("secret\n")
     return folder
 
@@ -40,7 +39,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def etcd(folder: Path) -> Iterator[Etcd]:
     """One that speaks TLS, and wants to know who asks."""
-    etcd = Etcd(folder, (folder / "etcd.pem", folder / "etcd.key"))
+    tokens = f"--auth-token=jwt,sign-method=HS256,priv-key={folder / 'password'}"
+    etcd = Etcd(folder, (folder / "server.pem", folder / "server.key"), tokens, "--bcrypt-cost=4")
     try:
         etcd.start()
 
@@ -67,7 +67,32 @@ async def write(client: EtcdClient, name: str) -> None:
     await client.call("kv/put", put(f"{VIEW.prefix}{name}", b"[]"))
 
 
-def test_a_token_that_has_ended_is_replaced(settings: Settings, etcd: Etcd) -> None:
+def test_an_authority_without_key_usage_is_trusted(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    verify_strictly_by_default(monkeypatch)
+
+    async def main() -> None:
+        client = EtcdClient(settings)
+        assert "header" in await client.call("kv/range", VIEW.keys())
+        await client.close()
+
+    trio.run(main)
+
+
+def test_calls_and_watches_log_in_again_after_roles_change(settings: Settings) -> None:
+    async def main() -> None:
+        client = EtcdClient(settings)
+        await client.call("auth/role/add", {"name": "first"})
+        view = VIEW.read(await client.call("kv/range", VIEW.keys()))
+        await client.call("auth/role/add", {"name": "second"})
+        seen: list[Any] = []
+        await client.watch(view.watch(), lambda result: bool(seen.append(result)))
+        assert [(each["created"], "canceled" in each) for each in seen] == [(True, False)]
+        await client.close()
+
+    trio.run(main)
+
+
+def test_calls_continue_after_etcd_restarts(settings: Settings, etcd: Etcd) -> None:
     async def main() -> None:
         client = EtcdClient(settings)
         await write(client, "one")
@@ -159,6 +184,74 @@ def test_endpoints_that_are_something_else_are_passed_over(settings: Settings) -
         finally:
             server.shutdown()
             thread.join()
+
+
+@contextmanager
+def failing_gateway(status: int, error: dict[str, Any]) -> Iterator[str]:
+    """The endpoint of a gateway that issues the tokens 1, 2, ... and answers token 1 with `error`."""
+    tokens = iter("123456789")
+
+    class Gateway(Other):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            code, answer = 200, dict[str, Any](result={"TTL": "10"})
+            if self.path.endswith("authenticate"):
+                answer = {"header": {}, "token": next(tokens)}
+            elif self.headers["Authorization"] == "1":
+                code, answer = status, error
+            self.send_response(code)
+            self.end_headers()
+            self.wfile.write(json.dumps(answer).encode() + b"\n")
+
+    with http.server.HTTPServer((HOST, 0), Gateway) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield f"http://{HOST}:{server.server_port}"
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+async def first_result(settings: Settings, path: str) -> Any:
+    client, seen = EtcdClient(settings), list[Any]()
+    try:
+        if path != "watch":
+            return (await client.call(path, {}))["result"]
+        await client.watch({}, lambda result: bool(seen.append(result)))
+        return seen[0]
+    finally:
+        await client.close()
+
+
+# The error formats of releases other than the installed one.
+@pytest.mark.parametrize("path", ["lease/keepalive", "watch"])
+@pytest.mark.parametrize(
+    ("status", "error"),
+    [
+        (401, {"code": 16, "message": "etcdserver: invalid auth token"}),
+        (401, {"error": {"code": 16, "message": "etcdserver: invalid auth token"}}),
+        (200, {"error": {"grpc_code": 16, "http_code": 401, "message": "etcdserver: invalid auth token"}}),
+        (500, {"error": "auth: revision in header is old", "message": "auth: revision in header is old", "code": 2}),
+    ],
+)
+def test_a_rejected_token_is_replaced(folder: Path, path: str, status: int, error: dict[str, Any]) -> None:
+    with failing_gateway(status, error) as endpoint:
+        settings = Settings((endpoint,), ca=folder / "ca.pem", user="root", password_file=folder / "password")
+        assert trio.run(first_result, settings, path) == {"TTL": "10"}
+
+
+@pytest.mark.parametrize("path", ["lease/keepalive", "watch"])
+@pytest.mark.parametrize(
+    ("code", "message", "raised"), [(14, "no leader", ConnectionLostError), (7, "permission denied", ServerError)]
+)
+def test_other_streaming_errors_are_raised(
+    folder: Path, path: str, code: int, message: str, raised: type[Exception]
+) -> None:
+    with failing_gateway(200, {"error": {"grpc_code": code, "message": message}}) as endpoint:
+        settings = Settings((endpoint,), ca=folder / "ca.pem", user="root", password_file=folder / "password")
+        with pytest.raises(raised, match=f"{message}$"):
+            trio.run(first_result, settings, path)
 
 
 def test_an_address_that_is_none_is_trouble_as_any_other() -> None:

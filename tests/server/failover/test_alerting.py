@@ -15,6 +15,7 @@ from trio.testing import MockClock
 from everwrite.server.failover.alert_delivery import Alerts
 from everwrite.server.failover.alerting import Notice, Telling
 from everwrite.server.failover.health import Finding, Health, Report
+from tests.support import free_port
 from tests.support.health_agents import FakeEvidence, agent
 
 
@@ -186,3 +187,16 @@ def test_alerts_go_to_a_command_and_to_a_web_server(tmp_path: Path, monkeypatch:
     assert bodies == [b'{"status": "firing"}'] * 2
     assert (tmp_path / "told").read_bytes() == bodies[0]
     assert (alerts.counts, nobody.counts) == ({"sent": 2, "failed": 0}, {"sent": 0, "failed": 1})
+
+
+def test_failed_deliveries_log_no_credentials(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("everwrite.server.failover.alert_delivery.ATTEMPTS", 1)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    caplog.set_level("DEBUG")
+    url = f"http://me:secret@127.0.0.1:{free_port()}/secret?token=secret"
+    assert not trio.run(Alerts(f"false {url}", url).send, {"status": "firing"})
+    assert "false exited with status 1" in caplog.text
+    assert "Connection refused" in caplog.text
+    assert "secret" not in caplog.text

@@ -1,14 +1,19 @@
 """The HTTP client against a loopback server."""
 
 import socket
+import ssl
 import threading
+from base64 import b64encode
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import trio
 
+from everwrite.errors import ConfigError
+from everwrite.server.conf.config import load
 from everwrite.server.util import http_client
 from tests.support import free_port
+from tests.support.openssl import plain_certificates, verify_strictly_by_default
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -72,10 +77,11 @@ def test_a_silent_node_fails_after_the_idle_timeout():
         trio.run(http_client.get_json, silent.getsockname(), "/", 60, 0.05)
 
 
-def test_a_redirected_post_fails_and_keeps_the_password_secret(server, caplog):
-    server.status = 302
+@pytest.mark.parametrize("status", [301, 302, 307])
+def test_a_redirected_post_fails_and_keeps_the_password_secret(server, caplog, status):
+    server.status = status
     caplog.set_level("DEBUG")
-    with pytest.raises(OSError, match=r"^it answers 302; redirects are not followed$"):
+    with pytest.raises(OSError, match=f"^it answers {status}; redirects are not followed$"):
         trio.run(http_client.post_json, f"http://me:secret@127.0.0.1:{server.server_port}/", b"{}")
     assert server.seen == [("POST", "/", "Basic bWU6c2VjcmV0", b"{}")]
     assert "secret" not in caplog.text
@@ -92,3 +98,71 @@ def test_failures_name_their_cause():
         trio.run(http_client.get_json, ("127.0.0.1", free_port()), "/", 30)
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(TimeoutError, match="no response within"):
         trio.run(http_client.get_json, silent.getsockname(), "/", 0.05)
+
+
+@pytest.mark.parametrize(
+    ("address", "reason"),
+    [
+        ("me:secret/x@127.0.0.1:{port}", "must have a port from 1 to 65535; percent-encode"),
+        ("me:secret#x@127.0.0.1:{port}", "must have a port from 1 to 65535; percent-encode"),
+        ("me:[secret@127.0.0.1:{port}", "must be a valid URL; percent-encode"),
+        ("me:secret@127.0.0.1:{wrapped}", "must have a port from 1 to 65535"),
+        ("me:secret@127.0.0.1:0", "must have a port from 1 to 65535"),
+        ("me:secret@/", "must name a host"),
+    ],
+)
+def test_an_invalid_webhook_or_proxy_is_refused_without_quoting_it(server, monkeypatch, address, reason):
+    url = "http://" + address.format(port=server.server_port, wrapped=server.server_port + 65536)
+    with pytest.raises(OSError, match=f"^the URL {reason}") as webhook:
+        trio.run(http_client.post_json, url, b"{}")
+    with pytest.raises(ConfigError, match=f"--alert-webhook: {reason}") as setting:
+        load(flags={"alert_webhook": url})
+    monkeypatch.setenv("http_proxy", url)
+    with pytest.raises(OSError, match=f"^http_proxy {reason}") as proxy:
+        trio.run(http_client.post_json, f"http://127.0.0.1:{server.server_port}", b"{}")
+    assert "secret" not in f"{webhook.value} {setting.value} {proxy.value}"
+    assert server.seen == []
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"alert_webhook": "hooks.example/secret"},
+        {"alert_webhook": "https://me:my secret@hooks.example/"},
+        {"etcd.endpoints": "https://me:secret@etcd.example:2379"},
+    ],
+)
+def test_configuration_errors_omit_credentials(flags):
+    with pytest.raises(ConfigError, match="must be") as caught:
+        load(flags=flags)
+    assert "secret" not in str(caught.value)
+
+
+def test_percent_encoded_credentials_are_decoded(server):
+    trio.run(http_client.post_json, f"http://me:a%2Fb%40c@127.0.0.1:{server.server_port}/", b"{}")
+    assert server.seen == [("POST", "/", "Basic " + b64encode(b"me:a/b@c").decode(), b"{}")]
+
+
+def test_a_response_that_echoes_the_request_is_not_quoted(server, monkeypatch):
+    def echo(handler):
+        handler.rfile.read(2)
+        handler.wfile.write(handler.raw_requestline + b"\r\n")
+
+    monkeypatch.setattr(Handler, "do_POST", echo)
+    with pytest.raises(OSError, match=r"^the server sent no valid HTTP response$"):
+        trio.run(http_client.post_json, f"http://127.0.0.1:{server.server_port}/secret", b"{}")
+
+
+def test_a_webhook_trusts_an_authority_without_key_usage(server, monkeypatch, tmp_path):
+    verify_strictly_by_default(monkeypatch)
+    ca, cert, key = plain_certificates(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cert, key)
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    url = f"https://127.0.0.1:{server.server_port}/"
+    with pytest.raises(OSError, match="certificate verify failed"):
+        trio.run(http_client.post_json, url, b"{}")
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+    trio.run(http_client.post_json, url, b"{}")
+    assert server.seen == [("POST", "/", None, b"{}")]

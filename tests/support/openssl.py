@@ -1,0 +1,35 @@
+"""Certificates as operators make them with the `openssl` command, and Python 3.13's TLS defaults."""
+
+from __future__ import annotations
+
+import ssl
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.processes import HOST, program
+
+
+def plain_certificates(folder: Path) -> tuple[Path, Path, Path]:
+    """Write an authority without a key usage extension, a server certificate and its key; return their paths."""
+    request = [program("openssl", "openssl"), "req", "-x509", "-nodes", "-newkey", "ec"]
+    request += ["-pkeyopt", "ec_paramgen_curve:P-256"]
+    signed = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", f"subjectAltName=IP:{HOST}"]
+    for name, options in (("ca", []), ("server", signed)):
+        files = ["-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
+        subprocess.run([*request, *files, *options], cwd=folder, check=True, capture_output=True)
+    return folder / "ca.pem", folder / "server.pem", folder / "server.key"
+
+
+def verify_strictly_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `ssl.create_default_context` set VERIFY_X509_STRICT, as it does from Python 3.13 on."""
+    create = ssl.create_default_context
+
+    def create_strict(*arguments: Any, **options: Any) -> ssl.SSLContext:
+        context = create(*arguments, **options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", create_strict)
