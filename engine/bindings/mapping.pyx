@@ -16,6 +16,8 @@ from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
 from everwrite.util.status cimport Status
 
+from everwrite.util.quantities import to_seconds
+
 cdef extern from "Python.h":
     # With the lock held an exception must not jump over its release: the pointer is looked at after that.
     PyObject* raw_bytes "PyBytes_FromStringAndSize"(const char* data, Py_ssize_t size) noexcept
@@ -165,7 +167,7 @@ cdef class StoreMapping(Store):
     def put(self, key, value, *, ttl=None):
         """Write a value that expires `ttl` seconds from now (None: never), everywhere at that moment.
 
-        Raises ValueError when `ttl` is not positive, TooLargeError.
+        `ttl` may also be a timedelta, or text such as "5m". Raises ValueError when it is not positive, TooLargeError.
         """
         cdef int64_t deadline_ms = 0 if ttl is None else self.deadline_after(ttl)
         check_bytes(key)
@@ -244,11 +246,10 @@ cdef class StoreMapping(Store):
     # ---- deadlines ----
 
     cdef int64_t deadline_after(self, object ttl) except -1:
-        if not isinstance(ttl, (int, float)):
-            raise TypeError(f"ttl is {ttl!r}; it must be a number of seconds")
-        if not 0 < ttl < _TTL_LIMIT:
+        seconds = ttl if isinstance(ttl, (int, float)) else to_seconds(ttl, "ttl")
+        if not 0 < seconds < _TTL_LIMIT:
             raise ValueError(f"ttl is {ttl!r}; it must be more than 0 and less than {_TTL_LIMIT:g} seconds")
-        return self.clock.now_ms() + max(1, round(ttl * 1000))
+        return self.clock.now_ms() + max(1, round(seconds * 1000))
 
     cdef bint _change_deadline(self, object key, int64_t deadline_ms) except -1:
         """Set it, or, with 0, take it away."""

@@ -18,6 +18,7 @@ from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
 
 from everwrite.errors import Behind, ConfigError
+from everwrite.util.choices import parse_choice
 
 POLICIES = {"lww": POLICY_LWW, "siblings": POLICY_SIBLINGS, "custom": POLICY_CUSTOM}
 
@@ -43,10 +44,13 @@ def set_policies(Store store not None, policies):
 
     See `Database.set_policies`. Raises ConfigError for any other.
     """
+    numbers = {}
     for prefix, policy in policies.items():
-        if policy not in POLICIES:
-            raise ConfigError(f"bucket {prefix!r}: its policy {policy!r} must be one of {', '.join(POLICIES)}")
-    buckets = Buckets({prefix: POLICIES[policy] for prefix, policy in policies.items()})
+        try:
+            numbers[prefix] = POLICIES[parse_choice(policy, POLICIES)]
+        except ValueError as error:
+            raise ConfigError(f"bucket {prefix!r}: its policy {policy!r} {error}") from None
+    buckets = Buckets(numbers)
     with nogil:
         store.lock()
     store.keyspace.policies = buckets

@@ -18,6 +18,7 @@ import os
 from everwrite.errors import LockedError, StorageError
 from everwrite.fs.lock_owner import describe_holder, holder_record
 
+from everwrite.fs.inheritance cimport track_descriptor, untrack_descriptor
 from everwrite.fs.mapping cimport (
     FileMapping, mapping_for_reading, mapping_for_writing, mapping_resident, mapping_unmap, mapping_will_need,
 )
@@ -347,9 +348,13 @@ cdef class PosixFiles(Files):
     """The operating system's files."""
 
     cdef int _sys_open(self, const char* path, int flags) noexcept nogil:
-        return ew_open(path, flags)
+        cdef int handle = ew_open(path, flags)
+        if handle >= 0:
+            track_descriptor(handle)
+        return handle
 
     cdef int _sys_close(self, int handle) noexcept nogil:
+        untrack_descriptor(handle)
         return posix_close(handle)
 
     cdef int64_t _sys_pread(self, int handle, void* data, size_t size, int64_t offset) noexcept nogil:
@@ -554,10 +559,12 @@ cdef class PosixFiles(Files):
             handle = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         except OSError as error:
             raise _storage_error(error, "opening the lock file") from error
+        track_descriptor(handle)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             content = os.pread(handle, 4096, 0)
+            untrack_descriptor(handle)
             os.close(handle)
             if error.errno not in (error_numbers.EAGAIN, error_numbers.EACCES):
                 raise _storage_error(error, "locking the store") from error
@@ -582,12 +589,21 @@ cdef int _fault_at(int handle, const char* what) noexcept nogil:
 class _PosixLock:
     def __init__(self, handle):
         self._handle = handle
+        self._pid = os.getpid()
 
     def release(self):
         """Give the lock back; once more is fine."""
-        if self._handle >= 0:
-            os.close(self._handle)
-            self._handle = -1
+        cdef int handle = self._handle
+        if handle < 0:
+            return
+        self._handle = -1
+        untrack_descriptor(handle)
+        try:
+            # Closing is not enough while a child that was just forked still shares the descriptor.
+            if self._pid == os.getpid():
+                fcntl.flock(handle, fcntl.LOCK_UN)
+        finally:
+            os.close(handle)
 
     def __del__(self):
         self.release()

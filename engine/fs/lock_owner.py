@@ -10,6 +10,8 @@ import sys
 import time
 from pathlib import Path
 
+from everwrite.util.terminal import escape
+
 __all__ = ["describe_holder", "holder_record"]
 
 _COMMAND_MAX = 300
@@ -32,7 +34,7 @@ def describe_holder(content: bytes) -> str:
         return "an unknown process"
     words = f"process {int(pid)}"
     if command:
-        words += f" ({command})"
+        words += f" ({escape(command)})"
     if since.isdecimal() and len(since) <= 11:
         words += time.strftime(", since %Y-%m-%d %H:%M:%S UTC", time.gmtime(int(since)))
     try:

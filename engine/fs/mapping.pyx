@@ -3,6 +3,7 @@
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport free, malloc
 
+from everwrite.fs.inheritance cimport track_mapping, untrack_mapping
 from everwrite.util.pins cimport counted_init
 
 cdef extern from *:
@@ -86,7 +87,7 @@ cdef extern from *:
 
 cdef void _mapping_drop(void* memory) noexcept nogil:
     cdef FileMapping* mapping = <FileMapping*>memory
-    munmap(<void*>mapping.data, mapping.size)
+    mapping_unmap(<uint8_t*>mapping.data, mapping.size)
     free(mapping)
 
 
@@ -100,14 +101,19 @@ cdef FileMapping* mapping_for_reading(int handle, size_t size) noexcept nogil:
     if mapping.data == NULL:
         free(mapping)
         return NULL
+    track_mapping(mapping.data, size)
     return mapping
 
 
 cdef uint8_t* mapping_for_writing(int handle, size_t size) noexcept nogil:
-    return <uint8_t*>ew_map(handle, size, True)
+    cdef void* data = ew_map(handle, size, True)
+    if data != NULL:
+        track_mapping(data, size)
+    return <uint8_t*>data
 
 
 cdef void mapping_unmap(uint8_t* data, size_t size) noexcept nogil:
+    untrack_mapping(data)
     munmap(data, size)
 
 

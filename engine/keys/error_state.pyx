@@ -62,6 +62,11 @@ cdef class ErrorState:
     cdef int check(self, int status) except? -1:
         if status >= 0:
             return status
+        if self.forked:
+            raise ClosedError(
+                f"{self.path}: the store is closed in this process, because it was opened before fork(); "
+                "open it after the fork, or run `everwrite serve` to share it between processes"
+            )
         if self.snapshot:
             return self._check_snapshot(status)
         if self.closed and self.failure is None:

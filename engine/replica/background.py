@@ -1,6 +1,6 @@
 """The threads of an open store. They live as long as it is open, and don't keep it alive.
 
-The child of a fork has none of them: there the store is closed.
+The child of a fork has none of them: there the store is closed, and `fs.inheritance` releases its files.
 """
 
 from __future__ import annotations

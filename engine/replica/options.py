@@ -4,20 +4,40 @@ from __future__ import annotations
 
 import operator
 import os
+from collections.abc import Collection
+from datetime import timedelta
 from pathlib import Path
 from typing import SupportsIndex
 
 from everwrite.errors import ConfigError
+from everwrite.util.choices import parse_choice
+from everwrite.util.quantities import unit_of
 
-__all__ = ["number_of", "path_of"]
+__all__ = ["choice_of", "number_of", "path_of"]
 
 _LIMIT = 1 << 62
 
 
-def number_of(name: str, value: SupportsIndex, least: int) -> int:
-    """The integer that an option gives. Raises ConfigError when it is none, less than `least`, or absurd."""
+def choice_of(name: str, value: object, choices: Collection[str]) -> str:
+    """The choice that an option names, in any case. Raises ConfigError."""
     try:
-        number = operator.index(value)
+        return parse_choice(value, choices)
+    except ValueError as error:
+        raise ConfigError(f"{name} is {value!r}; it {error}") from None
+
+
+def number_of(name: str, value: SupportsIndex | str | timedelta, least: int) -> int:
+    """The integer that an option gives, in the unit that its name ends in.
+
+    Raises ConfigError when it is none, less than `least`, or absurd.
+    """
+    unit = unit_of(name)
+    try:
+        if unit is not None and isinstance(value, str | timedelta):
+            value = unit.parse(value)
+        number = operator.index(value)  # type: ignore[arg-type]
+    except ValueError as error:
+        raise ConfigError(f"{name} is {value!r}; it {error}") from None
     except TypeError:
         raise ConfigError(f"{name} is {value!r}; it must be an integer") from None
     if not least <= number <= _LIMIT:

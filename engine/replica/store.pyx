@@ -4,6 +4,7 @@
 """
 
 cimport cython
+from cpython.ref cimport Py_INCREF
 from libc.stdint cimport int64_t, uint64_t
 
 import os
@@ -35,15 +36,15 @@ from everwrite.replica.recovery cimport recover
 from everwrite.replica.resync cimport key_state, wanted_partitions
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
-from everwrite.util.threads cimport ew_recursive_mutex_init
+from everwrite.util.threads cimport ew_recursive_mutex_init, pthread_mutex_init
 from everwrite.wal.reader cimport WalReader
 
 from everwrite.crdt.clock import covers
 from everwrite.crdt.selection import select_changes
-from everwrite.errors import ClosedError, ConfigError, LogCutError, StorageError
+from everwrite.errors import ClosedError, LogCutError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
-from everwrite.replica.options import number_of, path_of
+from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.resync import resync_batches
 from everwrite.replica.stream import Stream
 from everwrite.wal.recovery import SEGMENT_BYTES_MIN
@@ -97,8 +98,7 @@ cdef class Store:
         cdef Maintenance maintenance = self.maintenance
         if self.keyspace.lsm is not None:
             raise RuntimeError(f"{self.path}: this object was opened before; make another one with everwrite.open")
-        if durability not in DURABILITIES:
-            raise ConfigError(f"durability is {durability!r}; it must be one of {', '.join(DURABILITIES)}")
+        durability = choice_of("durability", durability, DURABILITIES)
         self.errors.path = path_of(path)
         self.durability = durability
         self.committer.sync_always = durability == "always"
@@ -214,13 +214,17 @@ cdef class Store:
 
     def _forked(self):
         """In the child of a fork: the files are the parent's, and whoever held the locks isn't here."""
+        # Never deallocated here: that would delete the parent's obsolete tables, and wait for its threads.
+        Py_INCREF(self)
         ew_recursive_mutex_init(self.keyspace.mutex)
+        pthread_mutex_init(&self.keyspace.lsm.versions.mutex, NULL)
         self.log.wal.abandon(forked=True)
         self.errors.failed = Status.ERR_CLOSED
         self.errors.closed = True
         self.errors.forked = True
         self.maintenance.thread = None
         for snapshot in list(self.snapshots):
+            Py_INCREF(snapshot)
             snapshot._forked()
 
     def stop_writing(self, error):

@@ -1,5 +1,6 @@
 """The storage seam: both kinds of files behave alike; files in memory crash and fail as told."""
 
+import ctypes
 import errno
 import os
 import random
@@ -163,7 +164,7 @@ def test_a_lock_that_only_a_forked_child_holds(tmp_path: Path) -> None:
     child = os.fork()
     if child == 0:
         held = PosixFiles().lock(path)
-        if os.fork() == 0:
+        if ctypes.PyDLL(None).fork() == 0:  # as a server in C forks: without the hook that gives the lock up
             os.close(writer)
             os.read(reader, 1)  # until the test lets go
             os._exit(held is None)

@@ -1,0 +1,125 @@
+"""Sizes and durations as people write them: `256MB`, `1GiB`, `2s`, `1h30m`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from fractions import Fraction
+from functools import partial
+from typing import Final, NamedTuple
+
+__all__ = ["Duration", "Unit", "parse_duration", "parse_size", "to_seconds", "unit_of"]
+
+# Seconds, a timedelta, or text with a unit.
+Duration = float | timedelta | str
+
+# As in redis.conf. Kubernetes quantities (`256M`, `256Mi`) mean the same here.
+_BYTES: Final = {"": 1, "b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgt", 1)
+    for suffix, base in (("", 1000), ("b", 1024), ("i", 1024), ("ib", 1024))
+}
+_MILLISECONDS: Final = {
+    name: length
+    for names, length in (
+        ("ms msec millisecond milliseconds", 1),
+        ("s sec secs second seconds", 1000),
+        ("m min mins minute minutes", 60_000),
+        ("h hr hour hours", 3_600_000),
+        ("d day days", 86_400_000),
+        ("w week weeks", 604_800_000),
+    )
+    for name in names.split()
+}
+_NUMBER: Final = r"[0-9]{1,20}(?:_[0-9]{3}){0,6}(?:\.[0-9]{1,20})?"
+_SIZE: Final = re.compile(rf"({_NUMBER})\s*([a-z]*)")
+_TERM: Final = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
+_TERMS: Final = re.compile(rf"(?:{_TERM.pattern}){{1,6}}")
+
+
+def parse_size(text: str) -> int:
+    """Parse a size into bytes, rounding down. `KB`, `Ki` and `KiB` are 1024 bytes, `K` is 1000; likewise M, G and T.
+
+    Raises ValueError.
+
+    >>> from everwrite.util.quantities import parse_size
+    >>> parse_size("4096"), parse_size("256MB"), parse_size("1.5 kib"), parse_size("2M")
+    (4096, 268435456, 1536, 2000000)
+    """
+    found = _SIZE.fullmatch(text.strip().lower())
+    if found is None or found[2] not in _BYTES or (_BYTES[found[2]] == 1 and Fraction(found[1]).denominator != 1):
+        raise ValueError("must be a number of bytes, or a size such as 256MB or 1GiB")
+    return int(Fraction(found[1]) * _BYTES[found[2]])
+
+
+def parse_duration(value: str | timedelta, unit: str) -> int:
+    """Parse a duration into a whole number of `unit` ("ms" or "seconds"), which is also the unit of a bare number.
+
+    Raises ValueError, also if the result would have to be rounded.
+
+    >>> from everwrite.util.quantities import parse_duration
+    >>> parse_duration("2s", "ms"), parse_duration("250", "ms"), parse_duration("1h30m", "seconds")
+    (2000, 250, 5400)
+    """
+    count = _milliseconds(value, unit) / _MILLISECONDS[unit]
+    if count.denominator != 1:
+        raise ValueError(f"must be a whole number of {unit}")
+    return int(count)
+
+
+def to_seconds(value: Duration, name: str) -> float:
+    """Convert the argument `name` to seconds.
+
+    Raises ValueError for malformed text, and TypeError for text without a unit and for other types.
+
+    >>> from datetime import timedelta
+    >>> from everwrite.util.quantities import to_seconds
+    >>> to_seconds(2, "ttl"), to_seconds("500ms", "ttl"), to_seconds(timedelta(minutes=5), "ttl")
+    (2, 0.5, 300.0)
+    """
+    if isinstance(value, int | float):
+        return value
+    try:
+        # Other number types, such as Decimal and numpy's, convert themselves.
+        if hasattr(value, "__float__"):
+            return float(value)
+        if isinstance(value, timedelta) or (isinstance(value, str) and not re.fullmatch(_NUMBER, value)):
+            return float(_milliseconds(value, "seconds") / 1000)
+    except ValueError as error:
+        raise ValueError(f"{name} is {value!r:.80}; it {error}") from None
+    raise TypeError(f"{name} is {value!r:.80}; it must be a number of seconds, a timedelta, or text with a unit ('5m')")
+
+
+def _milliseconds(value: str | timedelta, unit: str) -> Fraction:
+    if isinstance(value, timedelta):
+        return Fraction(value // timedelta(microseconds=1), 1000)
+    text = value.strip().lower()
+    if re.fullmatch(_NUMBER, text):
+        text += unit
+    terms = _TERM.findall(text) if _TERMS.fullmatch(text) else []
+    if not terms or any(name not in _MILLISECONDS for _, name in terms):
+        raise ValueError(f"must be a number of {unit}, or a duration such as 500ms, 2s, 5m or 1h")
+    return sum((Fraction(number) * _MILLISECONDS[name] for number, name in terms), Fraction())
+
+
+class Unit(NamedTuple):
+    """The unit of an integer setting: its parser, a word for usage texts, and an example for messages."""
+
+    parse: Callable[[str | timedelta], int]
+    metavar: str
+    example: str
+
+
+_UNITS: Final = {
+    "_bytes_per_second": Unit(lambda rate: parse_size(str(rate).removesuffix("/s")), "SIZE", "a rate such as 8MB/s"),
+    "_bytes": Unit(lambda size: parse_size(str(size)), "SIZE", "a size such as 256MB"),
+    "_ms": Unit(partial(parse_duration, unit="ms"), "DURATION", "a duration such as 2s"),
+    "_seconds": Unit(partial(parse_duration, unit="seconds"), "DURATION", "a duration such as 5m"),
+    ".ttl": Unit(partial(parse_duration, unit="seconds"), "DURATION", "a duration such as 5m"),
+}
+
+
+def unit_of(name: str) -> Unit | None:
+    """The unit that a setting's name ends in, as `memtable_bytes` and `cache_ttl_ms` do; None if there is none."""
+    return next((unit for suffix, unit in _UNITS.items() if name.removesuffix("_max").endswith(suffix)), None)
