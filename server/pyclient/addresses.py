@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from everwrite.errors import ConfigError
+from everwrite.util.host_port import join_host_port, split_host_port
 
 __all__ = ["DEFAULT_PORT", "Address", "Target", "parse_address", "parse_target"]
 
 DEFAULT_PORT = 7379
 SCHEMES = ("everwrite", "redis")
+_SCHEME_HINTS = {
+    "rediss": "; the Redis port does not use TLS",
+    "http": f"; the client talks to the Redis port ({DEFAULT_PORT} by default), not to the HTTP port",
+}
 ONLY_REGION = ""  # of addresses that were given without regions
 
 
@@ -23,7 +28,7 @@ class Address:
     port: int = DEFAULT_PORT
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_host_port(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +38,7 @@ class Target:
     regions: Mapping[str, tuple[Address, ...]]
     home: str
     username: str | None = None
-    password: str | None = None
+    password: str | None = field(default=None, repr=False)
     options: Mapping[str, str] | None = None  # of the URL's query, unchecked
 
 
@@ -44,16 +49,10 @@ def parse_address(text: str) -> Address:
     >>> parse_address("db1.example:7401"), str(parse_address("[::1]"))
     (Address(host='db1.example', port=7401), '[::1]:7379')
     """
-    host, bracket, rest = text.partition("]") if text.startswith("[") else ("", "", "")
-    if bracket:
-        host, port = host[1:], rest.removeprefix(":") if rest else ""
-        fits = rest == "" or rest.startswith(":")
-    else:
-        host, _, port = text.partition(":")
-        fits = text.count(":") <= 1
-    if not host or not fits or (port and not (port.isascii() and port.isdigit())) or int(port or DEFAULT_PORT) > 65535:
-        raise ConfigError(f"address {text!r}: expected host, host:port or [IPv6 address]:port")
-    return Address(host, int(port) if port else DEFAULT_PORT)
+    try:
+        return Address(*split_host_port(text.strip(), DEFAULT_PORT))
+    except ValueError:
+        raise ConfigError(f"address {text!r}: expected host, host:port or [IPv6 address]:port") from None
 
 
 def parse_target(
@@ -68,20 +67,27 @@ def parse_target(
         return _by_region(regions, home)
     if home is not None:
         raise ConfigError(f"home={home!r} names a region: give regions={{{home!r}: [...], ...}} with it")
-    if isinstance(addresses, str) and "://" in addresses:
-        return _parse_url(addresses)
     if addresses is None:
         addresses = "127.0.0.1"
+    if isinstance(addresses, str) and "://" not in addresses:
+        addresses = addresses.split(",")
     given = [addresses] if isinstance(addresses, str) else list(addresses)
     return _by_region({ONLY_REGION: given}, ONLY_REGION)
 
 
 def _by_region(regions: Mapping[str, Sequence[str | Address]], home: str | None) -> Target:
     parsed: dict[str, tuple[Address, ...]] = {}
+    urls: list[Target] = []
     for name, given in regions.items():
         if isinstance(given, str):
             raise ConfigError(f"region {name!r}: expected a list of addresses, got the text {given!r}")
-        parsed[name] = tuple(parse_address(each) if isinstance(each, str) else each for each in given)
+        parsed[name] = ()
+        for entry in given:
+            if isinstance(entry, str) and "://" in entry:
+                urls.append(_parse_url(entry.strip()))
+                parsed[name] += urls[-1].regions[ONLY_REGION]
+            else:
+                parsed[name] += (parse_address(entry) if isinstance(entry, str) else entry,)
         if not parsed[name]:
             raise ConfigError(f"region {name!r} has no addresses" if name else "there are no addresses")
     if home is None:
@@ -94,19 +100,32 @@ def _by_region(regions: Mapping[str, Sequence[str | Address]], home: str | None)
     for each in everyone:
         if everyone.count(each) > 1:
             raise ConfigError(f"address {each} is given twice")
-    return Target(parsed, home)
+    if not urls:
+        return Target(parsed, home)
+    target, *others = (replace(url, regions=parsed, home=home) for url in urls)
+    if any(other != target for other in others):
+        raise ConfigError("the URLs differ in user, password or options: a client uses the same for all nodes")
+    return target
 
 
 def _parse_url(url: str) -> Target:
-    """Read `everwrite://[user[:password]@]host[:port][,host...][/][?option=value&...]`."""
+    """Read `everwrite://[user[:password]@]host[:port][,host...][/[0]][?option=value&...]`."""
     try:
         parts = urlsplit(url)
     except ValueError as error:
         raise ConfigError(f"URL: {error}") from error
     if parts.scheme not in SCHEMES:
-        raise ConfigError(f"URL scheme {parts.scheme!r}: expected everwrite://host:port,host:port")
-    if parts.path.strip("/") or parts.fragment:
-        raise ConfigError(f"URL path {parts.path!r}: there is one database, and nothing is named by a path")
+        hint = _SCHEME_HINTS.get(parts.scheme, "")
+        raise ConfigError(f"URL scheme {parts.scheme!r}: expected everwrite://host:port or redis://host:port{hint}")
+    if "@" in parts.path or "@" in parts.fragment or ("@" in parts.query and "=" not in parts.query.partition("@")[0]):
+        # The text is not quoted: it is part of the password.
+        raise ConfigError("URL: write / ? and # in a user or password as %2F, %3F and %23")
+    options = dict(parse_qsl(parts.query, keep_blank_values=True))
+    for database in (parts.path.strip("/"), options.pop("db", "")):
+        if database not in ("", "0"):
+            raise ConfigError(f"URL path or db {database!r}: there is only database 0; use key prefixes instead")
+    if parts.fragment:
+        raise ConfigError("URL: unexpected text after #")
     user, at, hosts = parts.netloc.rpartition("@")
     username, colon, password = user.partition(":")
     target = _by_region({ONLY_REGION: hosts.split(",")}, ONLY_REGION)
@@ -115,5 +134,5 @@ def _parse_url(url: str) -> Target:
         target.home,
         unquote(username) if at and username else None,
         unquote(password) if colon else None,
-        dict(parse_qsl(parts.query, keep_blank_values=True)),
+        options,
     )

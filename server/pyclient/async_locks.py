@@ -8,6 +8,7 @@ import anyio
 
 from everwrite.client.locks import Holder, Steps
 from everwrite.errors import EverwriteError
+from everwrite.util.quantities import Duration, to_seconds
 
 if TYPE_CHECKING:
     from everwrite.client.asynchronous import AsyncClient
@@ -18,12 +19,12 @@ __all__ = ["AsyncLock"]
 class AsyncLock:
     """A `Lock` of an `AsyncClient`: its methods are to be awaited, and it is entered with `async with`."""
 
-    def __init__(self, client: AsyncClient, key: bytes, ttl: float, wait: float | None = None) -> None:
+    def __init__(self, client: AsyncClient, key: bytes, ttl: Duration, wait: Duration | None = None) -> None:
         self._client = client
-        self._wait = wait
+        self._wait = None if wait is None else to_seconds(wait, "wait")
         self._holder = Holder(key, ttl)
 
-    async def acquire(self, wait: float | None = None) -> bool:
+    async def acquire(self, wait: Duration | None = None) -> bool:
         """As `Lock.acquire`."""
         return await self._do(self._holder.take(wait))
 
@@ -41,8 +42,9 @@ class AsyncLock:
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        with anyio.CancelScope(shield=True):
-            await self.release()
+        if not self._holder.inherited:
+            with anyio.CancelScope(shield=True):
+                await self.release()
 
     async def _do(self, steps: Steps) -> bool:
         result: Any = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import select
 import socket
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -17,6 +18,7 @@ from everwrite.client import commands
 from everwrite.client.addresses import Address
 from everwrite.client.async_locks import AsyncLock
 from everwrite.client.commands import Command, Options
+from everwrite.client.forks import PerProcess, disown
 from everwrite.client.pipeline import Recorder, checked
 from everwrite.client.pool import Idle
 from everwrite.client.request import Answer, Discard, Effect, Forget, Lost, Open, Pause, Release, Talk, Unconnected
@@ -24,6 +26,7 @@ from everwrite.client.session import SessionState
 from everwrite.client.settings import SCAN_PAGE, Addresses, Regions, Settings, all_in_use, closed_error
 from everwrite.client.wire import RESET, Wire
 from everwrite.errors import EverwriteError
+from everwrite.util.quantities import Duration
 
 __all__ = ["AsyncClient", "AsyncCounter", "AsyncMap", "AsyncPipeline", "AsyncSession", "AsyncSet"]
 
@@ -41,6 +44,7 @@ class _Connection:
     def __init__(self, address: Address, stream: anyio.abc.SocketStream) -> None:
         self.wire = Wire(address)
         self._stream = stream
+        self._socket = stream.extra(anyio.abc.SocketAttribute.raw_socket)
 
     @classmethod
     async def open(cls, effect: Open) -> _Connection:
@@ -54,10 +58,14 @@ class _Connection:
         except OSError as error:
             raise Unconnected(f"can't connect: {error.strerror or error}") from error
 
+    def fileno(self) -> int:
+        """The socket's descriptor; -1 once it is closed."""
+        return self._socket.fileno()
+
     def stale(self) -> bool:
         """Whether there is something to read although nothing was asked: the end, most often."""
         poll = select.poll()
-        poll.register(self._stream.extra(anyio.abc.SocketAttribute.raw_socket), select.POLLIN)
+        poll.register(self._socket, select.POLLIN)
         return bool(poll.poll(0))
 
     async def talk(self, effect: Talk) -> None:
@@ -112,16 +120,116 @@ class _Connection:
         """
         if reset:
             with suppress(OSError, anyio.ClosedResourceError):
-                connection = self._stream.extra(anyio.abc.SocketAttribute.raw_socket)
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         await anyio.aclose_forcefully(self._stream)
+
+
+class _Pool:
+    """The connections and routing state of one client in one process."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._requests = self._settings.requests(anyio.current_time)
+        self._idle: Idle[_Connection] = Idle(self._settings.connections_max)
+        self._free: anyio.Semaphore | None = None  # made within the event loop
+        self._closed = False
+        self._open: weakref.WeakSet[_Connection] = weakref.WeakSet()  # idle or in use
+
+    def forked(self) -> _Pool:
+        """In a child: give up the inherited connections, and with them their request ids. Returns the new pool."""
+        for connection in list(self._open):
+            disown(connection.fileno())
+        pool = _Pool(self._settings)
+        pool._requests.router.inherit(self._requests.router)
+        pool._closed = self._closed
+        return pool
+
+    async def close(self) -> None:
+        """Close the idle connections, and refuse further requests."""
+        self._closed = True
+        for connection in self._idle.drain():
+            await connection.close()
+
+    def statistics(self) -> dict[str, int]:
+        """See `Client.statistics`."""
+        return self._idle.statistics(self._requests)
+
+    async def run(
+        self,
+        wanted: Sequence[Command[Any]],
+        options: Options,
+        only: Address | None,
+        session: SessionState | None,
+    ) -> Answer:
+        """Carry out one request; see `Requests.exchange`."""
+        seconds, level = self._settings.call(options)
+        until = anyio.current_time() + seconds
+        if self._free is None:
+            self._free = anyio.Semaphore(self._settings.connections_max)
+        with anyio.move_on_after(seconds) as waiting:
+            await self._free.acquire()
+        if waiting.cancelled_caught:
+            raise all_in_use(self._idle.limit, seconds)
+        lease = _Lease(self)
+        steps = self._requests.exchange(wanted, level, until, only, session)
+        advance: Callable[[], Effect] = lambda: next(steps)  # noqa: E731  # what comes first, then every result
+        try:
+            while True:
+                if self._closed:
+                    raise closed_error()
+                try:
+                    effect = advance()
+                except StopIteration as done:
+                    answer: Answer = done.value
+                    return answer
+                try:
+                    result = await lease.perform(effect)
+                except (Unconnected, Lost, EverwriteError) as failure:
+                    advance = partial(steps.throw, failure)
+                else:
+                    advance = partial(steps.send, result)
+        finally:
+            self._free.release()
+            with anyio.CancelScope(shield=True):
+                await lease.discard()
+
+    async def connection(self, effect: Open) -> tuple[_Connection, bool]:
+        while (idle := self._idle.take(effect.address, effect.level, effect.token)) is not None:
+            if not idle.stale():
+                return idle, True
+            await self.throw_away(idle)
+        opened = False
+        try:
+            for connection in self._idle.start():
+                await connection.close()
+            made = await _Connection.open(effect)
+            self._open.add(made)
+            opened = True
+            return made, False
+        finally:
+            if not opened:
+                self._idle.end()
+
+    async def give_back(self, connection: _Connection) -> None:
+        if self._closed:
+            await self.throw_away(connection)
+        else:
+            self._idle.give(connection)
+
+    async def throw_away(self, connection: _Connection) -> None:
+        self._idle.end()
+        await connection.close(reset=True)
+
+    async def forget(self, address: Address) -> None:
+        for connection in self._idle.forget(address):
+            await connection.close()
 
 
 class _Lease:
     """The connection that one request uses at the moment, if any."""
 
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    def __init__(self, pool: _Pool) -> None:
+        self._pool = pool
         self._held: _Connection | None = None
 
     async def perform(self, effect: Effect) -> Any:
@@ -130,17 +238,17 @@ class _Lease:
             assert self._held is not None
             return await self._held.talk(effect)
         if isinstance(effect, Open):
-            self._held, reused = await self._client._connection(effect)
+            self._held, reused = await self._pool.connection(effect)
             return self._held.wire, reused
         if isinstance(effect, Release):
             held, self._held = self._held, None
             if held is not None:
-                await self._client._give_back(held)
+                await self._pool.give_back(held)
         elif isinstance(effect, Discard):
             await self.discard()
         elif isinstance(effect, Forget):
             await self.discard()
-            await self._client._forget(effect.address)
+            await self._pool.forget(effect.address)
         elif isinstance(effect, Pause):
             await anyio.sleep(effect.seconds)
         return None
@@ -149,7 +257,7 @@ class _Lease:
         """Close the connection, if there is one."""
         held, self._held = self._held, None
         if held is not None:
-            await self._client._throw_away(held)
+            await self._pool.throw_away(held)
 
 
 def _awaited(build: Callable[P, Command[T]]) -> Callable[Concatenate[_Calls, P], Awaitable[T]]:
@@ -269,8 +377,8 @@ class AsyncClient(_Calls):
         *,
         regions: Regions | None = None,
         home: str | None = None,
-        timeout: float | None = None,
-        connect_timeout: float | None = None,
+        timeout: Duration | None = None,
+        connect_timeout: Duration | None = None,
         connections_max: int | None = None,
         consistency: str | None = None,
         request_ids: bool = True,
@@ -293,10 +401,14 @@ class AsyncClient(_Calls):
             password=password,
             name=name,
         )
-        self._requests = self._settings.requests(anyio.current_time)
-        self._idle: Idle[_Connection] = Idle(self._settings.connections_max)
-        self._free: anyio.Semaphore | None = None  # made within the event loop
-        self._closed = False
+        self._pools = PerProcess(_Pool(self._settings))
+
+    def __getstate__(self) -> Settings:
+        return self._settings
+
+    def __setstate__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._pools = PerProcess(_Pool(settings))
 
     async def __aenter__(self) -> Self:
         return self
@@ -306,21 +418,12 @@ class AsyncClient(_Calls):
 
     async def close(self) -> None:
         """Close all connections; calls that are under way end with an error. Idempotent."""
-        self._closed = True
-        for connection in self._idle.drain():
-            await connection.close()
+        await self._pools.get().close()
 
     def statistics(self) -> dict[str, int]:
         """Counters and gauges by name: connections in use and idle, nodes known and those that failed lately, whether
         another region than home is asked (1 or 0), retries so far."""
-        return {
-            "connections_used": self._idle.used,
-            "connections_idle": len(self._idle),
-            "nodes_known": len(self._requests.router),
-            "nodes_suspected": len(self._requests.router.suspects()),
-            "away": int(self._requests.router.away),
-            "retries": self._requests.retries,
-        }
+        return self._pools.get().statistics()
 
     async def _exchange(
         self, wanted: Sequence[Command[Any]], options: Options, only: Address | None = None
@@ -330,10 +433,10 @@ class AsyncClient(_Calls):
     async def _exchange_in(
         self, session: SessionState | None, wanted: Sequence[Command[Any]], options: Options, only: Address | None
     ) -> tuple[list[Any], Address | None]:
-        answer = await self._run(wanted, options, only, session)
+        answer = await self._pools.get().run(wanted, options, only, session)
         return answer.results(), answer.address
 
-    def lock(self, key: bytes, *, ttl: float, wait: float | None = None) -> AsyncLock:
+    def lock(self, key: bytes, *, ttl: Duration, wait: Duration | None = None) -> AsyncLock:
         """As `Client.lock`; to be entered with `async with`."""
         return AsyncLock(self, key, ttl, wait)
 
@@ -343,74 +446,6 @@ class AsyncClient(_Calls):
         `token`: go on with a session of another client, by its `AsyncSession.token`.
         """
         return AsyncSession(self, token)
-
-    async def _run(
-        self,
-        wanted: Sequence[Command[Any]],
-        options: Options,
-        only: Address | None,
-        session: SessionState | None,
-    ) -> Answer:
-        seconds, level = self._settings.call(options)
-        until = anyio.current_time() + seconds
-        if self._free is None:
-            self._free = anyio.Semaphore(self._settings.connections_max)
-        with anyio.move_on_after(seconds) as waiting:
-            await self._free.acquire()
-        if waiting.cancelled_caught:
-            raise all_in_use(self._idle.limit, seconds)
-        lease = _Lease(self)
-        steps = self._requests.exchange(wanted, level, until, only, session)
-        advance: Callable[[], Effect] = lambda: next(steps)  # noqa: E731  # what comes first, then every result
-        try:
-            while True:
-                if self._closed:
-                    raise closed_error()
-                try:
-                    effect = advance()
-                except StopIteration as done:
-                    answer: Answer = done.value
-                    return answer
-                try:
-                    result = await lease.perform(effect)
-                except (Unconnected, Lost, EverwriteError) as failure:
-                    advance = partial(steps.throw, failure)
-                else:
-                    advance = partial(steps.send, result)
-        finally:
-            self._free.release()
-            with anyio.CancelScope(shield=True):
-                await lease.discard()
-
-    async def _connection(self, effect: Open) -> tuple[_Connection, bool]:
-        while (idle := self._idle.take(effect.address, effect.level, effect.token)) is not None:
-            if not idle.stale():
-                return idle, True
-            await self._throw_away(idle)
-        opened = False
-        try:
-            for connection in self._idle.start():
-                await connection.close()
-            made = await _Connection.open(effect)
-            opened = True
-            return made, False
-        finally:
-            if not opened:
-                self._idle.end()
-
-    async def _give_back(self, connection: _Connection) -> None:
-        if self._closed:
-            await self._throw_away(connection)
-        else:
-            self._idle.give(connection)
-
-    async def _throw_away(self, connection: _Connection) -> None:
-        self._idle.end()
-        await connection.close(reset=True)
-
-    async def _forget(self, address: Address) -> None:
-        for connection in self._idle.forget(address):
-            await connection.close()
 
 
 class AsyncSession(_Calls):

@@ -6,6 +6,7 @@ import select
 import socket
 import threading
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -15,6 +16,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 from everwrite.client import commands
 from everwrite.client.addresses import Address
 from everwrite.client.commands import Command, Options
+from everwrite.client.forks import PerProcess, disown
 from everwrite.client.locks import Lock
 from everwrite.client.pipeline import Recorder, checked
 from everwrite.client.pool import Idle
@@ -23,6 +25,7 @@ from everwrite.client.session import SessionState
 from everwrite.client.settings import SCAN_PAGE, Addresses, Regions, Settings, all_in_use, closed_error
 from everwrite.client.wire import RESET, Wire
 from everwrite.errors import EverwriteError
+from everwrite.util.quantities import Duration
 
 __all__ = ["Client", "CounterClient", "MapClient", "Pipeline", "Session", "SetClient"]
 
@@ -44,6 +47,10 @@ class _Connection:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.setblocking(False)
         self._poll = select.poll()
+
+    def fileno(self) -> int:
+        """The socket's descriptor; -1 once it is closed."""
+        return self._socket.fileno()
 
     def stale(self) -> bool:
         """Whether there is something to read although nothing was asked: the end, most often."""
@@ -86,11 +93,122 @@ class _Connection:
         self._socket.close()
 
 
+class _Pool:
+    """The connections and routing state of one client in one process."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._requests = self._settings.requests(time.monotonic)
+        self._idle: Idle[_Connection] = Idle(self._settings.connections_max)
+        # Held while a request decides, never while it waits.
+        self._lock = threading.Lock()
+        self._free = threading.Semaphore(self._settings.connections_max)
+        self.closing = threading.Event()
+        self._open: weakref.WeakSet[_Connection] = weakref.WeakSet()  # idle or in use
+
+    def forked(self) -> _Pool:
+        """In a child: give up the inherited connections, and with them their request ids. Returns the new pool."""
+        for connection in list(self._open):
+            disown(connection.fileno())
+        pool = _Pool(self._settings)
+        pool._requests.router.inherit(self._requests.router)
+        if self.closing.is_set():
+            pool.closing.set()
+        return pool
+
+    def close(self) -> None:
+        """Close the idle connections, and refuse further requests."""
+        self.closing.set()
+        with self._lock:
+            idle = self._idle.drain()
+        for connection in idle:
+            connection.close()
+
+    def statistics(self) -> dict[str, int]:
+        """See `Client.statistics`."""
+        with self._lock:
+            return self._idle.statistics(self._requests)
+
+    def run(
+        self,
+        wanted: Sequence[Command[Any]],
+        options: Options,
+        only: Address | None,
+        session: SessionState | None,
+    ) -> Answer:
+        """Carry out one request; see `Requests.exchange`."""
+        seconds, level = self._settings.call(options)
+        until = time.monotonic() + seconds
+        if not self._free.acquire(timeout=seconds):
+            raise all_in_use(self._idle.limit, seconds)
+        lease = _Lease(self)
+        steps = self._requests.exchange(wanted, level, until, only, session)
+        advance: Callable[[], Effect] = lambda: next(steps)  # noqa: E731  # what comes first, then every result
+        try:
+            while True:
+                if self.closing.is_set():
+                    raise closed_error()
+                try:
+                    with self._lock:
+                        effect = advance()
+                except StopIteration as done:
+                    answer: Answer = done.value
+                    return answer
+                try:
+                    result = lease.perform(effect)
+                except (Unconnected, Lost, EverwriteError) as failure:
+                    advance = partial(steps.throw, failure)
+                else:
+                    advance = partial(steps.send, result)
+        finally:
+            lease.discard()
+            self._free.release()
+
+    def connection(self, effect: Open) -> tuple[_Connection, bool]:
+        while True:
+            with self._lock:
+                idle = self._idle.take(effect.address, effect.level, effect.token)
+                closed = self._idle.start() if idle is None else []
+            if idle is not None and not idle.stale():
+                return idle, True
+            if idle is None:
+                break
+            self.throw_away(idle)
+        for connection in closed:
+            connection.close()
+        try:
+            made = _Connection(effect.address, effect.until - time.monotonic())
+        except BaseException:
+            with self._lock:
+                self._idle.end()
+            raise
+        self._open.add(made)
+        return made, False
+
+    def give_back(self, connection: _Connection) -> None:
+        if self.closing.is_set():
+            self.throw_away(connection)
+            return
+        with self._lock:
+            self._idle.give(connection)
+
+    def throw_away(self, connection: _Connection) -> None:
+        with self._lock:
+            self._idle.end()
+        connection.close(reset=True)
+
+    def forget(self, address: Address) -> None:
+        with self._lock:
+            gone = self._idle.forget(address)
+        for connection in gone:
+            connection.close()
+
+
 class _Lease:
     """The connection that one request uses at the moment, if any."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self, pool: _Pool) -> None:
+        self._pool = pool
         self._held: _Connection | None = None
 
     def perform(self, effect: Effect) -> Any:
@@ -99,26 +217,26 @@ class _Lease:
             assert self._held is not None
             return self._held.talk(effect)
         if isinstance(effect, Open):
-            self._held, reused = self._client._connection(effect)
+            self._held, reused = self._pool.connection(effect)
             return self._held.wire, reused
         if isinstance(effect, Release):
             held, self._held = self._held, None
             if held is not None:
-                self._client._give_back(held)
+                self._pool.give_back(held)
         elif isinstance(effect, Discard):
             self.discard()
         elif isinstance(effect, Forget):
             self.discard()
-            self._client._forget(effect.address)
+            self._pool.forget(effect.address)
         elif isinstance(effect, Pause):
-            self._client._closing.wait(effect.seconds)
+            self._pool.closing.wait(effect.seconds)
         return None
 
     def discard(self) -> None:
         """Close the connection, if there is one."""
         held, self._held = self._held, None
         if held is not None:
-            self._client._throw_away(held)
+            self._pool.throw_away(held)
 
 
 def _blocking(build: Callable[P, Command[T]]) -> Callable[Concatenate[_Calls, P], T]:
@@ -232,7 +350,8 @@ class Client(_Calls):
     `learn_nodes`: ask nodes for the addresses of the others, of all regions, and go there when those given here fail.
     Turn it off where these aren't the addresses by which the client reaches them.
 
-    Nothing is connected to before the first call. Values are bytes.
+    Nothing is connected to before the first call. Values are bytes. Durations are seconds, a timedelta, or text such
+    as "500ms". In a forked child, or after pickling, the client opens its own connections.
 
     >>> import everwrite
     >>> with everwrite.Client(address) as client:
@@ -251,8 +370,8 @@ class Client(_Calls):
         *,
         regions: Regions | None = None,
         home: str | None = None,
-        timeout: float | None = None,
-        connect_timeout: float | None = None,
+        timeout: Duration | None = None,
+        connect_timeout: Duration | None = None,
         connections_max: int | None = None,
         consistency: str | None = None,
         request_ids: bool = True,
@@ -275,12 +394,14 @@ class Client(_Calls):
             password=password,
             name=name,
         )
-        self._requests = self._settings.requests(time.monotonic)
-        self._idle: Idle[_Connection] = Idle(self._settings.connections_max)
-        # Held while a request decides, never while it waits.
-        self._lock = threading.Lock()
-        self._free = threading.Semaphore(self._settings.connections_max)
-        self._closing = threading.Event()
+        self._pools = PerProcess(_Pool(self._settings))
+
+    def __getstate__(self) -> Settings:
+        return self._settings
+
+    def __setstate__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._pools = PerProcess(_Pool(settings))
 
     def __enter__(self) -> Self:
         return self
@@ -290,24 +411,12 @@ class Client(_Calls):
 
     def close(self) -> None:
         """Close all connections; calls that are under way end with an error. Idempotent."""
-        self._closing.set()
-        with self._lock:
-            idle = self._idle.drain()
-        for connection in idle:
-            connection.close()
+        self._pools.get().close()
 
     def statistics(self) -> dict[str, int]:
         """Counters and gauges by name: connections in use and idle, nodes known and those that failed lately, whether
         another region than home is asked (1 or 0), retries so far."""
-        with self._lock:
-            return {
-                "connections_used": self._idle.used,
-                "connections_idle": len(self._idle),
-                "nodes_known": len(self._requests.router),
-                "nodes_suspected": len(self._requests.router.suspects()),
-                "away": int(self._requests.router.away),
-                "retries": self._requests.retries,
-            }
+        return self._pools.get().statistics()
 
     def _exchange(
         self, wanted: Sequence[Command[Any]], options: Options, only: Address | None = None
@@ -317,10 +426,10 @@ class Client(_Calls):
     def _exchange_in(
         self, session: SessionState | None, wanted: Sequence[Command[Any]], options: Options, only: Address | None
     ) -> tuple[list[Any], Address | None]:
-        answer = self._run(wanted, options, only, session)
+        answer = self._pools.get().run(wanted, options, only, session)
         return answer.results(), answer.address
 
-    def lock(self, key: bytes, *, ttl: float, wait: float | None = None) -> Lock:
+    def lock(self, key: bytes, *, ttl: Duration, wait: Duration | None = None) -> Lock:
         """A lock that one client holds at a time, in all regions, for at most `ttl` seconds unless it is extended.
 
         `wait`: how many seconds `with` waits for it (None: for ever), before it raises TimeoutError.
@@ -333,77 +442,6 @@ class Client(_Calls):
         `token`: go on with a session of another client, by its `Session.token`.
         """
         return Session(self, token)
-
-    def _run(
-        self,
-        wanted: Sequence[Command[Any]],
-        options: Options,
-        only: Address | None,
-        session: SessionState | None,
-    ) -> Answer:
-        seconds, level = self._settings.call(options)
-        until = time.monotonic() + seconds
-        if not self._free.acquire(timeout=seconds):
-            raise all_in_use(self._idle.limit, seconds)
-        lease = _Lease(self)
-        steps = self._requests.exchange(wanted, level, until, only, session)
-        advance: Callable[[], Effect] = lambda: next(steps)  # noqa: E731  # what comes first, then every result
-        try:
-            while True:
-                if self._closing.is_set():
-                    raise closed_error()
-                try:
-                    with self._lock:
-                        effect = advance()
-                except StopIteration as done:
-                    answer: Answer = done.value
-                    return answer
-                try:
-                    result = lease.perform(effect)
-                except (Unconnected, Lost, EverwriteError) as failure:
-                    advance = partial(steps.throw, failure)
-                else:
-                    advance = partial(steps.send, result)
-        finally:
-            lease.discard()
-            self._free.release()
-
-    def _connection(self, effect: Open) -> tuple[_Connection, bool]:
-        while True:
-            with self._lock:
-                idle = self._idle.take(effect.address, effect.level, effect.token)
-                closed = self._idle.start() if idle is None else []
-            if idle is not None and not idle.stale():
-                return idle, True
-            if idle is None:
-                break
-            self._throw_away(idle)
-        for connection in closed:
-            connection.close()
-        try:
-            return _Connection(effect.address, effect.until - time.monotonic()), False
-        except BaseException:
-            with self._lock:
-                self._idle.end()
-            raise
-
-    def _give_back(self, connection: _Connection) -> None:
-        if self._closing.is_set():
-            self._throw_away(connection)
-            return
-        with self._lock:
-            self._idle.give(connection)
-
-    def _throw_away(self, connection: _Connection) -> None:
-        with self._lock:
-            self._idle.end()
-        connection.close(reset=True)
-
-    def _forget(self, address: Address) -> None:
-        with self._lock:
-            gone = self._idle.forget(address)
-        for connection in gone:
-            connection.close()
 
 
 class Session(_Calls):

@@ -9,9 +9,12 @@ import enum
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack
 
-from everwrite.errors import ConfigError
+from everwrite.errors import ConfigError, Outcome, TooLargeError
+from everwrite.util.choices import parse_choice
+from everwrite.util.quantities import Duration, parse_duration, to_seconds
 
 __all__ = ["Arg", "Command", "Options", "Quota", "Safety", "Sibling", "Siblings", "level_of", "safety_of"]
 
@@ -20,13 +23,21 @@ Arg = bytes | str | int | float
 
 LEVELS: Final = ("ONE", "LOCAL_QUORUM", "GLOBAL_QUORUM", "ALL", "SERIAL")
 
+# A node closes the connection of a request beyond these limits (redis/resp.pxd), which looks like an unknown outcome.
+ARGUMENT_BYTES_MAX: Final = 64 << 20
+REQUEST_BYTES_MAX: Final = 96 << 20
+ARGUMENTS_MAX: Final = 1 << 20
+# Stands for the words that give a request its id; they count toward the limits.
+_ID_WORDS: Final = ("EW.ONCE", bytes(16))
+_BUFFERS: Final = (bytes, bytearray, memoryview)
+
 
 class Options(TypedDict, total=False):
     """What every call can be given beside its arguments."""
 
-    timeout: float | None  # seconds for all of it: connecting, retries and the reply
+    timeout: Duration | None  # seconds for all of it: connecting, retries and the reply
     consistency: str | None  # the level: "ONE", "LOCAL_QUORUM", "ALL", "GLOBAL_QUORUM", "SERIAL"
-    max_staleness: float | None  # of reads: seconds after which what other regions have written has to be seen
+    max_staleness: Duration | None  # of reads: seconds after which what other regions have written has to be seen
 
 
 class Safety(enum.IntEnum):
@@ -97,10 +108,10 @@ def level_of(text: str | None) -> str | None:
     """A consistency level in the server's spelling. Raises ConfigError."""
     if text is None:
         return None
-    level = text.upper().replace("-", "_")
-    if level not in LEVELS:
-        raise ConfigError(f"consistency={text!r}: expected one of {', '.join(LEVELS)}")
-    return level
+    try:
+        return parse_choice(text, LEVELS)
+    except ValueError:
+        raise ConfigError(f"consistency={text!r}: expected one of {', '.join(LEVELS)}") from None
 
 
 def _as_is(reply: Any) -> Any:
@@ -113,13 +124,32 @@ def _nothing(reply: Any) -> None:
 
 def _command(args: tuple[Arg, ...], read: Callable[[Any], T], options: Options) -> Command[T]:
     safety, limit = safety_of(args), options.pop("max_staleness", None)
-    if limit is None:
-        return Command(args, read, safety, options)
-    if safety is not Safety.READ:
-        raise ValueError(f"max_staleness={limit!r} is for reads: {word(args[0]).decode()} isn't one")
-    if not 0 < limit < math.inf:
-        raise ValueError(f"max_staleness={limit!r}: expected seconds, more than 0")
-    return Command(("EW.FRESH", math.ceil(limit * 1000), *args), read, safety, options)
+    if limit is not None:
+        if safety is not Safety.READ:
+            raise ValueError(f"max_staleness={limit!r} is for reads: {word(args[0]).decode()} isn't one")
+        args = ("EW.FRESH", _milliseconds(limit, "max_staleness"), *args)
+    _check_size((*_ID_WORDS, *args) if safety is Safety.ONCE else args)
+    return Command(args, read, safety, options)
+
+
+def _check_size(args: tuple[Arg, ...]) -> None:
+    """Raise TooLargeError for a request that no node would read."""
+    sizes = [len(arg) if isinstance(arg, _BUFFERS) else len(word(arg)) for arg in args]
+    total = sum(sizes)
+    if total <= ARGUMENT_BYTES_MAX and len(sizes) <= ARGUMENTS_MAX:
+        return
+    total += len(f"*{len(sizes)}\r\n") + sum(len(f"${size}\r\n\r\n") for size in sizes)
+    if max(sizes) > ARGUMENT_BYTES_MAX:
+        problem = f"a value has {max(sizes)} bytes, and the limit is {ARGUMENT_BYTES_MAX} (64 MiB)"
+    elif len(sizes) > ARGUMENTS_MAX:
+        problem = f"the command has {len(sizes)} arguments, and the limit is {ARGUMENTS_MAX}"
+    elif total > REQUEST_BYTES_MAX:
+        problem = f"the command has {total} bytes, and the limit is {REQUEST_BYTES_MAX} (96 MiB)"
+    else:
+        return
+    error = TooLargeError(f"{problem}: nothing was sent; split it up")
+    error.outcome = Outcome.NOT_APPLIED
+    raise error
 
 
 def _answered(value: T, options: Options) -> Command[T]:
@@ -134,10 +164,11 @@ def _bytes_only(*values: object) -> None:
             raise TypeError(f"keys and values are bytes, got {type(value).__name__}: {value!r}")
 
 
-def _milliseconds(ttl: float) -> int:
-    if not 0 < ttl < math.inf:
-        raise ValueError(f"ttl={ttl!r}: expected seconds, more than 0")
-    return math.ceil(ttl * 1000)
+def _milliseconds(duration: Duration, name: str = "ttl") -> int:
+    seconds = to_seconds(duration, name)
+    if not 0 < seconds < math.inf:
+        raise ValueError(f"{name}={duration!r}: expected seconds, more than 0")
+    return math.ceil(seconds * 1000)
 
 
 def execute(*args: Arg, **options: Unpack[Options]) -> Command[Any]:
@@ -166,7 +197,7 @@ def get(key: bytes, default: bytes | None = None, /, **options: Unpack[Options])
     return _command(("GET", key), lambda reply: default if reply is None else reply, options)
 
 
-def put(key: bytes, value: bytes, *, ttl: float | None = None, **options: Unpack[Options]) -> Command[None]:
+def put(key: bytes, value: bytes, *, ttl: Duration | None = None, **options: Unpack[Options]) -> Command[None]:
     """Write a register that expires after `ttl` seconds (None: never)."""
     _bytes_only(key, value)
     expiry: tuple[Arg, ...] = () if ttl is None else ("PX", _milliseconds(ttl))
@@ -174,7 +205,7 @@ def put(key: bytes, value: bytes, *, ttl: float | None = None, **options: Unpack
 
 
 def compare_and_set(
-    key: bytes, expected: bytes | None, new: bytes | None, *, ttl: float | None = None, **options: Unpack[Options]
+    key: bytes, expected: bytes | None, new: bytes | None, *, ttl: Duration | None = None, **options: Unpack[Options]
 ) -> Command[bool]:
     """Write a register if it holds what is expected; whether it did. None: nothing is there, or shall be.
 
@@ -244,7 +275,7 @@ def delete_many(keys: Iterable[bytes], /, **options: Unpack[Options]) -> Command
     return _command(("DEL", *names), int, options)
 
 
-def expire(key: bytes, ttl: float, /, **options: Unpack[Options]) -> Command[bool]:
+def expire(key: bytes, ttl: Duration, /, **options: Unpack[Options]) -> Command[bool]:
     """Let a key of any type expire after `ttl` seconds; whether it exists."""
     _bytes_only(key)
     return _command(("PEXPIRE", key, _milliseconds(ttl)), bool, options)
@@ -324,9 +355,14 @@ class Quota(NamedTuple):
     resets_in: float
 
 
-def quota(key: bytes, limit: int, seconds: int, /, amount: int = 1, **options: Unpack[Options]) -> Command[Quota]:
+def quota(key: bytes, limit: int, seconds: Duration, /, amount: int = 1, **options: Unpack[Options]) -> Command[Quota]:
     """Take from a limit that all regions share, and that is there again every so many seconds."""
     _bytes_only(key)
+    if isinstance(seconds, str | timedelta):
+        try:
+            seconds = parse_duration(seconds, "seconds")
+        except ValueError as error:
+            raise ValueError(f"quota: the window {seconds!r} {error}") from None
     return _command(
         ("EW.QUOTA", key, limit, seconds, amount),
         lambda reply: Quota(reply[0] == 1, reply[1], reply[2] / 1000),

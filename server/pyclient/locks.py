@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from everwrite.client import commands
 from everwrite.client.commands import Command
 from everwrite.errors import EverwriteError, LockLostError, Outcome, ReadTimeout
+from everwrite.util.quantities import Duration, to_seconds
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -29,10 +30,16 @@ Steps = Generator[Command[Any] | float, Any, bool]
 class Holder:
     """Who holds a lock, or wants to; `ttl` is in seconds."""
 
-    def __init__(self, key: bytes, ttl: float) -> None:
+    def __init__(self, key: bytes, ttl: Duration) -> None:
         self.key = key
-        self.ttl = ttl
+        self.ttl = to_seconds(ttl, "ttl")
         self.owner = b""
+        self._pid = os.getpid()
+
+    @property
+    def inherited(self) -> bool:
+        """Whether another process took the lock: a forked child must not extend or release its parent's lock."""
+        return bool(self.owner) and self._pid != os.getpid()
 
     def change(self, expected: bytes | None, new: bytes | None) -> Steps:
         """Compare and set; whether it was done, which is found out if need be."""
@@ -59,11 +66,12 @@ class Holder:
                     raise
             yield POLL_SECONDS
 
-    def take(self, wait: float | None) -> Steps:
+    def take(self, wait: Duration | None) -> Steps:
         """Take the lock, waiting for at most so many seconds (None: for ever)."""
         # A new name each time: what is still under way of an earlier one must not touch this one.
         self.owner = os.urandom(16).hex().encode()
-        until = None if wait is None else time.monotonic() + wait
+        self._pid = os.getpid()
+        until = None if wait is None else time.monotonic() + to_seconds(wait, "wait")
         while True:
             try:
                 if (yield from self.change(None, self.owner)):
@@ -77,16 +85,20 @@ class Holder:
             yield pause
 
     def keep(self) -> Steps:
-        if not (yield from self.change(self.owner, self.owner)):
+        if self.inherited or not (yield from self.change(self.owner, self.owner)):
             raise self.lost()
         return True
 
     def let_go(self) -> Steps:
-        if not (yield from self.change(self.owner, None)):
+        if self.inherited or not (yield from self.change(self.owner, None)):
             raise self.lost()
         return True
 
     def lost(self) -> LockLostError:
+        if self.inherited:
+            return LockLostError(
+                f"the lock {self.key[:64]!r} belongs to process {self._pid}; a forked child does not inherit it"
+            )
         return LockLostError(
             f"the lock {self.key[:64]!r} isn't held any more: its {self.ttl:g} s were over, and others may have had it "
             "since; take it for longer, or extend() it in time"
@@ -100,12 +112,12 @@ class Lock:
     half a second. Who stands still for so long doesn't notice: what it does then must bear that another does it.
     """
 
-    def __init__(self, client: Client, key: bytes, ttl: float, wait: float | None = None) -> None:
+    def __init__(self, client: Client, key: bytes, ttl: Duration, wait: Duration | None = None) -> None:
         self._client = client
-        self._wait = wait
+        self._wait = None if wait is None else to_seconds(wait, "wait")
         self._holder = Holder(key, ttl)
 
-    def acquire(self, wait: float | None = None) -> bool:
+    def acquire(self, wait: Duration | None = None) -> bool:
         """Take it, waiting for at most `wait` seconds (None: for ever); whether that was done."""
         return self._do(self._holder.take(wait))
 
@@ -123,7 +135,8 @@ class Lock:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self.release()
+        if not self._holder.inherited:
+            self.release()
 
     def _do(self, steps: Steps) -> bool:
         result: Any = None

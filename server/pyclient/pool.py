@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Generic, Protocol, TypeVar
 
 from everwrite.client.addresses import Address
+from everwrite.client.request import Requests
 from everwrite.client.wire import Wire
 
 __all__ = ["Idle"]
@@ -69,6 +70,17 @@ class Idle(Generic[C]):
         """Take out all; the caller closes them."""
         gone, self._idle = self._idle, []
         return gone
+
+    def statistics(self, requests: Requests) -> dict[str, int]:
+        """The counters of `Client.statistics`."""
+        return {
+            "connections_used": self.used,
+            "connections_idle": len(self._idle),
+            "nodes_known": len(requests.router),
+            "nodes_suspected": len(requests.router.suspects()),
+            "away": int(requests.router.away),
+            "retries": requests.retries,
+        }
 
     def _trim(self) -> list[C]:
         excess = max(0, len(self._idle) + self.used - self.limit)

@@ -80,6 +80,7 @@ class Router:
     ) -> None:
         self.home = home
         self._rng = rng
+        self._last_news: tuple[Address, News] | None = None
         self._nodes: dict[Address, _Node] = {}
         self._gone: dict[Address, _Node] = {}  # not told any more, but requests may still want to know about them
         self._regions: dict[str, _Region] = {}
@@ -196,6 +197,7 @@ class Router:
         for region in self._regions.values():
             region.state = ""
         if news is not None:
+            self._last_news = address, news
             asked = self._nodes.get(address)
             if asked is not None:
                 self._names[news.region] = asked.region
@@ -206,6 +208,11 @@ class Router:
         self._leave_home(now)
         self._plan_return(now)
         self._arrange()
+
+    def inherit(self, other: Router) -> None:
+        """Start with the nodes that `other` last learned. Safe even if `other` was interrupted in an update."""
+        if other._last_news is not None:
+            self.learn(*other._last_news, -math.inf)
 
     def _leave_home(self, now: float) -> None:
         """Go elsewhere if home's own nodes call it unhealthy: an operator has declared it failed, or it can't serve."""

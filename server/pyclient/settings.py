@@ -6,14 +6,16 @@ import math
 import os
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 
-from everwrite.client.addresses import Address, parse_target
+from everwrite.client.addresses import Address, Target, parse_target
 from everwrite.client.commands import Options, level_of
 from everwrite.client.request import Requests
 from everwrite.client.router import Router
 from everwrite.client.wire import Identity
 from everwrite.errors import ClosedError, ConfigError, DeadlineError, Outcome
+from everwrite.util.quantities import Duration, to_seconds
 
 __all__ = ["SCAN_PAGE", "Settings", "all_in_use", "closed_error"]
 
@@ -30,8 +32,11 @@ SCAN_PAGE = 512  # keys
 class Settings:
     """A client's settings, whole and checked."""
 
-    router: Router
-    identity: Identity
+    target: Target
+    learn_nodes: bool
+    name: str | None
+    username: str | None
+    password: str | None = field(repr=False)
     timeout: float
     connect_timeout: float
     connections_max: int
@@ -45,8 +50,8 @@ class Settings:
         *,
         regions: Regions | None,
         home: str | None,
-        timeout: float | None,
-        connect_timeout: float | None,
+        timeout: Duration | None,
+        connect_timeout: Duration | None,
         connections_max: int | None,
         consistency: str | None,
         request_ids: bool = True,
@@ -59,12 +64,11 @@ class Settings:
         target = parse_target(addresses, regions, home)
         told = dict(target.options or {})
         made = cls(
-            router=Router(target.regions, target.home, random.Random(), learns=learn_nodes),
-            identity=Identity(
-                name or told.pop("name", f"everwrite-{os.getpid()}"),
-                target.username if username is None else username,
-                target.password if password is None else password,
-            ),
+            target=target,
+            learn_nodes=learn_nodes,
+            name=name or told.pop("name", None),
+            username=target.username if username is None else username,
+            password=target.password if password is None else password,
             timeout=_seconds("timeout", timeout, told.pop("timeout", None), TIMEOUT_SECONDS),
             connect_timeout=_seconds(
                 "connect_timeout", connect_timeout, told.pop("connect_timeout", None), CONNECT_SECONDS
@@ -83,10 +87,11 @@ class Settings:
         return made
 
     def requests(self, now: Callable[[], float]) -> Requests:
-        """What the requests of one client share."""
-        return Requests(
-            self.router, self.identity, now, connect_seconds=self.connect_timeout, request_ids=self.request_ids
-        )
+        """New routing state for the requests of one client in this process."""
+        router = Router(self.target.regions, self.target.home, random.Random(), learns=self.learn_nodes)
+        name = f"everwrite-{os.getpid()}" if self.name is None else self.name
+        identity = Identity(name, self.username, self.password)
+        return Requests(router, identity, now, connect_seconds=self.connect_timeout, request_ids=self.request_ids)
 
     def call(self, options: Options) -> tuple[float, str | None]:
         """Timeout in seconds and level of one call. Raises ConfigError."""
@@ -111,14 +116,16 @@ def closed_error() -> ClosedError:
     return ClosedError("the client is closed: make another")
 
 
-def _seconds(what: str, given: float | None, told: str | None, default: float) -> float:
-    value: float | str = default if given is None and told is None else (told or "") if given is None else given
-    try:
-        seconds = float(value)
-    except (TypeError, ValueError):
-        seconds = math.nan
+def _seconds(what: str, given: Duration | None, told: str | None, default: float) -> float:
+    value: Duration = default if given is None and told is None else (told or "") if given is None else given
+    seconds = math.nan
+    with suppress(TypeError, ValueError):
+        try:
+            seconds = float(value)  # type: ignore[arg-type]  # in a URL, a bare number is seconds
+        except (TypeError, ValueError):
+            seconds = to_seconds(value, what)
     if not 0 < seconds < math.inf:
-        raise ConfigError(f"{what}={value!r}: expected seconds, more than 0")
+        raise ConfigError(f"{what}={value!r}: expected seconds, more than 0, or a duration such as 500ms")
     return seconds
 
 
