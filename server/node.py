@@ -37,7 +37,9 @@ from everwrite.server.failover.drains import Drains
 from everwrite.server.failover.endpoints import own_listeners
 from everwrite.server.failover.health_agent import HealthAgent
 from everwrite.server.failover.health_signals import LocalEvidence
+from everwrite.server.failover.initial_sync import InitialSync
 from everwrite.server.failover.manual_failover import Failing
+from everwrite.server.failover.readiness import Readiness, ReplicaCheck
 from everwrite.server.peers.peer import PeerAddress, called
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import origin_names
@@ -45,6 +47,7 @@ from everwrite.server.peers.request_kinds import CONFIG, HEALTH, HOLD, POSITIONS
 from everwrite.server.peers.ring_setup import ring_setup
 from everwrite.server.peers.rollback_guard import check_folder
 from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.placement.file import RingFile
 from everwrite.server.placement.region_paths import Topology
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.global_quorum import GlobalQuorum
@@ -289,6 +292,13 @@ class Node:
             alerts=Alerts(config.alert_command, config.alert_webhook),
         )
         self.remote.servers[HEALTH] = self.health.serve
+        sync = InitialSync(store, membership, self.health.health, RingFile(config.data, "bootstrap"), joins=config.join)
+        self.health.bootstrapping = sync.is_copying
+        self.readiness = Readiness(
+            ReplicaCheck(self.coordination, lambda: membership.ring, Level.parse(config.consistency)),
+            lambda: sync.reasons(trio.current_time()),
+            self.health.disk_failures,
+        )
         self.failing = Failing(
             store,
             config.data,
@@ -349,7 +359,7 @@ class Node:
         if failure is not None:
             return [f"the store has failed: {failure}"]
         reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is about to stop"]}
-        return reasons.get(self.state, [])
+        return reasons.get(self.state) or self.readiness.reasons()
 
     @property
     def forwarded(self) -> Mapping[str, int]:

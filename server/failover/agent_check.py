@@ -47,11 +47,6 @@ class _Store(Protocol):
     def read_only_because(self) -> object: ...
 
 
-class _Coordination(Protocol):
-    @property
-    def recovering(self) -> bool: ...
-
-
 class _Standings(Protocol):
     def states(self) -> Mapping[str, State]: ...
 
@@ -83,8 +78,6 @@ class CheckedNode(Protocol):
     def state(self) -> str: ...
     @property
     def store(self) -> _Store: ...
-    @property
-    def coordination(self) -> _Coordination: ...
     @property
     def health(self) -> _Health: ...
     @property
@@ -119,11 +112,9 @@ class AgentCheck:
         """Why the node can't serve clients as others can."""
         node = self._node
         if node.state != "draining" and (reasons := node.ready_reasons()):
-            return reasons[0]
+            return "; ".join(reasons)
         if (full := node.store.read_only_because) is not None:
             return str(full)
-        if node.coordination.recovering:
-            return "it is catching up with its region"
         finding, reasons = node.health.found[0], list(node.health.found[1])
         return "; ".join(reasons) or "it is down" if finding is Finding.DOWN else ""
 

@@ -111,7 +111,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     links with these; `lacks`: the regions of which it is yet to get what others had when it met them; `returning`: the
     regions that were down and say so of themselves, or that they are behind; `recovering`: the other regions that count
     as that for it; `comparing`: it is yet to compare what it holds with the others, as its own region does for them.
-    Nodes of earlier versions don't say the last eight."""
+    `bootstrapping`: its store is new and still copying other regions' data. Earlier versions omit trailing fields."""
 
     region: str
     node: str
@@ -129,10 +129,13 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     returning: tuple[str, ...] = ()
     recovering: tuple[str, ...] = ()
     comparing: bool = False
+    bootstrapping: bool = False
 
     @property
     def awaits(self) -> str:
         """What it has to get before it is back after a failure, in words; empty: nothing."""
+        if self.bootstrapping:
+            return "it is bootstrapping"
         if self.lacks:
             return f"it is yet to get what was written in {' and '.join(self.lacks)}"
         if self.lag_seconds > BEHIND_SECONDS:
@@ -203,6 +206,7 @@ class Health:
         self._failed: Mapping[str, str] = {}
         self._held_until: float | None = None  # see `_is_held_back`
         self._away_too: set[str] = set()
+        self._bootstrapping: set[str] = set()
 
     def heard(self, now: float, report: Report) -> None:
         """A node has told how it is; this one, too."""
@@ -301,7 +305,19 @@ class Health:
             self._held_until = None
         if was_held != (self._held_until is not None):
             self._standings[self._own[0]].since = now
+        bootstrapping = {region for region in wanted if self._all_bootstrap(now, region)}
+        for region in (bootstrapping ^ self._bootstrapping) & wanted:
+            self._standings[region].since = now
+        self._bootstrapping = bootstrapping
         return changes
+
+    def _all_bootstrap(self, now: float, region: str) -> bool:
+        flags = [report.bootstrapping for report in self.fresh(now, region) if report.stores]
+        return bool(flags) and all(flags)
+
+    def is_bootstrapping(self, region: str) -> bool:
+        """Whether all data nodes of a region were bootstrapping at the last `look`; it then counts as recovering."""
+        return region in self._bootstrapping
 
     def regions(self) -> list[str]:
         """Those that are known by name."""
@@ -312,6 +328,9 @@ class Health:
         states = {region: standing.state for region, standing in self._standings.items() if standing.known}
         if self._held_until is not None and states.get(self._own[0]) is not State.UNHEALTHY:
             states[self._own[0]] = State.RECOVERING
+        for region in self._bootstrapping:
+            if states.get(region) is not State.UNHEALTHY:
+                states[region] = State.RECOVERING
         return states
 
     def since(self, region: str) -> float:

@@ -205,6 +205,7 @@ class HealthAgent:
         # What is told whether the region is unwell.
         self.unwell: Callable[[bool], object] = lambda _unwell: None
         self.ended: Callable[[str], object] = lambda _region: None
+        self.bootstrapping: Callable[[float], bool] = lambda _now: False
         self.health = Health(region, node, trio.current_time())
         self.addresses = AddressBook(region, node)
         self.share = 1.0  # what part of its clients its operator lets the node have, until it is started again
@@ -281,7 +282,7 @@ class HealthAgent:
             max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
             self._evidence.away(), self._elsewhere(now) if elsewhere else {}, self._lacks,
-            self.health.returning(now), self.health.recovering(), self._comparing,
+            self.health.returning(now), self.health.recovering(), self._comparing, self.bootstrapping(now),
         )  # fmt: skip
 
     def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
@@ -334,6 +335,11 @@ class HealthAgent:
             answer = msgspec.msgpack.encode(self._report(now, elsewhere=not stores))
             self._answers[stores] = now, answer
         return answer
+
+    def disk_failures(self) -> list[str]:
+        """Why the disk keeps the node from serving; empty when it does not."""
+        finding, reason = self._disk.finding()
+        return [reason] if finding is Finding.DOWN else []
 
     def round_trip(self, region: str) -> float | None:
         """Seconds to a region and back, 0 to this node's own; None: it has never answered."""

@@ -80,6 +80,7 @@ class LabNode:
         self.child: Child | None = None
         self.report: dict[str, Any] = {}  # of /v1/status, empty when the node doesn't answer
         self.became_ready = trio.Event()
+        self.answered = trio.Event()
 
     @property
     def log(self) -> Path:
@@ -111,13 +112,15 @@ class LabNode:
         if self.child is not child or self.state in _STATE_AFTER_END:
             return  # it ended meanwhile, or another process took its place
         self.report = report[1] if report and report[0] == 200 and isinstance(report[1], dict) else {}
+        if self.report.get("node") == self.place.node:
+            self.answered.set()
         if ready and ready[0] == 200 and self.report.get("node") == self.place.node:
             self.state, self.reasons = "ready", []
             self.became_ready.set()
             return
         reasons = ready[1].get("reasons") if ready and isinstance(ready[1], dict) else None
         self.reasons = [str(reason) for reason in reasons] if isinstance(reasons, list) else ["no answer over HTTP"]
-        if self.state == "ready":
+        if self.state == "ready" or self.report.get("state") == "ready":
             self.state = "not ready"
 
 
@@ -282,7 +285,7 @@ class Lab:
         command = (*self._command, "--config", str(file), "--parent-pid", str(os.getpid()))
         node.child = Child(command, node.log, environment)
         node.state, node.reasons, node.exit_status, node.report = "starting", [], None, {}
-        node.became_ready = trio.Event()
+        node.became_ready, node.answered = trio.Event(), trio.Event()
         nursery.start_soon(self._watch, node, node.child)
 
     def _is_new(self, node: LabNode) -> bool:
@@ -314,6 +317,9 @@ class Lab:
     async def _wait_ready(self, node: LabNode) -> None:
         """Raises `LabError` when the process that runs now ends first, or isn't ready in time."""
         child = node.child
+        # While other nodes of its region are down it may lack a quorum, and waiting would not help.
+        whole = all(each.child for each in self._nodes.values() if each.place.region == node.place.region)
+        awaited = node.became_ready if whole else node.answered
         if child is None:
             raise LabError(f"{node.place.node} ended while it started; its log: {node.log}")
         with trio.move_on_after(READY_SECONDS_MAX):
@@ -323,9 +329,9 @@ class Lab:
                     await event.wait()
                     nursery.cancel_scope.cancel()
 
-                nursery.start_soon(either, node.became_ready)
+                nursery.start_soon(either, awaited)
                 nursery.start_soon(either, child.ended)
-        if node.became_ready.is_set() and node.child is child:
+        if awaited.is_set() and node.child is child:
             return
         name = node.place.node
         if child.ended.is_set():
@@ -348,9 +354,9 @@ class Lab:
         )
 
     def _answering(self, region: str) -> int | None:
-        """The HTTP port of a node of a region that is ready."""
+        """The HTTP port of a node of a region that answers, ready or not."""
         nodes = (node for node in self._nodes.values() if node.place.region == region)
-        return next((node.place.http_port for node in nodes if node.state == "ready"), None)
+        return next((node.place.http_port for node in nodes if node.state in ("ready", "not ready")), None)
 
     def _link_status(self, source: Place, target: Place) -> LinkStatus:
         peers = self._nodes[source.node].report.get("peers")
@@ -461,7 +467,8 @@ class Lab:
         if not down:
             return Answer(f"{_list(places)} was running already", changed=False)
         self._view.event(f"{', '.join(node.place.node for node in down)} started")
-        return Answer(f"{', '.join(node.place.node for node in down)} is ready")
+        state = "ready" if all(node.became_ready.is_set() for node in down) else "running"
+        return Answer(f"{', '.join(node.place.node for node in down)} is {state}")
 
 
 def _settled(status: LabStatus) -> bool:

@@ -242,7 +242,6 @@ class _Routes:
 
     async def readyz(self, _request: Request) -> Response:
         reasons = self.node.ready_reasons()
-        # Ready all the same: a new region's nodes may be started one after the other, each when the last is ready.
         shown = {"ready": not reasons, "reasons": reasons, "recovering": self.node.coordination.recovering}
         return json_response(shown, 503 if reasons else 200)
 

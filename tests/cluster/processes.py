@@ -138,18 +138,18 @@ class Background:
         except psutil.NoSuchProcess:
             return []
 
-    def wait_ready(self, ports: list[int]) -> None:
-        """Wait until /readyz answers 200 on all the HTTP ports."""
+    def wait_ready(self, ports: list[int], path: str = "/readyz") -> None:
+        """Wait until `path` answers 200 on all the HTTP ports."""
 
         def all_ready() -> bool:
             if self.process.poll() is not None:
                 raise AssertionError(f"ended with status {self.process.returncode}\n{self.output()}")
-            return all(http_get(port, "/readyz")[0] == 200 for port in ports)
+            return all(http_get(port, path)[0] == 200 for port in ports)
 
         try:
             eventually(all_ready, seconds=READY_SECONDS, what="all nodes are ready")
         except AssertionError as error:
-            answers = [http_get(port, "/readyz") for port in ports]
+            answers = [http_get(port, path) for port in ports]
             raise AssertionError(f"{error}\n{answers}\n{self.output()}") from None
 
     def stop(self, number: int) -> int:
@@ -197,8 +197,11 @@ class Node:
         return psutil.Process(self.background.process.pid)
 
     def start(self) -> Self:
+        """Start it and wait until it listens. Without a quorum of its region it is not ready then."""
         self.launch()
-        return self.wait_ready()
+        self.background.wait_ready([self.http_port], "/v1/status")
+        eventually(lambda: json.loads(http_get(self.http_port, "/v1/status")[1])["state"] != "starting")
+        return self
 
     def launch(self) -> None:
         """Start it, and don't wait."""

@@ -35,7 +35,6 @@ class Checked(SimpleNamespace):
             config=SimpleNamespace(region="eu", node="eu-0"),
             state="ready",
             store=SimpleNamespace(read_only_because=None),
-            coordination=SimpleNamespace(recovering=False),
             drains=dict[str, str](),
             states={"eu": State.HEALTHY, "us": State.UNHEALTHY},
             reasons=list[str](),
@@ -81,7 +80,7 @@ def change(**changes: Any) -> Callable[[Checked], None]:
         (change(ring__ring=None), b"up drain #it isn't to be in the ring of its region\n"),
         (change(state="failed", reasons=["the store has failed: x"]), b"down #the store has failed: x\n"),
         (change(store__read_only_because=OSError("disk\r\nfull")), b"down #disk full\n"),
-        (change(coordination__recovering=True), b"down #it is catching up with its region\n"),
+        (change(reasons=["catching up", "no quorum"]), b"down #catching up; no quorum\n"),
         (change(health__found=(Finding.DOWN, ("a", "b\u00e9"))), b"down #a; b?\n"),
         (change(states={"eu": State.RECOVERING}), b"up ready 10%\n"),
     ],
@@ -98,9 +97,9 @@ def test_who_was_out_of_service_gets_clients_little_by_little() -> None:
     node = Checked()
     asked = AgentCheck(node, now=0.0)
     assert [asked.answer(now) for now in (0.0, 30.0, 60.0)] == [b"up ready %d%%\n" % part for part in (10, 50, 100)]
-    node.coordination.recovering = True
+    node.reasons = ["catching up"]
     assert asked.answer(70.0).startswith(b"down")
-    node.coordination.recovering = False
+    node.reasons = []
     assert [asked.answer(now) for now in (71.0, 100.0)] == [b"up ready 10%\n", b"up ready 50%\n"]
 
 
@@ -184,7 +183,7 @@ def test_reports_of_other_versions_are_read() -> None:
     read = msgspec.msgpack.decode(msgspec.msgpack.encode(earlier), type=Report)
     assert read.listeners is None
     later = msgspec.msgpack.encode(
-        [*earlier, ["h:1", "h:2", "", "h:3", "of a later version"], {}, [], {}, [], [], [], False, "too"]
+        [*earlier, ["h:1", "h:2", "", "h:3", "of a later version"], {}, [], {}, [], [], [], False, False, 1]
     )
     assert msgspec.msgpack.decode(later, type=Report).listeners == Listeners("h:1", "h:2", clients="h:3")
 

@@ -273,7 +273,6 @@ def test_health() -> None:
     assert call(node, "GET", "/livez") == (200, {"live": True})
     assert call(node, "GET", "/readyz") == (200, {"ready": True, "reasons": [], "recovering": False})
     node.coordination.recovering = True
-    assert call(node, "GET", "/readyz") == (200, {"ready": True, "reasons": [], "recovering": True})
     node.reasons = ["the log can't be written"]
     shown = {"ready": False, "reasons": ["the log can't be written"], "recovering": True}
     assert call(node, "GET", "/readyz") == (503, shown)
