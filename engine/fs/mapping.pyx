@@ -33,8 +33,8 @@ cdef extern from *:
             case 0xef53:        /* ext2, ext3, ext4 */
             case 0x58465342:    /* XFS */
             case 0x01021994:    /* tmpfs */
-            case 0x794c7630:    /* overlayfs */
                 return 1;
+            case 0x794c7630:    /* overlayfs: it hides its upper file system, which may be one of the next three */
             case 0x9123683e:    /* btrfs */
             case 0x2fc12fc1:    /* ZFS */
             case 0xf2f52010:    /* F2FS */
