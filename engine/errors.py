@@ -85,7 +85,8 @@ class StorageError(EverwriteError, OSError):
 class ReadOnlyError(StorageError):
     """Writes are refused, nothing of this one was applied, and reads go on: the disk is full, or this is a snapshot.
 
-    With a full disk, writes work again by themselves once there is space.
+    With a full disk, writes work again by themselves once there is space. The same holds while the process is out of
+    file descriptors; `errno` is EMFILE or ENFILE then.
     """
 
 

@@ -4,7 +4,7 @@ Everything that the engine stores goes through a `Files`. The twin in memory, wh
 crash and fail on demand, is `everwrite.fs.memory_files`.
 """
 
-from libc.errno cimport EDQUOT, EINTR, EIO, ENOSPC, ENOSYS, EOPNOTSUPP, errno
+from libc.errno cimport EDQUOT, EINTR, EIO, EMFILE, ENFILE, ENOSPC, ENOSYS, EOPNOTSUPP, errno
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 
@@ -15,8 +15,9 @@ import errno as error_numbers
 import fcntl
 import os
 
-from everwrite.errors import LockedError, StorageError
+from everwrite.errors import LockedError, ReadOnlyError, StorageError
 from everwrite.fs.lock_owner import describe_holder, holder_record
+from everwrite.util.resources import out_of_descriptors
 
 from everwrite.fs.inheritance cimport track_descriptor, untrack_descriptor
 from everwrite.fs.mapping cimport (
@@ -98,6 +99,7 @@ cdef extern from *:
     ssize_t pwrite(int handle, const void* data, size_t size, int64_t offset) noexcept nogil
     int ftruncate(int handle, int64_t size) noexcept nogil
     int fsync(int handle) noexcept nogil
+    void sync_everything "sync"() noexcept nogil
     int posix_rename "rename"(const char* source, const char* target) noexcept nogil
     int posix_unlink "unlink"(const char* path) noexcept nogil
 
@@ -207,7 +209,10 @@ cdef class Files:
             return file.read(0, file.size())
 
     def replace_file(self, path, const uint8_t[::1] data):
-        """Make `path` hold `data`, atomically and durably: after a crash it has the old content or the new."""
+        """Make `path` hold `data`, atomically and durably: after a crash it has the old content or the new.
+
+        Raises `ReadOnlyError`, with nothing changed, when no file descriptor is free.
+        """
         name = os.fsencode(path)
         temporary = name + b".tmp"
         try:
@@ -215,9 +220,11 @@ cdef class Files:
                 file.write(0, data)
                 file.sync()
             self.rename_file(temporary, name)
-        except BaseException:
+        except BaseException as error:
             with contextlib.suppress(OSError):  # the first failure is the one to report
                 self.remove(temporary)
+            if out_of_descriptors(error):
+                raise ReadOnlyError(error.errno, error.strerror, error.filename) from None
             raise
         self.sync_folder(os.path.dirname(name) or b".")
 
@@ -342,6 +349,7 @@ cdef bint out_of_space() noexcept nogil:
 cdef enum:
     ZEROS_BYTES = 1 << 16  # written at a time where the file system can't reserve space
     OPEN_FOLDER = -1      # an open mode for `sync_dir` alone
+    ALL_FILES = -1        # a handle for `_sys_fsync` alone
 
 
 cdef class PosixFiles(Files):
@@ -370,6 +378,9 @@ cdef class PosixFiles(Files):
         return ew_fdatasync(handle)
 
     cdef int _sys_fsync(self, int handle) noexcept nogil:
+        if handle == ALL_FILES:
+            sync_everything()
+            return 0
         return fsync(handle)
 
     cdef int _sys_ftruncate(self, int handle, int64_t size) noexcept nogil:
@@ -514,6 +525,9 @@ cdef class PosixFiles(Files):
         cdef int status = Status.OK
         cdef int handle = self.open(path, OPEN_FOLDER)
         if handle < 0:
+            # Commits depend on this call, so it must not need a descriptor. On Linux sync(2) waits for the device.
+            if last_fault().error_number in (EMFILE, ENFILE) and self._sys_fsync(ALL_FILES) == 0:
+                return Status.OK
             return fault_io(path, "opening a folder to sync it")
         while status == Status.OK and self._sys_fsync(handle) < 0:
             if errno != EINTR:

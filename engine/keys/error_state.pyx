@@ -6,6 +6,7 @@ import time
 from everwrite.util.status cimport Status, check as check_status
 
 from everwrite.errors import ClosedError, ReadOnlyError, StorageError
+from everwrite.util.resources import out_of_descriptors
 
 # Before what failed for want of space is tried again.
 RETRY_SECONDS = 1.0
@@ -43,11 +44,11 @@ cdef class ErrorState:
             self.stop_writing(error)
 
     def attempt(self, int work, job):
-        """Do what writes depend on sooner or later. Without space they are refused until it succeeds."""
+        """Do what writes depend on sooner or later. Without space or descriptors they are refused until it works."""
         try:
             job()
         except StorageError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT) and not out_of_descriptors(error):
                 raise
             self.lacking |= work
             self.shortage = error
@@ -72,12 +73,7 @@ cdef class ErrorState:
         if self.closed and self.failure is None:
             raise ClosedError(f"{self.path}: the store is closed")
         if status == Status.ERR_READ_ONLY:
-            raise ReadOnlyError(
-                errno.ENOSPC,
-                f"the disk is full ({self._why_read_only(status)}): nothing was changed, and reads go on; "
-                "writes work again by themselves once there is space",
-                self.path,
-            )
+            raise self._read_only_error(status)
         if self.failed or status == Status.ERR_FAILED:
             if self.failure is None:
                 try:
@@ -102,10 +98,23 @@ cdef class ErrorState:
             )
         return check_status(status)
 
-    def _why_read_only(self, int status):
-        if self.lacking:
-            return self.shortage
-        try:
-            check_status(status)
-        except ReadOnlyError as error:
-            return error.filename
+    def _read_only_error(self, int status):
+        cause = detail = self.shortage
+        if not self.lacking:
+            try:
+                check_status(status)
+            except ReadOnlyError as error:
+                cause, detail = error, error.filename
+        if out_of_descriptors(cause):
+            return ReadOnlyError(
+                cause.errno,
+                f"too many open files ({detail}): nothing was changed, and reads go on; writes work again by "
+                "themselves once a file descriptor is free (see `ulimit -n`)",
+                self.path,
+            )
+        return ReadOnlyError(
+            errno.ENOSPC,
+            f"the disk is full ({detail}): nothing was changed, and reads go on; "
+            "writes work again by themselves once there is space",
+            self.path,
+        )

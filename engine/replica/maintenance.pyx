@@ -80,7 +80,7 @@ cdef class Maintenance:
 
     def _make_room(self):
         if self.identity_file.reached():
-            self.identity_file.extend_bound()
+            self.keys.errors.attempt(NO_SPACE_FOR_IDENTITY, self.identity_file.extend_bound)
         if not self.keys.lsm.wants_freeze() or self.keys.errors.refused:
             return
         while (

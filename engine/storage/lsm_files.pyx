@@ -26,6 +26,7 @@ from everwrite.util.status cimport check
 from everwrite.errors import ClosedError, CorruptionError
 from everwrite.storage import manifest as manifests
 from everwrite.storage.compaction import pick_all, pick_run
+from everwrite.util.resources import out_of_descriptors
 
 _TABLE_NAME = re.compile(r"\d{16}\.table", re.ASCII)
 _SCRATCH_NAME = re.compile(r"(\d{16}\.table|manifest)\.tmp", re.ASCII)
@@ -202,21 +203,26 @@ cdef class LsmFiles:
         """Make `tables` the ones of the manifest, then of the version. Call under `manifest_lock`.
 
         When the manifest can't be written, it may or may not have been: the new table's file
-        stays, unused, until the map is opened again.
+        stays, unused, until the map is opened again. Without a file descriptor it certainly wasn't,
+        and the file is removed, or each retry would leave another.
         """
         cdef int status
-        change.table = self._open_table(info) if info is not None else NULL
+        change.table = NULL
         self.files.sync_folder(self.folder)
         manifest = manifests.Manifest(tables, self.next_number, checkpoint)
         try:
+            if info is not None:
+                change.table = self._open_table(info)
             manifests.save(self.files, self._path(_MANIFEST_NAME), manifest)
             with nogil:
                 status = self.versions.exchange(change)
                 self._drop_kept()
             check(status)
-        except BaseException:
+        except BaseException as error:
             if change.table != NULL:
                 table_close(self.files, change.table)
+            if info is not None and out_of_descriptors(error):
+                self.files.remove(self._table_path(info.number))
             raise
         self.manifest = manifest
         self.checkpoint = checkpoint

@@ -1,6 +1,6 @@
 """Appending to the write-ahead log, and making it durable."""
 
-from libc.errno cimport EIO, ENAMETOOLONG
+from libc.errno cimport EIO, EMFILE, ENAMETOOLONG, ENFILE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
@@ -58,7 +58,8 @@ cdef class WalAppender:
 
     Thread safety: `extend` is for one thread at a time; the other methods may run beside it, on any thread.
     After a failed sync, or a write that failed for another reason than space, every method raises
-    `StorageError`: close it and open the log again. Without space `extend` raises `ReadOnlyError`.
+    `StorageError`: close it and open the log again. Without space, or without a file descriptor for the next segment,
+    `extend` raises `ReadOnlyError`.
     """
 
     def __cinit__(self):
@@ -110,7 +111,7 @@ cdef class WalAppender:
         """What a call that failed before anything depended on it means for the writer."""
         if status != Status.ERR_IO:
             return status
-        if out_of_space():
+        if out_of_space() or last_fault().error_number in (EMFILE, ENFILE):
             return Status.ERR_READ_ONLY
         return self._fail(status) if last_fault().error_number == EIO else status
 

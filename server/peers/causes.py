@@ -15,6 +15,7 @@ from everwrite.errors import (
     ReadOnlyError,
     TooLargeError,
 )
+from everwrite.util.resources import out_of_descriptors
 
 __all__ = ["cause_of"]
 
@@ -34,4 +35,6 @@ def cause_of(error: EverwriteError) -> str | None:
     """The cause of a `Goodbye`; None when the error isn't one of a connection alone: the store has failed."""
     if isinstance(error, PeerError):
         return error.cause
+    if out_of_descriptors(error):
+        return "descriptors"
     return next((cause for kind, cause in _CAUSES if isinstance(error, kind)), None)

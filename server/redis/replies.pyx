@@ -50,8 +50,8 @@ cdef void reply_status(Reply* reply, int status) noexcept nogil:
                     b"mend the disk and restart the node")
     elif status == Status.ERR_READ_ONLY:
         # Not READONLY: on that, clients go looking for another master. On a full disk Redis says MISCONF as well.
-        reply_error(reply, b"MISCONF Errors writing to the log: the disk is full: nothing was changed, and reads "
-                    b"go on; writes work again by themselves once there is space")
+        reply_error(reply, b"MISCONF Errors writing to the log: the disk is full (or no file descriptor is free): "
+                    b"nothing was changed, and reads go on; writes work again by themselves once there is room")
     elif status == Status.ERR_CLOSED:
         reply_error(reply, b"ERR the store is closed")
     elif status == Status.ERR_CORRUPT or status == Status.ERR_IO:

@@ -1,6 +1,6 @@
-"""The disk is full from the k-th call that needs space on, and has space again later.
+"""Disk space, or file descriptors, run out at the k-th call that needs them, and return later.
 
-`python -m tests.faults.full_disk --seed 1` runs one seed for every k.
+`python -m tests.faults.full_disk --seed 1` runs one seed for every k; `--error EMFILE` takes descriptors away.
 """
 
 from __future__ import annotations
@@ -19,7 +19,12 @@ from tests.faults.matrix import Broken, make_fault_steps
 from tests.faults.script import Run, Step, fault_arguments, make_options, shown_by
 from tests.reference.dictionary import Operation, State, apply_to
 
-NEEDS_SPACE = {"create", "write", "allocate"}
+# The calls that each shortage makes fail. `sync_dir` works without a descriptor, which system_calls.py shows.
+NEEDS = {
+    errno.ENOSPC: {"create", "write", "allocate"},
+    errno.EMFILE: {"create", "open", "list"},
+    errno.ENFILE: {"create", "open", "list"},
+}
 STEPS_WHILE_FULL = 12
 # How often a store may look before it finds that there is space again.
 LOOKS_MAX = 3
@@ -28,9 +33,10 @@ WHEN_SPACE_RETURNS = Operation("put", b"0/s0", (b"there is space again",))
 
 @dataclass
 class Space:
-    """Answers calls that need space: from call number `at` (from 1) on with ENOSPC, until `returned`."""
+    """Answers calls that need space: from call number `at` (from 1) on with `error`, until `returned`."""
 
     at: int
+    error: int = errno.ENOSPC
     calls: int = 0
     returned: bool = False
 
@@ -39,21 +45,21 @@ class Space:
         return self.calls >= self.at and not self.returned
 
     def __call__(self, operation: str, path: bytes, size: int) -> int | tuple[int, int] | None:
-        if operation not in NEEDS_SPACE:
+        if operation not in NEEDS[self.error]:
             return None
         self.calls += 1
         if not self.full:
             return None
         # The file system takes what still fits.
-        return (errno.ENOSPC, size // 2) if operation == "write" and self.calls == self.at else errno.ENOSPC
+        return (self.error, size // 2) if operation == "write" and self.calls == self.at else self.error
 
 
 class FullDiskRun:
     """One run on such a disk. `state`: what the store must show, always: what it refuses, it hasn't done."""
 
-    def __init__(self, steps: list[Step], options: dict[str, Any], at: int, end: str) -> None:
+    def __init__(self, steps: list[Step], options: dict[str, Any], space: Space, end: str) -> None:
         self.disk = MemoryFiles()
-        self.space = Space(at)
+        self.space = space
         self.steps = list(steps)
         self.end = end
         self.run = Run(WatchedFiles(self.disk, self.space), self.disk, options)
@@ -94,6 +100,10 @@ class FullDiskRun:
             self.refused += 1
             if not self.space.full:
                 raise Broken(f"{step} failed with space left: {error}") from error
+            if self.run.db is not None and self.run.db.failed_with is not None:
+                raise Broken(f"{step} made the store fail: {error}") from error
+            if step.operation is not None and error.errno != self.space.error:
+                raise Broken(f"{step} failed with the wrong cause: {error}") from error
             if (
                 self.run.db is not None
                 and step.operation is not None
@@ -133,9 +143,9 @@ class FullDiskRun:
         apply_to(self.state, WHEN_SPACE_RETURNS)
 
 
-def count_space_calls(seed: int, durability: str, count: int) -> int:
+def count_space_calls(seed: int, durability: str, count: int, error: int) -> int:
     """How many calls of the run need space."""
-    space = Space(sys.maxsize)
+    space = Space(sys.maxsize, error)
     disk = MemoryFiles()
     run = Run(WatchedFiles(disk, space), disk, make_options(seed, durability))
     for step in make_fault_steps(seed, count):
@@ -144,19 +154,20 @@ def count_space_calls(seed: int, durability: str, count: int) -> int:
     return space.calls
 
 
-def fill_disk(seed: int, durability: str, count: int, *, stride: int = 1) -> Counter[str]:
+def fill_disk(seed: int, durability: str, count: int, *, stride: int = 1, error: int = errno.ENOSPC) -> Counter[str]:
     """Run the script once for each call that needs space: each `stride`-th of these. Returns counts."""
     counts: Counter[str] = Counter()
     random = Random(f"full {seed}")
-    for at in range(1, count_space_calls(seed, durability, count) + 1, stride):
+    for at in range(1, count_space_calls(seed, durability, count, error) + 1, stride):
         end = random.choice(("go on", "power")) if durability == "always" else "go on"
-        run = FullDiskRun(make_fault_steps(seed, count), make_options(seed, durability), at, end)
+        run = FullDiskRun(make_fault_steps(seed, count), make_options(seed, durability), Space(at, error), end)
         try:
             run.go()
         except (AssertionError, everwrite.EverwriteError) as broken:
             raise Broken(
-                f"no space from call {at} on, then {end}: {broken}\n"
-                f"repeat: python -m tests.faults.full_disk --seed {seed} --durability {durability} --steps {count}"
+                f"{errno.errorcode[error]} from call {at} on, then {end}: {broken}\n"
+                f"repeat: python -m tests.faults.full_disk --seed {seed} --durability {durability} --steps {count} "
+                f"--error {errno.errorcode[error]}"
             ) from broken
         counts["runs"] += 1
         counts["runs with refusals"] += bool(run.refused)
@@ -165,9 +176,11 @@ def fill_disk(seed: int, durability: str, count: int, *, stride: int = 1) -> Cou
 
 def main() -> int:
     parser = fault_arguments("full_disk", __doc__)
+    parser.add_argument("--error", choices=[errno.errorcode[each] for each in NEEDS], default="ENOSPC")
     arguments = parser.parse_args()
+    error = getattr(errno, arguments.error)
     for seed in range(arguments.seed, arguments.seed + arguments.count):
-        print(seed, dict(fill_disk(seed, arguments.durability, arguments.steps)), flush=True)
+        print(seed, dict(fill_disk(seed, arguments.durability, arguments.steps, error=error)), flush=True)
     return 0
 
 

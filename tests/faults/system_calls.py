@@ -25,7 +25,7 @@ from tests.reference.dictionary import State
 # Half of what was asked is done, but at least a byte: nothing means the end of a file.
 SHORT = -1
 FAULTS: dict[str, tuple[int, ...]] = {
-    "open": (errno.EIO, errno.ENOSPC, errno.EINTR),
+    "open": (errno.EIO, errno.ENOSPC, errno.EINTR, errno.EMFILE),
     "close": (errno.EIO, errno.EINTR),
     "pread": (errno.EIO, errno.EINTR, SHORT),
     "preadv2": (errno.EIO, errno.EINTR, errno.EAGAIN, SHORT),

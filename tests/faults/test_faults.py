@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
 import everwrite
@@ -52,6 +54,14 @@ def test_a_full_disk_refuses_writes_and_nothing_else(durability: str) -> None:
 def test_a_full_disk_in_many_runs(durability: str) -> None:
     for seed in range(300, 303):
         fill_disk(seed, durability, 80)
+        fill_disk(seed, durability, 80, error=errno.EMFILE)
+
+
+@pytest.mark.parametrize(("durability", "error"), [("always", errno.EMFILE), ("os", errno.ENFILE)])
+def test_a_lack_of_descriptors_refuses_writes_and_nothing_else(durability: str, error: int) -> None:
+    counts = fill_disk(1, durability, 60, stride=sized(3, 1), error=error)
+    assert counts["runs"] > 10
+    assert counts["runs with refusals"] > counts["runs"] / 3
 
 
 def test_the_run_that_faults_are_put_into_has_every_kind() -> None:

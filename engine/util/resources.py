@@ -1,0 +1,64 @@
+"""Limits that the operating system puts on this process: file descriptors and cgroup memory."""
+
+from __future__ import annotations
+
+import errno
+import functools
+import re
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+__all__ = ["default_bytes", "memory_limit", "out_of_descriptors"]
+
+# cgroup v1 reports "no limit" as a number near 2**63.
+_UNLIMITED_BYTES: Final = 1 << 60
+_DEFAULT_BYTES_MIN: Final = 1 << 20
+_LIMIT_FILES: Final = {"cgroup": ("memory.limit_in_bytes",), "cgroup2": ("memory.max", "memory.high")}
+
+
+def out_of_descriptors(error: BaseException) -> bool:
+    """Return whether `error` is EMFILE or ENFILE, which pass as soon as any file or socket is closed."""
+    return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
+
+
+def default_bytes(usual: int, divisor: int) -> int:
+    """Return the default size of a buffer: `usual` bytes, or the memory limit over `divisor` if that is less."""
+    limit = memory_limit()
+    return usual if limit is None else min(usual, max(_DEFAULT_BYTES_MIN, limit // divisor))
+
+
+@functools.cache
+def memory_limit(process: Path = Path("/proc/self")) -> int | None:
+    """Return the lowest memory limit, in bytes, of the process's cgroup (v1 or v2) and its visible ancestors.
+
+    None: there is no limit, or it cannot be read. `process` is the process's directory in /proc.
+    """
+    texts = (_read(path).strip() for path in _limit_files(process))
+    return min((int(text) for text in texts if text.isdecimal() and int(text) < _UNLIMITED_BYTES), default=None)
+
+
+def _limit_files(process: Path) -> Iterator[Path]:
+    groups: dict[str, PurePosixPath] = {}
+    for controllers, group in re.findall(r"^\d+:([^:]*):(/.*)$", _read(process / "cgroup"), re.MULTILINE):
+        if not controllers or "memory" in controllers.split(","):
+            groups["cgroup" if controllers else "cgroup2"] = PurePosixPath(group)
+    mounts = re.findall(r"^(?:\S+ ){3}(\S+) (\S+) .* - (cgroup2?) ", _read(process / "mountinfo"), re.MULTILINE)
+    for root, mount_point, kind in mounts:
+        # A container mounts only its own subtree of the hierarchy.
+        if kind in groups and groups[kind].is_relative_to(_unescape(root)):
+            group = groups[kind].relative_to(_unescape(root))
+            for level in (group, *group.parents):
+                yield from (Path(_unescape(mount_point), level, name) for name in _LIMIT_FILES[kind])
+
+
+def _unescape(field: str) -> str:
+    """Undo the octal escapes of mountinfo, which systemd's slice names often need."""
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8", errors="surrogateescape")
+    except OSError:
+        return ""
