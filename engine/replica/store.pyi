@@ -4,6 +4,7 @@ from typing import Self
 
 from typing_extensions import disjoint_base
 
+from everwrite.crdt.guarded_clock import GuardedClock
 from everwrite.crdt.need import Need
 from everwrite.fs.files import Files
 from everwrite.replica.identity import Identity
@@ -111,4 +112,5 @@ class Store:
     def reap_expired(self, limit: int = 1000) -> int: ...
     def statistics(self) -> dict[str, int]: ...
 
+def clock_of(store: Store) -> GuardedClock: ...
 def take_timestamp(store: Store) -> int: ...

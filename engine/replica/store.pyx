@@ -7,12 +7,14 @@ cimport cython
 from cpython.ref cimport Py_INCREF
 from libc.stdint cimport int64_t, uint64_t
 
+import logging
 import os
 import weakref
 from functools import partial
 
-from everwrite.crdt.clock cimport HybridClock, vector_dict
+from everwrite.crdt.clock cimport vector_dict
 from everwrite.crdt.digest cimport leaves_bytes, leaves_root
+from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport SPACE_SYSTEM
 from everwrite.keys.bounded_counters cimport BoundedCounters
@@ -62,7 +64,7 @@ cdef class Store:
 
     def __cinit__(self, *args, **kwargs):
         # Assembled before it is opened, so that using a store that failed to open raises ClosedError.
-        self.clock = HybridClock(0)
+        self.clock = GuardedClock(0)
         self.errors = ErrorState()
         self.identity_file = IdentityFile(self.clock, self.errors)
         self.log = ChangeLog(self.errors, self.identity_file)
@@ -137,6 +139,11 @@ cdef class Store:
             raise
         self.errors.closed = False
         close_in_forks(self)
+        if not now_ms and (ahead_ms := clock_of(self).ahead_ms):
+            logging.getLogger("everwrite.clock").warning(
+                "%s: its timestamps are %.1f s ahead of the wall clock, so other stores refuse its updates: check the "
+                "system clock, then run `everwrite repair-clock` [event=clock_ahead]", self.path, ahead_ms / 1000,
+            )
         if background:
             maintenance.start(self)
 
@@ -449,6 +456,7 @@ cdef class Store:
             "log_torn_bytes": self.torn_bytes,
             "syncs": self.log.wal.syncs,
             "sync_nanoseconds": self.log.wal.sync_nanoseconds,
+            "clock_ahead_ms": clock_of(self).ahead_ms,
             "read_only": int(self.errors.log_full or self.errors.refused == Status.ERR_READ_ONLY),
         }
         numbers.update(self.keyspace.lsm.statistics())
@@ -622,6 +630,11 @@ cdef class Store:
         others may use the store meanwhile.
         """
         return partition_sizes(self.keyspace, bits)
+
+
+def clock_of(Store store not None):
+    """The store's `GuardedClock`."""
+    return store.clock
 
 
 def take_timestamp(Store store not None):

@@ -1,0 +1,320 @@
+"""Replaces a store's future timestamps by earlier ones, in its keys, version vectors and clock.
+
+The replacement keeps the order of timestamps, so every join gives the result that it gave before.
+`everwrite.tools.clock_repair` chooses the replacement and says when it is safe.
+
+Thread safety: none. The store must have no background threads and no other user.
+Invariant: nothing is logged. The files stay as they were until `commit` writes a checkpoint, which is atomic.
+"""
+
+from libc.stdint cimport uint8_t, uint64_t
+
+import msgpack
+
+from everwrite.crdt.change cimport (
+    CHANGE_FULL_STATE, PART_ELEMENT_STATE, PART_HEAD, Change, Part, change_parse, change_validate, part_next,
+    put_change,
+)
+from everwrite.crdt.clock cimport Dot, Vector, vector_dict, vector_load
+from everwrite.crdt.positions cimport Segment, segment_next
+from everwrite.crdt.state cimport (
+    KIND_BOUNDED, KIND_SEQUENCE, SPACE_SYSTEM, SPACE_USER, Element, Head, Row, element_decode, element_encode,
+    element_free, element_init, head_decode, head_encode, head_free, head_init,
+)
+from everwrite.keys.elements cimport encode_state
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.merge cimport apply_change
+from everwrite.replica.holdings cimport forget_key
+from everwrite.replica.store cimport Store
+from everwrite.storage.lsm cimport LsmIterator
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_slice, put_u8, reader_of, slice_of,
+)
+from everwrite.util.status cimport check
+
+from everwrite.errors import ClosedError, CorruptionError, shown_key
+
+
+cdef inline Slice _slice(bytes data):
+    return slice_of(<const uint8_t*>data, len(data))
+
+
+cdef class Restamper:
+    """Finds the timestamps above `cutoff` in a store. `rewrite` and `commit` then replace them.
+
+    Attributes: `timestamps` (those found), `origins` (their origins), `user_keys` (how many keys of users hold one).
+    Raises CorruptionError, or TooLargeError for an affected key whose state exceeds 1 GiB.
+    """
+
+    cdef Store store
+    cdef Keyspace keys
+    cdef uint64_t cutoff
+    cdef uint64_t newest                # the clock before the repair: no timestamp is above it
+    cdef list affected                  # entry keys
+    cdef set known_origins
+    cdef dict replacements              # None while timestamps are being collected
+    cdef object new_deadline
+    cdef Head head
+    cdef Element element
+    cdef Buffer before
+    cdef Buffer after
+    cdef Buffer encoded
+    cdef readonly set timestamps
+    cdef readonly set origins
+    cdef readonly size_t user_keys
+
+    def __cinit__(self, *args):
+        head_init(&self.head)
+        element_init(&self.element)
+        buffer_init(&self.before)
+        buffer_init(&self.after)
+        buffer_init(&self.encoded)
+
+    def __dealloc__(self):
+        head_free(&self.head)
+        element_free(&self.element)
+        buffer_free(&self.before)
+        buffer_free(&self.after)
+        buffer_free(&self.encoded)
+
+    def __init__(self, Store store not None, uint64_t cutoff):
+        store.errors.check_usable()
+        self.store = store
+        self.keys = store.keyspace
+        self.cutoff = cutoff
+        self.newest = store.clock.last
+        self.timestamps = set()
+        self.origins = set()
+        self.known_origins = set(vector_dict(&self.keys.applied))
+        self._vector(&self.keys.applied)
+        self._vector(&self.keys.horizon)
+        self.affected = self._find_affected()
+        for key in self.affected:
+            self.user_keys += key[0] == SPACE_USER
+            self._state(key)
+
+    def rewrite(self, dict replacements not None, new_deadline):
+        """Replace the timestamps in memory. After this call the store can only be committed or closed.
+
+        `replacements`: the new value of each of `timestamps`, in the same order. `new_deadline(timestamp, deadline_ms)`
+        returns the expiry time for one that was set at a future timestamp.
+        """
+        cdef bytes key
+        self.replacements = replacements
+        self.new_deadline = new_deadline
+        # Closing must neither flush a partial result nor record a clean stop: the next start is a new incarnation.
+        self.store.stop_writing(ClosedError(f"{self.store.path}: its timestamps were repaired; open it again"))
+        for key in self.affected:
+            self._state(key)
+            self._replace(key)
+        vector_load(&self.keys.applied, self._vector(&self.keys.applied))
+        vector_load(&self.keys.horizon, self._vector(&self.keys.horizon))
+        self.keys.held_by = {}, {}
+        self.store.clock.last = max(replacements.values(), default=min(self.newest, self.cutoff))
+
+    def commit(self):
+        """Make the rewritten state durable. Raises StorageError."""
+        if self.timestamps:
+            # The log has the old timestamps. No stream may start in it, so peers that are behind get a resync.
+            self.keys.log.index = []
+        self.store.maintenance.freeze()
+        self.store.maintenance.flush_frozen()
+        self.store.identity_file.limit = 0
+        self.store.identity_file.extend_bound()
+
+    def discard_old(self):
+        """After `commit`: delete the log and the table entries that have the old timestamps. Raises StorageError."""
+        if self.timestamps:
+            self.store.maintenance.compact_all(False)
+
+    # ---- finding and replacing keys ----
+
+    cdef list _find_affected(self):
+        cdef LsmIterator* it = self.keys.lsm.iterator()
+        cdef Slice key
+        cdef int status
+        # Garbage collection drops the rows that the horizon covers, so a head may not show what its elements hold.
+        cdef bint future_horizon = max(vector_dict(&self.keys.horizon).values(), default=0) > self.cutoff
+        if it == NULL:
+            raise MemoryError("out of memory for a scan")
+        found = []
+        try:
+            status = self.keys.lsm.seek(it, _slice(b""))
+            while check(status) == 1:
+                key = self.keys.lsm.key(it)
+                if key.data[0] > SPACE_USER:
+                    break
+                check(self.keys.load(key.data[0], slice_of(key.data + 1, key.size - 1)))
+                if _newest_in(&self.keys.head) > self.cutoff or (future_horizon and self.keys.head.collection_count):
+                    found.append(key.data[: key.size])
+                status = self.keys.lsm.next(it)
+        finally:
+            self.keys.lsm.iterator_free(it)
+        return found
+
+    cdef int _replace(self, bytes key) except -1:
+        """Replace a key by the state in `after`. The join rebuilds its indexes and its part of the digest."""
+        cdef Vector horizon = self.keys.horizon
+        cdef uint64_t newest = 0
+        cdef int status
+        status = change_validate(buffer_slice(&self.after), True, &newest)
+        if status < 0:
+            raise CorruptionError(
+                f"{self.store.path}: the repaired state of key {shown_key(key[1:])} is invalid; nothing was changed",
+                path=self.store.path,
+            )
+        if key[0] == SPACE_USER:
+            check(forget_key(self.keys, slice_of(<const uint8_t*>key + 1, len(key) - 1)))
+        else:
+            check(self.keys.lsm.remove(_slice(key)))
+        # With the horizon, the join would take the missing key for a deleted one.
+        self.keys.horizon = self.keys.nothing
+        status = apply_change(self.keys, buffer_slice(&self.after))
+        self.keys.horizon = horizon
+        return check(status)
+
+    # ---- every place that holds a timestamp ----
+
+    cdef uint64_t _timestamp(self, uint64_t origin, uint64_t timestamp) except? 0:
+        """The replacement of a timestamp; the timestamp itself while they are being collected. `origin` 0: unknown."""
+        if timestamp <= self.cutoff:
+            return timestamp
+        if self.replacements is not None:
+            return self.replacements[timestamp]
+        self.timestamps.add(timestamp)
+        if origin:
+            self.origins.add(origin)
+        return timestamp
+
+    cdef int _dot(self, Dot* dot) except -1:
+        dot.timestamp = self._timestamp(dot.origin, dot.timestamp)
+        return 0
+
+    cdef dict _vector(self, const Vector* vector):
+        return {origin: self._timestamp(origin, timestamp) for origin, timestamp in vector_dict(vector).items()}
+
+    cdef int _rows(self, Row* rows, size_t count, bint of_head) except -1:
+        cdef size_t i
+        for i in range(count):
+            rows[i].counter = self._timestamp(rows[i].origin, rows[i].counter)
+            rows[i].floor = self._timestamp(rows[i].origin, rows[i].floor)
+            if of_head:
+                rows[i].context = self._timestamp(rows[i].origin, rows[i].context)
+                rows[i].seen = self._timestamp(rows[i].origin, rows[i].seen)
+        return 0
+
+    cdef int _state(self, bytes key) except -1:
+        """Encode the full state of an entry key into `after`, with its timestamps replaced."""
+        cdef Dot none = Dot(0, 0)
+        cdef Change change
+        cdef Reader parts
+        cdef Part part
+        self.before.size = self.after.size = 0
+        check(self.keys.load(key[0], slice_of(<const uint8_t*>key + 1, len(key) - 1)))
+        check(encode_state(self.keys, &self.before, none))
+        check(change_parse(buffer_slice(&self.before), &change))
+        check(put_change(&self.after, CHANGE_FULL_STATE, none, 0, change.key))
+        parts = reader_of(change.parts)
+        while check(part_next(&parts, &part)):
+            self.encoded.size = 0
+            if part.tag == PART_HEAD:
+                self._head(part.value, key[0] == SPACE_SYSTEM)
+                check(put_u8(&self.after, PART_HEAD))
+            else:
+                self._element(part.value)
+                name = self._name(part.kind, part.name.data[: part.name.size])
+                check(put_u8(&self.after, PART_ELEMENT_STATE) | put_u8(&self.after, <uint8_t>part.kind))
+                check(put_slice(&self.after, _slice(name)))
+            check(put_slice(&self.after, buffer_slice(&self.encoded)))
+        return 0
+
+    cdef int _head(self, Slice stored, bint system) except -1:
+        cdef Head* head = &self.head
+        cdef bytes value
+        cdef int i
+        check(head_decode(head, stored))
+        if head.has_register:
+            self._dot(&head.dot)
+            if system and not head.tombstone:
+                value = self._system_value(head.value.data[: head.value.size])
+                head.value = _slice(value)
+        if head.has_expiry:
+            if head.deadline and head.expiry_dot.timestamp > self.cutoff and self.replacements is not None:
+                head.deadline = self.new_deadline(head.expiry_dot.timestamp, head.deadline)
+            self._dot(&head.expiry_dot)
+        if head.has_lost:
+            self._dot(&head.lost)
+        for i in range(head.collection_count):
+            self._dot(&head.collections[i].newest)
+        self._rows(head.rows, head.size, True)
+        return check(head_encode(head, &self.encoded))
+
+    cdef int _element(self, Slice stored) except -1:
+        cdef size_t i
+        check(element_decode(&self.element, stored))
+        for i in range(self.element.size):
+            self._dot(&self.element.dots[i].dot)
+        self._rows(self.element.rows, self.element.row_count, False)
+        return check(element_encode(&self.element, &self.encoded))
+
+    cdef bytes _name(self, int kind, bytes name):
+        if kind == KIND_BOUNDED:
+            # It begins with the dot of the counter's creation.
+            created = <object>self._timestamp(int.from_bytes(name[:8], "big"), int.from_bytes(name[8:16], "big"))
+            return name[:8] + created.to_bytes(8, "big") + name[16:]
+        return self._position(name) if kind == KIND_SEQUENCE else name
+
+    cdef bytes _position(self, bytes name):
+        """A position in a sequence; positions.pxd has the bytes."""
+        cdef Segment segment
+        cdef size_t at = 0
+        pieces = []
+        while check(segment_next(_slice(name), at, &segment)):
+            opened = <object>self._timestamp(segment.origin, segment.opened)
+            since = <object>self._timestamp(segment.origin, segment.timestamp) - opened
+            pieces += [
+                name[at : at + 1],
+                _oriented(opened.to_bytes(8, "big"), segment.on_left),
+                name[at + 9 : segment.item],
+                _oriented(_counted(since) + _counted(segment.index), segment.on_left),
+            ]
+            at = segment.end
+        return b"".join(pieces) + name[at:]
+
+    cdef bytes _system_value(self, bytes value):
+        """Reports and home moves hold timestamps, in msgpack."""
+        try:
+            decoded = msgpack.unpackb(value, strict_map_key=False)
+        except (ValueError, TypeError, msgpack.UnpackException):
+            return value
+        replaced = self._nested(decoded)
+        return value if replaced == decoded else msgpack.packb(replaced)
+
+    cdef object _nested(self, item):
+        if isinstance(item, dict):
+            return {name: self._nested(each) for name, each in item.items()}
+        if isinstance(item, list):
+            return [self._nested(each) for each in item]
+        if isinstance(item, int) and self.cutoff < item <= self.newest and item not in self.known_origins:
+            return self._timestamp(0, item)
+        return item
+
+
+cdef uint64_t _newest_in(const Head* head) noexcept nogil:
+    cdef uint64_t newest = head.lost.timestamp if head.has_lost else 0
+    cdef size_t i
+    # The dots of the register and the expiry lie inside the context.
+    for i in range(head.size):
+        newest = max(newest, head.rows[i].context, head.rows[i].seen, head.rows[i].counter, head.rows[i].floor)
+    for i in range(<size_t>head.collection_count):
+        newest = max(newest, head.collections[i].newest.timestamp)
+    return newest
+
+
+cdef bytes _counted(number):
+    size = (number.bit_length() + 7) // 8
+    return bytes([size]) + number.to_bytes(size, "big")
+
+
+cdef bytes _oriented(bytes data, bint on_left):
+    return bytes([byte ^ 0xFF for byte in data]) if on_left else data

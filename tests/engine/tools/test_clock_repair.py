@@ -1,0 +1,261 @@
+"""Stores that were written under a clock eight hours ahead keep their data and replicate after the repair."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count, permutations
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import everwrite
+from everwrite.api.database import Database
+from everwrite.bindings import access
+from everwrite.crdt.clock import physical_ms
+from everwrite.crdt.stability import decode_report, report_name
+from everwrite.errors import ClockDriftError, ConfigError, LockedError, StorageError
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.tools.clock_repair import repair_clock, repair_stores
+from tests.reference.workload import make_request
+from tests.simulation.engine_store import EngineStore
+from tests.support.sampling import sized
+from tests.support.stores import exchange, open_store
+
+NOW_MS = 1_700_000_000_000
+HOURS_MS = 8 * 3_600_000
+LATER_MS = NOW_MS + 2000  # the repair's timestamps are in the past
+
+
+def reopened(store: Database, now_ms: int = NOW_MS) -> Database:
+    store.close()
+    return open_store(store.store_id, files=store.files, now_ms=now_ms)
+
+
+def repaired(*stores: Database, **options: Any) -> list[Database]:
+    stores = tuple(map(reopened, stores))
+    repair_stores(stores, **options)
+    return [reopened(store, LATER_MS) for store in stores]
+
+
+def write_every_type(store: Database, tag: bytes) -> None:
+    store[b"string"] = tag
+    store[b"only " + tag] = tag
+    store.counter(b"counter").increment(5)
+    store.set(b"set").add(tag, b"both")
+    store.map(b"map").set({tag: tag})
+    store.map(b"map").increment(b"count", 2)
+    store.multi(b"multi").set(tag)
+    store.flag(b"flag " + tag).enable()
+    store.max(b"max").update(len(tag))
+    store.min(b"min").update(-len(tag))
+    store.hyperloglog(b"sketch").add(tag)
+    store.sorted_set(b"board").increment(b"ann", 1.5)
+    store.sorted_set(b"board").add(tag, len(tag))
+    for key in (b"stock", b"stock " + tag):
+        store.bounded_counter(key).increment(10)
+        store.bounded_counter(key).decrement(3)
+    items = store.sequence(b"list")
+    items.extend([tag + b"1", tag + b"2"])
+    items.appendleft(tag + b"0")
+    items.appendleft(tag + b"00")
+    items.insert(3, tag + b"between")
+
+
+def contents(store: Database) -> dict[bytes, object]:
+    """What every key shows, without positions, which hold timestamps."""
+    reader, shown = EngineStore(store), dict[bytes, object]()
+    for key, _ in access.keys(store, b"", 1000):
+        kind = store.kind(key)
+        if kind != "none":
+            shown[key] = kind, list(store.sequence(key)) if kind == "sequence" else reader.reading(key)
+    return shown
+
+
+def assert_converged(*stores: Database) -> None:
+    exchange(*stores)
+    for store in stores:
+        assert store.verify().damages == []
+        assert store.stats()["clock_ahead_ms"] == 0
+        assert store.digest() == stores[0].digest()
+        assert contents(store) == contents(stores[0])
+
+
+@pytest.mark.parametrize("stored", ["in the log", "in tables", "collected"])
+def test_every_type_is_kept_and_replicates(stored: str) -> None:
+    store, peer = open_store(1, now_ms=NOW_MS), open_store(2, now_ms=NOW_MS)
+    write_every_type(store, b"before")
+    exchange(store, peer)
+    store.set_time(NOW_MS + HOURS_MS)
+    write_every_type(store, b"in the future")
+    del store[b"only before"]
+    store.set(b"set").discard(b"before")
+    store.set_time(NOW_MS)
+    write_every_type(store, b"after the correction")
+    if stored == "collected":
+        store.collect()
+    if stored != "in the log":
+        store.compact()
+    with pytest.raises(ClockDriftError):
+        exchange(store, peer)
+    before, origin = contents(store), store.origin
+
+    (store,) = repaired(store)
+    assert contents(store) == before
+    assert store.origin == origin + 1
+    peer.set_time(LATER_MS)
+    assert_converged(store, peer)
+    assert contents(peer) == before
+
+    assert store.bounded_counter(b"stock in the future").reclaim() == 7
+    write_every_type(store, b"repaired")
+    write_every_type(peer, b"peer")
+    assert_converged(store, peer)
+    assert peer.counter(b"counter").value == 25
+
+
+def test_concurrent_updates_of_a_peer_merge_exactly() -> None:
+    store, peer = open_store(1, now_ms=NOW_MS), open_store(2, now_ms=NOW_MS)
+    store.counter(b"counter").increment(1)
+    store.set(b"set").add(b"old")
+    exchange(store, peer)
+    store.set_time(NOW_MS + HOURS_MS)
+    store.counter(b"counter").increment(10)
+    store.set(b"set").add(b"mine")
+    peer.counter(b"counter").increment(100)
+    peer.set(b"set").discard(b"old")
+    (store,) = repaired(store)
+    peer.set_time(LATER_MS)
+    assert_converged(store, peer)
+    assert peer.counter(b"counter").value == 111
+    assert set(peer.set(b"set")) == {b"mine"}
+
+
+@pytest.mark.parametrize("seed", range(sized(6, 300)))
+def test_random_histories_of_stores_that_were_ahead_together(seed: int) -> None:
+    random, keys = Random(seed), (b"a", b"b", b"c", b"d")
+    stores = [open_store(number, now_ms=NOW_MS) for number in (1, 3, 5)]
+
+    def write(writers: list[Database], times: Iterator[int]) -> None:
+        for now_ms, _ in zip(times, range(80), strict=False):
+            for store in writers:
+                store.set_time(now_ms)
+            writer, key = EngineStore(random.choice(writers)), random.choice(keys)
+            shown = writer.reading(key)
+            request = make_request(random, key, now_ms, shown and shown[0])
+            if not request.deadline_ms:
+                writer.execute(request)
+            if random.random() < 0.2:
+                sender, receiver = random.choice(list(permutations(writers, 2)))
+                for batch in sender.changes(receiver.applied):
+                    receiver.apply(batch)
+
+    write(stores, count(NOW_MS - 1000, 3))
+    write(stores[:2], count(NOW_MS + HOURS_MS, random.choice((0, 1, 300))))
+    before = [contents(store) for store in stores[:2]]
+    stores[:2] = repaired(*stores[:2])
+    assert [contents(store) for store in stores[:2]] == before
+    write(stores, count(LATER_MS))
+    assert_converged(*stores)
+
+
+@pytest.mark.parametrize("keep_expiry", [False, True])
+def test_ttls_from_the_wrong_clock_restart_and_others_stay(keep_expiry: bool) -> None:
+    store = open_store(1, now_ms=NOW_MS)
+    store.put(b"before", b"1", ttl=3600)
+    store.set_time(NOW_MS + HOURS_MS)
+    store.put(b"lock", b"1", ttl=2.5)
+    store.set(b"same millisecond").add(b"1")
+    store.expire(b"same millisecond", 60)
+    store[b"before"], store[b"for ever"] = b"2", b"1"
+    store.expire(b"before", 3600)
+    store.set_time(NOW_MS - 123)
+    store.put(b"short", b"1", ttl=60.123)
+    store.put(b"long", b"1", ttl=86_400)
+    (store,) = repaired(store, keep_expiry=keep_expiry)
+    store.set_time(NOW_MS)
+    extra = HOURS_MS / 1000 if keep_expiry else 0
+    assert {key: store.ttl(key) for key in contents(store)} == {
+        b"lock": 2.5 + extra,
+        b"same millisecond": 60 + extra,
+        b"before": 3600 + extra,
+        b"for ever": None,
+        b"short": 60,
+        b"long": 86_399.877,
+    }
+
+
+def test_reports_name_the_new_timestamps() -> None:
+    store = open_store(1, now_ms=NOW_MS + HOURS_MS)
+    store[b"key"] = b"1"
+    written = store.origin
+    store.report()
+    store.system_set(b"not msgpack", b"\xc1")
+    (store,) = repaired(store)
+    assert decode_report(store.system_get(report_name(1)) or b"") == {written: store.why(b"key")["context"][written]}
+    assert store.system_get(b"not msgpack") == b"\xc1"
+
+
+def test_a_clock_bound_that_is_ahead_without_any_write_is_lowered() -> None:
+    files = MemoryFiles()
+    store = open_store(1, files=files, now_ms=NOW_MS + HOURS_MS)
+    files.crash("all")
+    store = open_store(1, files=files, now_ms=NOW_MS)
+    assert store.stats()["clock_ahead_ms"] == HOURS_MS
+    (store,) = repaired(store)
+    store[b"key"] = b"1"
+    assert physical_ms(store.last_timestamp) == LATER_MS
+
+
+def test_future_timestamps_of_a_store_that_is_not_named_are_refused() -> None:
+    store, other = open_store(1, now_ms=NOW_MS + HOURS_MS), open_store(0xABC, now_ms=NOW_MS + HOURS_MS)
+    other[b"key"] = b"1"
+    exchange(store, other)
+    store = reopened(store)
+    with pytest.raises(ConfigError, match=r"other stores \(000000000abc\).*clock is behind"):
+        repair_stores([store])
+    (store,) = repaired(store, force=True)
+    assert (store[b"key"], store.stats()["clock_ahead_ms"]) == (b"1", 0)
+
+
+@pytest.mark.parametrize("operation", ["write", "sync"])
+def test_an_interrupted_repair_loses_nothing_and_can_be_repeated(operation: Any) -> None:
+    for skip in count():
+        files = MemoryFiles()
+        store = open_store(1, files=files, now_ms=NOW_MS + HOURS_MS)
+        write_every_type(store, b"future")
+        before = contents(store)
+        store = reopened(store)
+        files.fail(operation, skip=skip)
+        try:
+            repair_stores([store])
+        except StorageError:
+            files.heal()
+            files.crash(Random(skip))
+        else:
+            break
+        (store,) = repaired(open_store(1, files=files, now_ms=NOW_MS))
+        assert contents(store) == before
+        assert_converged(store, open_store(2, now_ms=LATER_MS))
+    assert skip > 2
+
+
+def test_repair_of_a_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = tmp_path / "data"
+    with everwrite.open(path) as store:
+        store.set_time(store.now_ms() + HOURS_MS)
+        store[b"key"] = b"1"
+        with pytest.raises(LockedError):
+            repair_clock(path)
+    for dry_run in (True, False):
+        (found,) = repair_clock(path, dry_run=dry_run, max_clock_drift_ms=50)
+        assert found.keys == 1
+        assert HOURS_MS - 60_000 < found.ahead_ms <= HOURS_MS
+    assert "everwrite repair-clock" in caplog.text
+    assert repair_clock(path)[0].ahead_ms == 0
+    with everwrite.open(path) as store, everwrite.open(tmp_path / "peer") as peer:
+        exchange(store, peer)
+        assert peer[b"key"] == b"1"
+    with pytest.raises(StorageError, match="no store here"):
+        repair_clock(tmp_path / "missing")
