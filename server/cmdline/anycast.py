@@ -23,6 +23,7 @@ logger = logging.getLogger("everwrite.anycast")
 ASK_SECONDS: Final = 0.5
 LOOK_SECONDS: Final = 0.25
 AS_MAX: Final = 2**32 - 1
+COMMUNITY_PART_MAX: Final = 2**16 - 1
 _COMMUNITY = re.compile(r"\d{1,10}(:\d{1,10}){1,2}", re.ASCII)
 
 
@@ -43,6 +44,14 @@ def _next_hops(_context: click.Context, _option: click.Parameter, given: tuple[s
 def _communities(_context: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
     if wrong := [each for each in given if not _COMMUNITY.fullmatch(each)]:
         raise click.BadParameter(f"{wrong[0]!r} must be like 65010:1, or 65010:1:2")
+    for community in given:
+        # ExaBGP lets a part overflow into its neighbor: it would announce 65010:70000 as 65011:4464.
+        parts = [int(part) for part in community.split(":")]
+        if len(parts) == 2 and max(parts) > COMMUNITY_PART_MAX:
+            hint = "larger numbers need a large community, as 65010:1:70000"
+            raise click.BadParameter(f"{community!r}: both parts must be at most {COMMUNITY_PART_MAX}; {hint}")
+        if max(parts) > AS_MAX:
+            raise click.BadParameter(f"{community!r}: each part of a large community must be at most {AS_MAX}")
     return given
 
 

@@ -52,6 +52,8 @@ def test_a_region_is_announced_to_a_router_while_it_serves(tmp_path: Path) -> No
             [birdc, "-s", "bird.ctl", "show", "route", "all"], cwd=tmp_path, capture_output=True, text=True, check=True
         ).stdout
         lines = [line for line in shown.splitlines() if line.startswith(("192.0.2.1/", "2001:db8::1/"))]
+        for attribute in ("community: (65010,65535)", "large_community: (65010, 1, 70000)", "as_path: 65010 65010"):
+            assert shown.count(f"BGP.{attribute}") == len(lines), shown
         meds = [line.split()[1] for line in shown.splitlines() if "BGP.med" in line]
         return dict(zip((line.split()[0] for line in lines), meds, strict=True))
 
@@ -60,6 +62,7 @@ def test_a_region_is_announced_to_a_router_while_it_serves(tmp_path: Path) -> No
         here, there, _ = REGIONS
         words = [f"--neighbor={HOST}", f"--local-address={SPEAKER}", "--local-as=65010", "--peer-as=65000"]
         words += ["--prefix=192.0.2.1", "--prefix=2001:db8::1", "--next-hop=2001:db8::9", "--med=10"]
+        words += ["--community=65010:65535", "--community=65010:1:70000", "--as-path=65010,65010"]
         written = everwrite("config", "exabgp", f"--node={HOST}:{lab.port(here, 'http')}", *words, cwd=tmp_path)
         (tmp_path / "exabgp.conf").write_text(written.stdout)
         (tmp_path / "bird.conf").write_text(BIRD.format(host=HOST, port=port, speaker=SPEAKER))

@@ -349,8 +349,10 @@ def test_exabgp_takes_the_configuration(
     assert text.count('"--node=[::1]:7380" "--node=h:7380"') == 1
     assert '"--community=65010:1" "--as-path=65010,65010" "--degraded-med=7" "--recovering";' in text
     (tmp_path / "exabgp.conf").write_text(text)
+    speaker = program("exabgp", "exabgp")
+    usage = subprocess.run([speaker, "--help"], capture_output=True, text=True, check=False, env=environment()).stdout
     checked = subprocess.run(
-        [program("exabgp", "exabgp"), "--test", "exabgp.conf"],
+        [speaker, "--test" if "--test" in usage else "validate", "exabgp.conf"],
         capture_output=True, text=True, check=False, cwd=tmp_path, env=environment(),
     )  # fmt: skip
     assert checked.returncode == 0, checked.stdout + checked.stderr
@@ -361,6 +363,9 @@ def test_exabgp_takes_the_configuration(
     [
         (["--prefix=192.0.2.1/24"], "has host bits set"),
         (["--community=a"], "'a' must be like 65010:1"),
+        (["--community=65010:70000"], "both parts must be at most 65535"),
+        (["--community=65536:1"], "both parts must be at most 65535"),
+        (["--community=1:2:4294967296"], "must be at most 4294967295"),
         (["--as-path=65010,"], "must be numbers of autonomous systems"),
         (["--next-hop=here"], "'here'"),
         (["--router-id=::1"], "IPv4"),
