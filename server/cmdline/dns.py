@@ -54,7 +54,10 @@ _OPTIONS: Final = {
     help="Send clients whose place isn't known to the region whose --node answers this server soonest.",
 )  # fmt: skip
 @click.option("--weight", "weights", multiple=True, metavar="REGION=NUMBER", help="Its share of clients; 0: none.")
-@click.option("--name-server", "servers", multiple=True, metavar="NAME", help="A name of this server, for NS and SOA.")
+@click.option(
+    "--name-server", "servers", multiple=True, metavar="NAME[=ADDRESS,...]",
+    help="A name server of the zone, for NS and SOA; with its addresses if the name is inside the zone.",
+)  # fmt: skip
 @click.option("--ttl", type=click.IntRange(0, 86400), default=1, show_default=True, help="Seconds an answer is kept.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option("--port", type=click.IntRange(0, 65535), default=5353, show_default=True, help="Port, for UDP and TCP.")
@@ -83,7 +86,7 @@ def dns(
     """
     import trio
 
-    from everwrite.server.dns.setup import ZoneError, zone_of
+    from everwrite.server.dns.setup import ZoneError, default_server_addresses, zone_of
     from everwrite.server.traffic.geoip import GeoFile
     from everwrite.server.traffic.health import told_by
     from everwrite.server.traffic.weights import Weights
@@ -102,6 +105,7 @@ def dns(
         raise click.BadParameter(str(error), param_hint="--node") from None
 
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    default_server_addresses(served, host if socket is None else None)
     # The sockets are trio's, and so are made within its run.
     weighed = Weights(served, [split_address(node) for node in nodes])
     located = None if geoip is None else GeoFile(served, geoip)

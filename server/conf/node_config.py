@@ -139,7 +139,10 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = ()
     servers: Annotated[
         tuple[str, ...],
-        msgspec.Meta(description="Names of the zone's name servers.", extra={"allowed": "a list of names"}),
+        msgspec.Meta(
+            description="The zone's name servers, with addresses for those inside the zone.",
+            extra={"allowed": "a list of texts like NAME or NAME=ADDRESS,ADDRESS"},
+        ),
     ] = ()
     geoip: Annotated[
         Path | None,

@@ -36,11 +36,12 @@ UDP_BYTES_MAX: Final = 1232
 UDP_BYTES_MIN: Final = 512
 
 FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED, BADVERS = 1, 2, 3, 4, 5, 16
-# Types of records by their numbers; ANY is one of questions only.
-KINDS: Final = {1: "A", 2: "NS", 6: "SOA", 16: "TXT", 28: "AAAA", 255: "ANY"}
+# Types of records by their numbers; the last three occur only in questions.
+KINDS: Final = {1: "A", 2: "NS", 6: "SOA", 16: "TXT", 28: "AAAA", 251: "IXFR", 252: "AXFR", 255: "ANY"}
 _NUMBERS: Final = {kind: number for number, kind in KINDS.items()}
 _OPT: Final = 41
 _SUBNET: Final = 8  # the number of its EDNS option
+_DNSSEC_OK: Final = 0x8000  # the DO bit, which a reply copies from its query (RFC 3225)
 _IN: Final = 1
 QUESTION_AT: Final = 12  # behind the header
 _NAME_BYTES_MAX: Final = 255
@@ -94,7 +95,9 @@ class Query:
     reply by UDP may be. `version` and `subnet`: of EDNS, None where there is none; the subnet as its option has it.
     """
 
-    __slots__ = ("asked", "id", "kind", "name", "recursion", "subnet", "subnet_data", "udp_bytes", "version")
+    __slots__ = (
+        "asked", "dnssec_ok", "id", "kind", "name", "recursion", "subnet", "subnet_data", "udp_bytes", "version",
+    )  # fmt: skip
 
     def __init__(self, packet: bytes) -> None:
         try:
@@ -109,6 +112,7 @@ class Query:
             self.asked = packet[QUESTION_AT : at + 4]
             self.udp_bytes = UDP_BYTES_MIN
             self.version: int | None = None
+            self.dnssec_ok = 0
             self.subnet_data: bytes | None = None
             self.subnet: Network | None = None
             if any(others):
@@ -126,6 +130,7 @@ class Query:
                 raise ValueError("a record ends too late")
             if kind == _OPT and self.version is None:
                 self.version = more >> 16 & 0xFF
+                self.dnssec_ok = more & _DNSSEC_OK
                 self.udp_bytes = min(UDP_BYTES_MAX, max(UDP_BYTES_MIN, size))
                 self.subnet_data = _subnet_in(packet[at - length : at])
                 self.subnet = None if self.subnet_data is None else network_of(self.subnet_data)
@@ -138,14 +143,15 @@ def encode(
     ttl: int = 0,
     code: int = 0,
     authority: tuple[int, int, Data] | None = None,
+    glue: Sequence[tuple[bytes, str, Data]] = (),
     scope: int = 0,
     udp: bool = True,
 ) -> bytes:
     """The reply to a query, with answers as pairs of type and data.
 
     `authority`: at which byte of the name that was asked for that of the zone begins, and the seconds to live and data
-    of its SOA record. `scope`: for how many bits of the subnet the answer is right. By UDP one that is too long says
-    so, and is empty.
+    of its SOA record. `glue`: additional records (name in wire format, type, data), omitted if they don't fit.
+    `scope`: for how many bits of the subnet the answer is right. By UDP one that is too long says so, and is empty.
     """
     # The answers' name is the question's; 0xC000 says at which byte of the message a name is.
     named = (0xC000 | QUESTION_AT).to_bytes(2)
@@ -161,12 +167,19 @@ def encode(
         if query.subnet_data is not None:
             subnet = query.subnet_data[:3] + bytes([scope]) + query.subnet_data[4:]
             edns = _PAIR.pack(_SUBNET, len(subnet)) + subnet
-        edns = b"\0" + _RECORD.pack(_OPT, UDP_BYTES_MAX, code >> 4 << 24, len(edns)) + edns
+        edns = b"\0" + _RECORD.pack(_OPT, UDP_BYTES_MAX, code >> 4 << 24 | query.dnssec_ok, len(edns)) + edns
     flags = 0x8000 | query.recursion | code & 15 | (0 if code == REFUSED else 0x0400)
     counts = len(answers), int(authority is not None)
-    if udp and QUESTION_AT + len(query.asked) + len(body) + len(edns) > query.udp_bytes:
+    additional = [
+        name + _RECORD.pack(_NUMBERS[kind], _IN, ttl, len(data.wire)) + data.wire for name, kind, data in glue
+    ]
+    room = query.udp_bytes - QUESTION_AT - len(query.asked) - len(body) - len(edns)
+    if udp and sum(map(len, additional)) > room:
+        additional = []
+    if udp and room < 0:
         flags, counts, body = flags | 0x0200, (0, 0), b""
-    return _HEADER.pack(query.id, flags, 1, *counts, int(bool(edns))) + query.asked + body + edns
+    header = _HEADER.pack(query.id, flags, 1, *counts, len(additional) + bool(edns))
+    return header + query.asked + body + b"".join(additional) + edns
 
 
 def essential(query: bytes, end: int) -> tuple[bytes, bytes | None]:

@@ -32,18 +32,18 @@ class Prefixes(Generic[T]):
     def __bool__(self) -> bool:
         return any(self._firsts.values())
 
-    def find(self, address: Address, length: int) -> T | None:
-        """What is said of the smallest network that has this one in it, given by an address and its prefix's length."""
+    def find(self, address: Address) -> T | None:
+        """The value of the longest prefix that matches `address`."""
         number, size = int(address), address.max_prefixlen
-        for known, prefixes in self._said[address.version].items():
-            if known <= length and (found := prefixes.get(number >> size - known)) is not None:
+        for length, prefixes in self._said[address.version].items():
+            if (found := prefixes.get(number >> size - length)) is not None:
                 return found
         return None
 
-    def apart(self, address: Address) -> int:
-        """How long the prefix of an address must be for a network that no smaller one is in of which something is said.
+    def scope(self, address: Address) -> int:
+        """The prefix length of the largest block around `address` that has no smaller network inside it.
 
-        That is for an address of whose own network nothing is said.
+        `find` returns the same for the whole block, and two such blocks are equal or disjoint.
         """
         number, size = int(address), address.max_prefixlen
         firsts = self._firsts[address.version]

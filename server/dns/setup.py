@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import ipaddress
+import logging
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from everwrite.server.dns.geography import RULE, Map, Place, place_of
-from everwrite.server.dns.message import Network
+from everwrite.server.dns.message import Address, Network
 from everwrite.server.dns.zone import Region, Zone
 
-__all__ = ["ZoneError", "zone_of"]
+__all__ = ["ZoneError", "default_server_addresses", "zone_of"]
+
+logger = logging.getLogger("everwrite.dns")
 
 _NAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 
@@ -39,12 +42,13 @@ def zone_of(
     """The zone of this name. Raises ZoneError.
 
     `regions`: REGION=ADDRESS[,ADDRESS] each; `near`: NETWORK=REGION[,REGION], where instead of a network there
-    may be country:DE or continent:EU; `weights`: REGION=NUMBER; `servers`: names of the name servers; `places`:
-    REGION=LATITUDE,LONGITUDE; `geoip`: the file that says where clients are, which isn't read here; `by_latency`: see
-    `Zone`.
+    may be country:DE or continent:EU; `weights`: REGION=NUMBER; `servers`: NAME, or NAME=ADDRESS[,ADDRESS]
+    for a name server inside the zone; `places`: REGION=LATITUDE,LONGITUDE; `geoip`: the file that says where clients
+    are, which isn't read here; `by_latency`: see `Zone`.
     """
     named = [text.partition("=")[0] for text in regions]
-    for part, names in (("zone", [zone]), ("servers", servers), ("regions", named)):
+    server_names = tuple(dict.fromkeys(text.partition("=")[0] for text in servers))
+    for part, names in (("zone", [zone]), ("servers", server_names), ("regions", named)):
         for each in names:
             if len(each) > 200 or not _NAME.fullmatch(each):
                 raise ZoneError(part, f"{each!r} is no name of a host")
@@ -83,7 +87,51 @@ def zone_of(
         raise ZoneError(part, "where clients are is known only by a file with their places (geoip)")
     if geoip is not None and not told:
         raise ZoneError("geoip", "it tells nothing without the places of the regions, as eu-west=53.3,-6.3")
-    return Zone(zone.strip("."), known, nearest, tuple(servers), ttl, map=told, by_latency=by_latency)
+    made = Zone(zone.strip("."), known, nearest, server_names, ttl, map=told, by_latency=by_latency)
+    made.hosts = _hosts(made, servers)
+    return made
+
+
+def default_server_addresses(zone: Zone, host: str | None) -> None:
+    """Warn about name servers inside the zone that have no address, and give them the listening address `host`.
+
+    They stay without one if `host` is None, a name or a wildcard. Call this before the zone is served.
+    """
+    try:
+        own = [address for address in [ipaddress.ip_address(host or "")] if not address.is_unspecified]
+    except ValueError:
+        own = []
+    for server in zone.servers:
+        label = zone.label(server)
+        if label is not None and zone.hosts.get(label) == ():
+            zone.hosts = {**zone.hosts, label: tuple(own)}
+            logger.warning(
+                "name server %s is inside the zone and %s: configure it as %s=ADDRESS [event=name_server_address]",
+                server, f"resolves to the listening address {host}" if own else "has no address", server,
+            )  # fmt: skip
+
+
+def _hosts(zone: Zone, servers: Sequence[str]) -> dict[str, tuple[Address, ...]]:
+    """The names that name servers add to the zone, with their addresses."""
+    hosts: dict[str, tuple[Address, ...]] = {}
+    for text in servers:
+        name, sign, given = text.partition("=")
+        label = zone.label(name)
+        if sign and label is None:
+            raise ZoneError(
+                "servers", f"{name} is outside the zone {zone.name}, so its address belongs in its own zone"
+            )
+        if sign and (not label or label in zone.regions):
+            raise ZoneError("servers", f"{name} already has the addresses of a region: choose another name")
+        try:
+            addresses = [ipaddress.ip_address(each) for each in given.split(",")] if sign else []
+        except ValueError as error:
+            raise ZoneError("servers", str(error)) from None
+        # Its parents exist too, without records: NXDOMAIN would deny every name below them (RFC 8020).
+        while label and label not in zone.regions:
+            hosts[label] = tuple(dict.fromkeys([*hosts.get(label, ()), *addresses]))
+            label, addresses = label.partition(".")[2], []
+    return hosts
 
 
 def _places(given: Sequence[str], regions: dict[str, Region]) -> dict[str, Place]:

@@ -77,7 +77,8 @@ class Zone:
     names of the name servers. `serial`: raised when the state of a region changes. `version`: raised with each change
     of a region, so that others know how long `replies` hold. `map`: where the regions are; `places`: how near they are
     by that, where `near` says nothing. `by_latency`: where neither does, clients go to the `fastest` regions, those
-    that answer this server soonest.
+    that answer this server soonest. `hosts`: the addresses of name servers inside the zone, by their name without the
+    zone's, in lower case; names between them and the zone's have none.
     """
 
     name: str
@@ -91,6 +92,7 @@ class Zone:
     places: Places | None = None
     by_latency: bool = False
     fastest: tuple[str, ...] = ()
+    hosts: Mapping[str, tuple[Address, ...]] = field(default_factory=dict)
     wire: bytes = field(init=False)  # its name as packets have it, in lower case
     _near: Prefixes[Sequence[str]] = field(init=False)
     _authority: tuple[int, Data | None] = field(init=False, default=(0, None))  # with the serial that it has
@@ -121,7 +123,7 @@ class Zone:
             return Replies.only(refusal(query, FORMERR))
         if asked.version:
             return Replies.only(encode(asked, code=BADVERS))
-        label = None if asked.kind is None else self._label(asked.name)
+        label = None if asked.kind in (None, "AXFR", "IXFR") else self._label(asked.name)
         if label is None:
             return Replies.only(encode(asked, code=REFUSED))
         versions = [] if label else [version for kind, version in ADDRESSES.items() if asked.kind in (kind, "ANY")]
@@ -137,6 +139,8 @@ class Zone:
         `label`: what it has before the name of the zone. `chosen`: the region that the zone's own name stands for, by
         version of IP.
         """
+        if label in self.hosts:
+            return [Data.address(address) for address in self.hosts[label] if address.version == ADDRESSES.get(kind)]
         if label and label not in self.regions:
             return None
         if kind in ADDRESSES:
@@ -154,7 +158,7 @@ class Zone:
 
     def names(self) -> list[bytes]:
         """The names that there are, as packets have them, in lower case."""
-        return [self.wire, *(wire_name(f"{region}.{self.name}").lower() for region in self.regions)]
+        return [self.wire, *(wire_name(f"{label}.{self.name}").lower() for label in (*self.regions, *self.hosts))]
 
     def label(self, name: str) -> str | None:
         """What a name has before that of the zone, in lower case; None if it isn't of the zone."""
@@ -164,20 +168,28 @@ class Zone:
             return None
 
     def nearest(self, network: Network) -> Sequence[str]:
-        """The regions that are near to a network, the nearest first; none if nothing says so."""
-        return self._nearest(network.network_address, network.prefixlen)
+        """The regions near a client subnet's first address, the nearest first; empty if unknown. See `scope`."""
+        return self.nearest_to(network.network_address)
 
     def nearest_to(self, client: Address) -> Sequence[str]:
         """The same of a single address."""
-        return self._nearest(client, client.max_prefixlen)
+        if (found := self._near.find(client)) is not None:
+            return found
+        return self.places.nearest(client)[0] if self.places is not None else ()
 
     def scope(self, network: Network) -> int:
-        """For how many bits of a client's network the choice made for it is right: resolvers keep it for no others."""
+        """The ECS scope prefix length of the answer for a client subnet; it may exceed the subnet's own.
+
+        Scopes must not overlap (RFC 7871, 7.2.1): a resolver would serve a cached wide one in place of a narrow one.
+        """
+        if self.places is None and not self.near:
+            return 0
         address = network.network_address
-        if self.places is None or self._near.find(address, network.prefixlen) is not None:
-            return network.prefixlen if self.near else 0
-        # What is right for the surroundings isn't for networks among them of which `near` says something else.
-        return max(self.places.nearest(address)[1], self._near.apart(address))
+        bits = self._near.scope(address)
+        if self.places is not None and self._near.find(address) is None:
+            bits = max(bits, self.places.nearest(address)[1])
+        # Scope 0 would tell resolvers that the answer depends on no address at all.
+        return max(bits, 1)
 
     def serving(self, version: int) -> dict[str, Region]:
         """The regions to which clients that ask for addresses of this version of IP may be sent now."""
@@ -204,11 +216,6 @@ class Zone:
 
     # -- within -----------------------------------------------------------------------------------
 
-    def _nearest(self, address: Address, length: int) -> Sequence[str]:
-        if (found := self._near.find(address, length)) is not None:
-            return found
-        return self.places.nearest(address)[0] if self.places is not None else ()
-
     def _shares(self, nearest: Sequence[str], version: int) -> dict[str, float]:
         serving, nearest = self.serving(version), nearest or self.fastest
         shares, left = dict.fromkeys(serving, 0.0), 1.0
@@ -229,7 +236,7 @@ class Zone:
             return None
         labels, at, end = [], 0, len(name) - len(self.wire)
         while at < end:
-            labels.append(name[at + 1 : at + 1 + name[at]])
+            labels.append(name[at + 1 : at + 1 + name[at]].replace(b".", rb"\."))
             at += 1 + name[at]
         # Else what looks like the zone begins within a label.
         return b".".join(labels).decode("latin-1") if at == end else None
@@ -246,10 +253,19 @@ class Zone:
         kinds = list(ADDRESSES) if asked.kind == "ANY" else [asked.kind or ""]
         found = {kind: self.find(label, kind, dict(chosen)) for kind in kinds}
         answers = [(kind, data) for kind, each in found.items() for data in each or ()]
-        scope = self.scope(asked.subnet) if asked.subnet and chosen else 0
+        scope = self.scope(asked.subnet) if asked.subnet and chosen and answers else 0
         authority = None if answers else (len(asked.name) - len(self.wire), NEGATIVE_TTL, self.authority())
         code = NXDOMAIN if None in found.values() else 0
-        return encode(asked, answers, ttl=self.ttl, code=code, authority=authority, scope=scope, udp=udp)
+        glue = self._glue() if asked.kind == "NS" and answers else []
+        return encode(asked, answers, ttl=self.ttl, code=code, authority=authority, glue=glue, scope=scope, udp=udp)
+
+    def _glue(self) -> list[tuple[bytes, str, Data]]:
+        return [
+            (wire_name(f"{label}.{self.name}"), kind, data)
+            for label in self.hosts
+            for kind in ADDRESSES
+            for data in self.find(label, kind, {}) or ()
+        ]
 
 
 class Replies:

@@ -7,7 +7,7 @@ import trio
 from everwrite.server.admin.config_agent import ConfigAgent
 from everwrite.server.conf.global_settings import Settings, nested
 from everwrite.server.conf.node_config import Dns
-from everwrite.server.dns.setup import zone_of
+from everwrite.server.dns.setup import default_server_addresses, zone_of
 from everwrite.server.failover.health_agent import HealthAgent
 from everwrite.server.traffic.geoip import GeoFile
 from everwrite.server.traffic.health import Hearing, View, view_of
@@ -35,6 +35,7 @@ class NodeNames:
             geoip=config.geoip,
             by_latency=config.by_latency,
         )
+        default_server_addresses(zone, config.host)
         self._geoip = GeoFile(zone, config.geoip, strict=False) if config.geoip is not None else None
         self._health = health
         self._weights = Weights(zone)

@@ -11,6 +11,7 @@ import json
 import logging
 import socket
 import stat
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -28,8 +29,8 @@ __all__ = ["RemoteBackend", "listen_unix", "serve_unix"]
 logger = logging.getLogger("everwrite.dns")
 
 KINDS: Final = ("SOA", "NS", "A", "AAAA", "TXT")
-# PowerDNS knows the zone by this number.
-ZONE_ID: Final = 1
+# All backends of a PowerDNS server share one space of zone ids, and the bind and SQL backends count up from 1.
+ZONE_ID_MIN: Final = 1 << 30
 LINE_BYTES_MAX: Final = 65536
 
 
@@ -38,6 +39,7 @@ class RemoteBackend:
 
     def __init__(self, zone: Zone, random: Random | None = None) -> None:
         self.zone = zone
+        self._id = ZONE_ID_MIN + zlib.crc32(zone.wire) % ZONE_ID_MIN
         self._random = random or Random()
         self._methods: dict[str, Callable[[Mapping[str, Any]], Any]] = {
             "initialize": lambda _parameters: True,
@@ -62,23 +64,29 @@ class RemoteBackend:
 
     def _lookup(self, parameters: Mapping[str, Any]) -> list[dict[str, Any]]:
         name, kind = parameters["qname"], parameters["qtype"]
-        (network, told), label = _network(parameters), self.zone.label(name)
-        if label is None:
+        (network, offset), label = _network(parameters), self.zone.label(name)
+        # PowerDNS also asks here when a zone of another backend, such as the parent, lacks a name.
+        if label is None or parameters.get("zone-id", -1) not in (-1, self._id):
             return []
+        if self.zone.hosts.get(label) == () and kind == "ANY":
+            # An empty non-terminal: without this record PowerDNS answers NXDOMAIN.
+            return [self._record(label, "ENT", "")]
         chosen = {} if label else self.zone.choose(network, self._random)
-        scope = self.zone.scope(network) if told and not label else 0
+        scope = offset + self.zone.scope(network) if offset is not None and not label else 0
         return self._records(label, KINDS if kind == "ANY" else (kind,), chosen, scope)
 
     def _records(
         self, label: str, kinds: Iterable[str], chosen: Mapping[int, str], scope: int = 0
     ) -> list[dict[str, Any]]:
-        name = f"{label}.{self.zone.name}." if label else f"{self.zone.name}."
         return [
-            {"qname": name, "qtype": kind, "content": data.text, "ttl": self.zone.ttl, "auth": True}
-            | ({"scopeMask": scope} if kind in ADDRESSES else {})
+            self._record(label, kind, data.text) | ({"scopeMask": scope} if kind in ADDRESSES else {})
             for kind in kinds
             for data in self.zone.find(label, kind, chosen) or ()
         ]
+
+    def _record(self, label: str, kind: str, content: str) -> dict[str, Any]:
+        name, ttl = f"{label}.{self.zone.name}." if label else f"{self.zone.name}.", self.zone.ttl
+        return {"qname": name, "qtype": kind, "content": content, "ttl": ttl, "auth": True, "domain_id": self._id}
 
     def _list(self, parameters: Mapping[str, Any]) -> list[dict[str, Any]] | bool:
         """All that there is: a copy of the zone can't choose, so that its own name has all regions that get clients."""
@@ -89,27 +97,29 @@ class RemoteBackend:
         for kind, version in ADDRESSES.items():
             for region in zone.serving(version):
                 found += self._records("", [kind], {version: region})
-        for region in zone.regions:
-            found += self._records(region, KINDS, {})
+        for label in (*zone.regions, *zone.hosts):
+            found += self._records(label, KINDS, {})
         return found
 
     def _domain(self, parameters: Mapping[str, Any]) -> dict[str, Any] | bool:
         return self._about() if self.zone.label(parameters["name"]) == "" else False
 
     def _about(self) -> dict[str, Any]:
-        return {"id": ZONE_ID, "zone": f"{self.zone.name}.", "kind": "native", "serial": self.zone.serial}
+        return {"id": self._id, "zone": f"{self.zone.name}.", "kind": "native", "serial": self.zone.serial}
 
 
 def _encode(answer: dict[str, Any]) -> bytes:
     return json.dumps(answer, separators=(",", ":")).encode() + b"\n"
 
 
-def _network(parameters: Mapping[str, Any]) -> tuple[Network, bool]:
-    """Whose the question is: of the subnet that a resolver names, or else of the resolver. False with one whose client
-    doesn't want to be known: what it is told is kept for all of its clients (RFC 7871, 7.1.2)."""
+def _network(parameters: Mapping[str, Any]) -> tuple[Network, int | None]:
+    """The client's subnet, or else the resolver's address, and the number of bits to add to its ECS scope.
+
+    That is 96 for an IPv4-mapped subnet, and None if the client opts out of ECS (RFC 7871, 7.1.2).
+    """
     told = parameters.get("real-remote") or parameters.get("remote", "0.0.0.0/0")
-    known = not told.endswith("/0")
-    if not known:
+    offset = None if told.endswith("/0") else 0
+    if offset is None:
         told = parameters.get("remote", told)
     address, _, prefix = told.partition("/")
     # An address of this machine's network may have the interface's name.
@@ -118,7 +128,8 @@ def _network(parameters: Mapping[str, Any]) -> tuple[Network, bool]:
     mapped = isinstance(network, ipaddress.IPv6Network) and network.network_address.ipv4_mapped
     if mapped and network.prefixlen >= 96:
         network = ipaddress.ip_network((mapped, network.prefixlen - 96))
-    return network, known
+        offset = None if offset is None else 96
+    return network, offset
 
 
 def listen_unix(path: Path) -> trio.SocketListener:

@@ -1,8 +1,12 @@
 """The packets of a UDP socket, many with one system call, and the answers to them.
 
 Linux has recvmmsg(2) and sendmmsg(2) for that. Elsewhere it is a call for each packet, and all else is the same.
+
+A socket that is bound to a wildcard address replies from the address that each query was sent to (IP_PKTINFO, and
+IPV6_PKTINFO of RFC 3542). The routing table may choose another one, and clients drop such replies.
 """
 
+from cpython.exc cimport PyErr_SetFromErrno
 from libc.errno cimport EAGAIN, ENOBUFS, errno
 from libc.stdint cimport uint8_t, uint16_t
 from libc.stdlib cimport calloc, free
@@ -17,6 +21,7 @@ cdef extern from *:
     """
     #include <errno.h>
     #include <netinet/in.h>
+    #include <string.h>
     #include <sys/socket.h>
     #include <sys/uio.h>
 
@@ -51,6 +56,53 @@ cdef extern from *:
             if (sendmsg(handle, &packets[done].msg_hdr, MSG_DONTWAIT) < 0) return done ? done : -1;
         return done;
     }
+
+    /* Room for one control message with an in_pktinfo or in6_pktinfo. */
+    typedef union { size_t alignment; char bytes[64]; } ew_control;
+
+    /* Have the kernel report each packet's destination address. Returns -1 and sets errno on failure. */
+    static int ew_report_destinations(int handle, int ipv6) {
+        int on = 1;
+    #ifdef IPV6_RECVPKTINFO
+        if (ipv6) return setsockopt(handle, IPPROTO_IPV6, IPV6_RECVPKTINFO, &on, sizeof on);
+    #endif
+    #ifdef IP_PKTINFO
+        if (!ipv6) return setsockopt(handle, IPPROTO_IP, IP_PKTINFO, &on, sizeof on);
+    #endif
+        return 0;
+    }
+
+    /* Make the destination of `query` the source of `reply`, by reusing the query's control message. The interface is
+       cleared where possible, because the route back may use another one. */
+    static void ew_reply_from_destination(struct msghdr* query, struct msghdr* reply) {
+        struct cmsghdr* control = CMSG_FIRSTHDR(query);
+        reply->msg_control = NULL;
+        reply->msg_controllen = 0;
+        if (control == NULL || (query->msg_flags & MSG_CTRUNC)) return;
+    #ifdef IP_PKTINFO
+        if (control->cmsg_level == IPPROTO_IP && control->cmsg_type == IP_PKTINFO) {
+            struct in_pktinfo info;
+            memcpy(&info, CMSG_DATA(control), sizeof info);
+            /* Zero in packets that were queued before the option was set. */
+            if (info.ipi_spec_dst.s_addr == 0) info.ipi_spec_dst = info.ipi_addr;
+            info.ipi_ifindex = 0;
+            memcpy(CMSG_DATA(control), &info, sizeof info);
+            reply->msg_control = control;
+            reply->msg_controllen = CMSG_SPACE(sizeof info);
+        }
+    #endif
+    #ifdef IPV6_RECVPKTINFO
+        if (control->cmsg_level == IPPROTO_IPV6 && control->cmsg_type == IPV6_PKTINFO) {
+            struct in6_pktinfo info;
+            memcpy(&info, CMSG_DATA(control), sizeof info);
+            if (IN6_IS_ADDR_MULTICAST(&info.ipi6_addr)) return;
+            if (!IN6_IS_ADDR_LINKLOCAL(&info.ipi6_addr)) info.ipi6_ifindex = 0;
+            memcpy(CMSG_DATA(control), &info, sizeof info);
+            reply->msg_control = control;
+            reply->msg_controllen = CMSG_SPACE(sizeof info);
+        }
+    #endif
+    }
     """
     ctypedef unsigned int socklen_t
 
@@ -63,6 +115,11 @@ cdef extern from *:
         socklen_t msg_namelen
         iovec* msg_iov
         size_t msg_iovlen
+        void* msg_control
+        size_t msg_controllen
+
+    ctypedef struct ew_control:
+        pass
 
     ctypedef struct ew_packet:
         msghdr msg_hdr
@@ -79,7 +136,9 @@ cdef extern from *:
         uint16_t sin6_port
         int sin6_addr
 
-    int AF_INET6
+    int AF_INET, AF_INET6
+    int ew_report_destinations(int handle, int ipv6)
+    void ew_reply_from_destination(msghdr* query, msghdr* reply) nogil
     int ew_receive(int handle, ew_packet* packets, int count, int together) nogil
     int ew_send(int handle, ew_packet* packets, int count, int together) nogil
 
@@ -90,6 +149,8 @@ cdef struct Space:
     iovec packet_parts[PACKETS_MAX]
     iovec answer_parts[PACKETS_MAX]
     sockaddr_storage senders[PACKETS_MAX]
+    ew_control destinations[PACKETS_MAX]
+    size_t control_bytes                # of each destination; 0 unless the socket is bound to a wildcard
     uint8_t received[PACKETS_MAX][PACKET_BYTES_MAX]
     uint8_t written[PACKETS_MAX][ANSWER_BYTES_MAX]
 
@@ -112,7 +173,8 @@ cdef class Datagrams:
     """Takes packets from a UDP socket, and sends answers to those who have sent them. Only `pause` waits.
 
     `receive` takes some, `packet` and `sender` tell of each by its number, `answer` notes an answer, and `send` sends
-    all of them. With `together` false each packet is a system call, as where the system has none for many.
+    all of them. With `together` false each packet is a system call, as where the system has none for many. The socket
+    must be bound already.
     """
 
     def __cinit__(self, socket not None, *, bint together=True):
@@ -122,7 +184,13 @@ cdef class Datagrams:
         self.space = <Space*>calloc(1, sizeof(Space))
         if self.space == NULL:
             raise MemoryError("out of memory")
+        if socket.family in (AF_INET, AF_INET6) and socket.getsockname()[0] in ("0.0.0.0", "::", "::ffff:0.0.0.0"):
+            if ew_report_destinations(socket.fileno(), socket.family == AF_INET6) < 0:
+                PyErr_SetFromErrno(OSError)
+            self.space.control_bytes = sizeof(ew_control)
         for i in range(PACKETS_MAX):
+            if self.space.control_bytes:
+                self.space.packets[i].msg_hdr.msg_control = &self.space.destinations[i]
             self.space.packet_parts[i].iov_base = self.space.received[i]
             self.space.packet_parts[i].iov_len = PACKET_BYTES_MAX
             self.space.packets[i].msg_hdr.msg_iov = &self.space.packet_parts[i]
@@ -143,6 +211,7 @@ cdef class Datagrams:
         with nogil:
             for i in range(PACKETS_MAX):
                 self.space.packets[i].msg_hdr.msg_namelen = sizeof(sockaddr_storage)
+                self.space.packets[i].msg_hdr.msg_controllen = self.space.control_bytes
             # An answer to somebody who has gone comes back as an error of the next call, which others needn't bear.
             for _tried in range(PACKETS_MAX):
                 count = ew_receive(handle, self.space.packets, PACKETS_MAX, self.together)
@@ -204,6 +273,7 @@ cdef class Datagrams:
         answer.msg_name = &self.space.senders[number]
         answer.msg_namelen = self.space.packets[number].msg_hdr.msg_namelen
         answer.msg_iov.iov_len = size
+        ew_reply_from_destination(&self.space.packets[number].msg_hdr, answer)
         self.answers += 1
 
     # -- the same for Python

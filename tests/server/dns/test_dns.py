@@ -25,6 +25,7 @@ from everwrite.errors import PortInUseError
 from everwrite.server.cmdline import cli
 from everwrite.server.dns import cache
 from everwrite.server.dns.cache import KeptReplies
+from everwrite.server.dns.setup import ZoneError, default_server_addresses, zone_of
 from everwrite.server.dns.zone import Region, Zone
 from everwrite.server.placement.steering import ramp
 from everwrite.server.traffic.health import Hearing, View, told_by, view_of
@@ -125,7 +126,7 @@ def test_clients_get_an_address_of_their_kind() -> None:
 
 
 def test_a_resolver_keeps_an_answer_only_for_whom_it_is() -> None:
-    for subnet, scope in ((b"\0\1\x18\0\xc6\x33\x64", 24), (b"\0\1\0\0", 0), (b"\0\0\0\0", 0)):
+    for subnet, scope in ((b"\0\1\x18\0\xc6\x33\x64", 5), (b"\0\1\0\0", 0), (b"\0\0\0\0", 0)):
         reply = ask(make_zone(), subnet=subnet)
         assert (reply.header.rcode, reply.ar[0].rdata[0].data[3]) == (RCODE.NOERROR, scope)
     query = DNSRecord.question(NAME)
@@ -137,6 +138,94 @@ def test_a_resolver_keeps_an_answer_only_for_whom_it_is() -> None:
     for region in zone.regions.values():
         region.weight = 0.0
     assert len(addresses(ask(zone, subnet=b"\0\1\x18\0\xcb\0\x71"))) == 1
+
+
+def test_a_subnet_that_contains_a_narrower_rule_gets_a_longer_scope() -> None:
+    zone = zone_of(NAME, ["us=192.0.2.1", "eu=192.0.2.2"], near=["10.0.0.0/8=us", "10.1.2.0/24=eu"])
+    for subnet, answer, scope in (
+        (b"\x10\0\x0a\1", ["192.0.2.1"], 23),  # 10.1.0.0/16
+        (b"\x18\0\x0a\1\2", ["192.0.2.2"], 24),
+        (b"\x18\0\x0a\xc8\0", ["192.0.2.1"], 9),
+    ):
+        reply = ask(zone, subnet=b"\0\1" + subnet)
+        assert (addresses(reply), reply.ar[0].rdata[0].data[3]) == (answer, scope)
+    negative = ask(zone, kind="AAAA", subnet=b"\0\1\x18\0\x0a\1\2")
+    assert (negative.rr, negative.ar[0].rdata[0].data[3]) == ([], 0)
+
+
+@pytest.mark.parametrize("name", [NAME, f"x.{NAME}", "other.example"])
+def test_the_do_bit_is_copied_and_unknown_flags_are_not(name: str) -> None:
+    kept = KeptReplies(make_zone(), Random(1))
+    for flags, copied in ((0x8000, 0x8000), (0, 0), (0x8080, 0x8000)):
+        query = DNSRecord.question(name)
+        query.add_ar(EDNS0(udp_len=1232))
+        query.ar[0].ttl = flags
+        assert DNSRecord.parse(kept.answer(bytes(query.pack()), "192.0.2.9", udp=True)).ar[0].ttl == copied
+
+
+@pytest.mark.parametrize("udp", [True, False])
+@pytest.mark.parametrize("kind", ["AXFR", "IXFR"])
+def test_zone_transfers_are_refused(kind: str, udp: bool) -> None:
+    query = DNSRecord.question(NAME, kind)
+    if kind == "IXFR":
+        query.add_auth(*ask(make_zone(), kind="SOA").rr)
+    reply = DNSRecord.parse(KeptReplies(make_zone(), Random(1)).answer(bytes(query.pack()), "192.0.2.9", udp=udp))
+    assert (reply.header.rcode, reply.rr, reply.auth, reply.q) == (RCODE.REFUSED, [], [], query.q)
+
+
+def test_name_servers_inside_the_zone_resolve() -> None:
+    servers = [f"NS1.{NAME}=192.0.2.53,2001:db8::53", f"a.ns.{NAME}.=198.51.100.53", "ns.other.example"]
+    zone = zone_of(NAME, ["us=192.0.2.1"], servers=servers)
+    kept = KeptReplies(zone, Random(1))
+    for label, kind, code, expected in (
+        ("ns2", "A", RCODE.NXDOMAIN, []),
+        ("ns1", "A", RCODE.NOERROR, ["192.0.2.53"]),
+        ("ns1", "AAAA", RCODE.NOERROR, ["2001:db8::53"]),
+        ("ns1", "TXT", RCODE.NOERROR, []),
+        ("a.ns", "A", RCODE.NOERROR, ["198.51.100.53"]),
+        ("ns", "A", RCODE.NOERROR, []),
+        ("b.ns", "A", RCODE.NXDOMAIN, []),
+    ):
+        query = bytes(DNSRecord.question(f"{label}.{NAME}", kind).pack())
+        reply = DNSRecord.parse(kept.answer(query, "192.0.2.9", udp=True))
+        assert (reply.header.rcode, addresses(reply)) == (code, expected), label
+    reply = ask(zone, kind="NS")
+    assert addresses(reply) == [f"NS1.{NAME}.", f"a.ns.{NAME}.", "ns.other.example."]
+    assert [(str(record.rname), str(record.rdata)) for record in reply.ar] == [
+        (f"ns1.{NAME}.", "192.0.2.53"), (f"ns1.{NAME}.", "2001:db8::53"), (f"a.ns.{NAME}.", "198.51.100.53"),
+    ]  # fmt: skip
+
+
+def test_glue_that_does_not_fit_is_omitted() -> None:
+    servers = [f"ns1.{NAME}=192.0.2.{number}" for number in range(20)]
+    reply = ask(zone_of(NAME, ["us=192.0.2.1"], servers=servers), kind="NS")
+    assert (reply.header.tc, addresses(reply), reply.ar) == (0, [f"ns1.{NAME}."], [])
+
+
+@pytest.mark.parametrize(("host", "expected"), [("192.0.2.53", ["192.0.2.53"]), ("::", []), (None, [])])
+def test_a_name_server_without_an_address_gets_the_listening_address(
+    host: str | None, expected: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    zone = zone_of(NAME, ["us=192.0.2.1"], servers=[f"ns1.{NAME}", f"ns2.{NAME}=192.0.2.54", f"us.{NAME}", NAME])
+    default_server_addresses(zone, host)
+    reply = ask(zone, f"ns1.{NAME}")
+    assert (reply.header.rcode, addresses(reply)) == (RCODE.NOERROR, expected)
+    assert addresses(ask(zone, f"ns2.{NAME}")) == ["192.0.2.54"]
+    [warning] = caplog.messages
+    assert f"ns1.{NAME}=ADDRESS" in warning
+
+
+@pytest.mark.parametrize(
+    ("server", "reason"),
+    [
+        ("ns.other.example=192.0.2.53", "is outside the zone"),
+        (f"us.{NAME}=192.0.2.53", "already has the addresses of a region"),
+        (f"ns1.{NAME}=here", "'here' does not appear to be an IPv4 or IPv6 address"),
+    ],
+)
+def test_invalid_name_server_addresses_are_refused(server: str, reason: str) -> None:
+    with pytest.raises(ZoneError, match=reason):
+        zone_of(NAME, ["us=192.0.2.1"], servers=[server])
 
 
 def test_a_long_answer_goes_over_tcp() -> None:

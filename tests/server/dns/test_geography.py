@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Mapping
+from dataclasses import replace
 from ipaddress import IPv4Network, ip_address, ip_network
 from pathlib import Path
 from random import Random
@@ -150,12 +151,13 @@ addresses = st.builds(
 )
 
 
-@given(addresses, addresses)
-def test_an_answer_holds_for_all_that_its_scope_names(zone: Zone, address: int, other: int) -> None:
-    asked = IPv4Network(address)
-    block = IPv4Network((address, zone.scope(asked)), strict=False)
+@given(addresses, st.integers(1, 32), addresses, st.booleans())
+def test_scopes_do_not_overlap(zone: Zone, address: int, length: int, other: int, located: bool) -> None:
+    zone = zone if located else replace(zone, places=None)
+    asked = IPv4Network((address, length), strict=False)
+    block = IPv4Network((asked.network_address, zone.scope(asked)), strict=False)
     neighbour = IPv4Network(int(block.network_address) | other & int(block.hostmask))
-    assert list(zone.nearest(neighbour)) == list(zone.nearest(asked))
+    assert (list(zone.nearest(neighbour)), zone.scope(neighbour)) == (list(zone.nearest(asked)), block.prefixlen)
 
 
 @given(st.lists(st.tuples(addresses, st.integers(1, 32)), max_size=40))

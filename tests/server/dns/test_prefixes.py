@@ -18,14 +18,11 @@ networks = st.builds(
 
 
 @given(st.sets(networks, max_size=12), networks)
-def test_the_smallest_network_around_another_is_found(said: set[IPv4Network], asked: IPv4Network) -> None:
+def test_the_longest_match_and_its_scope_are_found(said: set[IPv4Network], asked: IPv4Network) -> None:
     prefixes = Prefixes({each: each for each in said})
-    around = [each for each in said if asked.subnet_of(each)]
     address = asked.network_address
-    assert prefixes.find(address, asked.prefixlen) == max(around, key=lambda each: each.prefixlen, default=None)
-    if not around:
-        # The longest prefix that is needed to keep out one of them, or what is around the address itself.
-        block = IPv4Network((address, prefixes.apart(address)), strict=False)
-        assert not any(each.subnet_of(block) and each != block for each in said)
-        larger = block.supernet() if block.prefixlen else block
-        assert not block.prefixlen or any(each.subnet_of(larger) and each != larger for each in said)
+    around = [each for each in said if address in each]
+    assert prefixes.find(address) == max(around, key=lambda each: each.prefixlen, default=None)
+    blocks = [IPv4Network((address, length), strict=False) for length in range(33)]
+    uniform = [block for block in blocks if not any(each.subnet_of(block) and each != block for each in said)]
+    assert prefixes.scope(address) == uniform[0].prefixlen

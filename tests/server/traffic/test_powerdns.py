@@ -40,14 +40,14 @@ def look_up(backend: RemoteBackend, kind: str, name: str = f"{NAME}.", **remote:
 
 def test_an_answer_is_for_the_network_that_asks() -> None:
     backend = RemoteBackend(make_zone(), Random(1))
-    assert look_up(backend, "A", real_remote="203.0.113.0/25", remote="192.0.2.9") == [("192.0.2.2", 25)]
-    assert look_up(backend, "A", real_remote="::ffff:203.0.113.7/128", remote="192.0.2.9") == [("192.0.2.2", 32)]
-    assert look_up(backend, "A", real_remote="198.51.100.0/24", remote="203.0.113.9") == [("192.0.2.3", 24)]
+    assert look_up(backend, "A", real_remote="203.0.113.0/25", remote="192.0.2.9") == [("192.0.2.2", 24)]
+    assert look_up(backend, "A", real_remote="::ffff:203.0.113.7/128", remote="192.0.2.9") == [("192.0.2.2", 120)]
+    assert look_up(backend, "A", real_remote="198.51.100.0/24", remote="203.0.113.9") == [("192.0.2.3", 5)]
     # The client doesn't want to be known: its resolver counts, and may keep the answer for all.
     assert look_up(backend, "A", real_remote="0.0.0.0/0", remote="203.0.113.9") == [("192.0.2.2", 0)]
     assert look_up(backend, "AAAA", real_remote="::/0", remote="2001:db8:1::9") == [("2001:db8::1", 0)]
-    assert look_up(backend, "AAAA", real_remote="2001:db8:1::/56", remote="::1") == [("2001:db8::1", 56)]
-    assert look_up(backend, "A", remote="fe80::1%eth0")[0][1] == 128
+    assert look_up(backend, "AAAA", real_remote="2001:db8:1::/56", remote="::1") == [("2001:db8::1", 48)]
+    assert look_up(backend, "A", remote="fe80::1%eth0")[0][1] == 1
     assert look_up(backend, "A", f"EU.{NAME.upper()}.", remote="192.0.2.9") == [("192.0.2.2", 0)]
 
 
@@ -69,6 +69,18 @@ def test_it_tells_all_of_the_zone() -> None:
     assert [each["content"] for each in listed if (each["qname"], each["qtype"]) == (f"eu.{NAME}.", "A")] == [
         "192.0.2.2"
     ]
+
+
+def test_records_carry_the_zone_id_and_other_zones_get_none() -> None:
+    backend = RemoteBackend(zone_of(NAME, ["us=192.0.2.1"], servers=[f"ns1.{NAME}=192.0.2.53"]))
+    own = ask(backend, "getDomainInfo", name=NAME)["id"]
+    listed = ask(backend, "list", zonename=NAME, domain_id=own)
+    assert {each["domain_id"] for each in listed} == {own}
+    assert [each["content"] for each in listed if each["qname"] == f"ns1.{NAME}."] == ["192.0.2.53"]
+    for zone_id, count in ((-1, 1), (own, 1), (1, 0)):
+        assert len(ask(backend, "lookup", qname=NAME, qtype="A", **{"zone-id": zone_id})) == count
+    other = RemoteBackend(zone_of(f"other.{NAME}", ["us=192.0.2.1"]))
+    assert ask(other, "getAllDomains")[0]["id"] != own
 
 
 def test_a_drained_region_is_in_no_answer_for_clients() -> None:

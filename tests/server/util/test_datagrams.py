@@ -80,6 +80,27 @@ def test_each_gets_its_own_answer(opened: Opened, together: bool, family: int, h
         assert client.recvfrom(4096) == (b"re: " + b"%d" % number * number, server.getsockname())
 
 
+@pytest.mark.parametrize(
+    "wildcard", ["0.0.0.0", pytest.param("::", marks=pytest.mark.skipif(not has_ipv6(), reason="needs IPv6"))]
+)
+def test_a_wildcard_socket_replies_from_the_queried_address(opened: Opened, together: bool, wildcard: str) -> None:
+    server, client = opened(wildcard, socket.AF_INET6 if wildcard == "::" else socket.AF_INET), opened()
+    targets = [(f"127.0.0.{number}", server.getsockname()[1]) for number in range(1, 5)]
+    # The first query is queued before the socket option is set.
+    client.sendto(b"early", targets[2])
+    packets = Datagrams(server, together=together)
+    packets.receive()
+    echo(packets)
+    assert client.recvfrom(99) == (b"re: early", targets[2])
+    for target in targets:
+        client.sendto(b"query", target)
+    packets.receive()
+    for number in (3, 0, 1):
+        packets.answer(number, b"%d" % number)
+    packets.send()
+    assert [client.recvfrom(99) for _ in range(3)] == [(b"%d" % number, targets[number]) for number in (3, 0, 1)]
+
+
 def test_what_is_too_long_is_cut(opened: Opened, together: bool) -> None:
     server, client = opened(), opened()
     packets = Datagrams(server, together=together)
