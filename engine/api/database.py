@@ -44,6 +44,7 @@ from everwrite.errors import LogCutError, NotAnIntegerError, OverflowError, Prot
 from everwrite.fs.files import Files
 from everwrite.replica import read_repair
 from everwrite.replica.store import Store
+from everwrite.util.resources import default_bytes
 
 if TYPE_CHECKING:
     from everwrite.api.snapshot import Snapshot
@@ -665,14 +666,18 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         self.compact_all(keep_log)
 
 
+_MEMTABLE_BYTES = default_bytes(64 << 20, 16)
+_BLOCK_CACHE_BYTES = default_bytes(256 << 20, 8)
+
+
 def open_database(
     path: str | os.PathLike[str],
     durability: str = "always",
     *,
     create: bool = True,
     max_clock_drift_ms: int = 500,
-    memtable_bytes: int = 64 << 20,
-    block_cache_bytes: int = 256 << 20,
+    memtable_bytes: int = _MEMTABLE_BYTES,
+    block_cache_bytes: int = _BLOCK_CACHE_BYTES,
     mapped_reads: bool = True,
     log_keep_bytes: int = 256 << 20,
     log_keep_seconds: int = 0,
@@ -694,6 +699,7 @@ def open_database(
     `log_keep_bytes`: how much log is kept for other stores to catch up from, and `log_keep_seconds` how long (0: as
     long as there is room). `policies`: see `Database.set_policies`; `note_conflicts`: see
     `everwrite.bindings.discarded`. `files`, `background`, `store_id` and `now_ms` serve simulations.
+    Under a cgroup memory limit, `memtable_bytes` defaults to at most 1/16 of it and `block_cache_bytes` to 1/8.
 
     Raises LockedError when it is open already, CorruptionError naming file and offset when it is
     damaged, FormatError when a newer release wrote it, ConfigError for an option that can't be.

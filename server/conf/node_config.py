@@ -10,6 +10,7 @@ import msgspec
 from everwrite.server.placement import ring
 from everwrite.server.placement.driver import MOVES_AT_ONCE
 from everwrite.server.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
+from everwrite.util.resources import default_bytes
 
 __all__ = ["Bucket", "Certs", "Dns", "Etcd", "NodeConfig", "Peer"]
 
@@ -433,19 +434,35 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         msgspec.Meta(ge=1, le=3_600_000, description="How far a peer's clock may be ahead; beyond that it is refused."),
     ] = 500
     memtable_bytes: Annotated[
-        int, msgspec.Meta(ge=1 << 16, le=1 << 34, description="Size at which the memory table goes to a file.")
-    ] = 256 << 20
+        int,
+        msgspec.Meta(
+            ge=1 << 16,
+            le=1 << 34,
+            description="Size at which the memory table goes to a file. The default is at most 1/16 of the cgroup's "
+            "memory limit.",
+            extra={"default": str(256 << 20)},
+        ),
+    ] = default_bytes(256 << 20, 16)
     block_cache_bytes: Annotated[
-        int, msgspec.Meta(ge=1 << 20, le=1 << 40, description="Memory for blocks that were read from table files.")
-    ] = 256 << 20
+        int,
+        msgspec.Meta(
+            ge=1 << 20,
+            le=1 << 40,
+            description="Memory for blocks that were read from table files. The default is at most 1/8 of the "
+            "cgroup's memory limit.",
+            extra={"default": str(256 << 20)},
+        ),
+    ] = default_bytes(256 << 20, 8)
     cache_bytes: Annotated[
         int,
         msgspec.Meta(
             ge=0,
             le=1 << 40,
-            description="Memory in which a node without data keeps answers to reads; 0: none, else at least 256 KiB.",
+            description="Memory in which a node without data keeps answers to reads; 0: none, else at least 256 KiB. "
+            "The default is at most 1/16 of the cgroup's memory limit.",
+            extra={"default": str(64 << 20)},
         ),
-    ] = 64 << 20
+    ] = default_bytes(64 << 20, 16)
     cache_ttl_ms: Annotated[
         int, msgspec.Meta(ge=1, le=86_400_000, description="How long such an answer is kept at the most.")
     ] = 60_000
