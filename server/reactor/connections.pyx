@@ -175,6 +175,9 @@ cdef class Connections:
 
     cdef void accept(self, Source* listener) noexcept nogil:
         cdef int descriptor, _i
+        if self.spare < 0:
+            # Another thread took the descriptor that was given up below.
+            self.spare = open_file(b"/dev/null", O_RDONLY | O_CLOEXEC)
         for _i in range(ACCEPTS_MAX):
             descriptor = listener_accept(listener.descriptor)
             if descriptor < 0:

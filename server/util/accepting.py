@@ -1,24 +1,49 @@
-"""Connections that wait to be accepted, taken together.
+"""Accept loops that take connections in batches and outlive a shortage of descriptors.
 
-A listener of trio's gives one in each turn of the loop. Where turns take long, and clients come in crowds, a health
-check would wait behind them until it is given up.
+A trio listener yields one connection per turn of the event loop. When turns are long and clients arrive in crowds, a
+health check would time out in the backlog behind them.
 """
 
 from __future__ import annotations
 
+import errno
+import logging
 import socket
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, TypeVar
 
 import trio
 
-__all__ = ["AT_ONCE", "accept"]
+__all__ = ["AT_ONCE", "accept", "serve"]
+
+logger = logging.getLogger("everwrite.server")
 
 AT_ONCE: Final = 64
+RETRY_SECONDS: Final = 0.1
+# These mean that the listener itself is unusable; anything else concerns one connection or a passing shortage.
+_FATAL: Final = (errno.EBADF, errno.EINVAL, errno.ENOTSOCK)
+
+_Stream = TypeVar("_Stream", bound=trio.abc.Stream)
 
 
-async def accept(listener: trio.abc.Listener[trio.abc.Stream]) -> list[trio.abc.Stream]:
-    """Wait for a connection; it, and up to AT_ONCE that have come with it. Raises what `listener.accept` raises."""
-    streams = [await listener.accept()]
+async def accept(listener: trio.abc.Listener[_Stream]) -> list[_Stream | trio.SocketStream]:
+    """Wait for a connection, and return it with those that came with it, AT_ONCE at most.
+
+    While the process is out of descriptors or buffers, connections wait in the backlog; that is logged once.
+    Raises `OSError` only if the listener is unusable.
+    """
+    streams: list[_Stream | trio.SocketStream] = []
+    logged = False
+    while not streams:
+        try:
+            streams.append(await listener.accept())
+        except OSError as error:
+            if error.errno in _FATAL:
+                raise
+            if not logged:
+                logger.warning("accept failed, and is retried: %s [event=accept_failed]", error)
+                logged = True
+            await trio.sleep(RETRY_SECONDS)
     if isinstance(listener, trio.SocketListener):
         # Not a duplicate: the first connection may have taken the last descriptor.
         listening = socket.socket(fileno=listener.socket.fileno())
@@ -28,8 +53,30 @@ async def accept(listener: trio.abc.Listener[trio.abc.Stream]) -> list[trio.abc.
                 try:
                     taken = listening.accept()[0]
                 except OSError:
-                    break  # there are no more, or the next one is told why
+                    break  # there are no more, or the next call is told why
                 streams.append(trio.SocketStream(trio.socket.from_stdlib_socket(taken)))
         finally:
             listening.detach()
     return streams
+
+
+async def serve(
+    handler: Callable[[trio.SocketStream], Awaitable[object]], listeners: Iterable[trio.SocketListener]
+) -> None:
+    """Run `handler` for each connection until cancelled. Each stream is closed after it, the listeners at the end."""
+
+    async def handle(stream: trio.SocketStream) -> None:
+        try:
+            await handler(stream)
+        finally:
+            await trio.aclose_forcefully(stream)
+
+    async def listen(listener: trio.SocketListener) -> None:
+        async with listener:
+            while True:
+                for stream in await accept(listener):
+                    nursery.start_soon(handle, stream)
+
+    async with trio.open_nursery() as nursery:
+        for listener in listeners:
+            nursery.start_soon(listen, listener)

@@ -50,6 +50,7 @@ logger = logging.getLogger("everwrite.http")
 GONE_KEY = "everwrite.gone"
 READ_BYTES = 64 * 1024
 READS_AHEAD_MAX = 4
+SOCKETS_WAIT_SECONDS = 0.01
 WRITE_PIECE_BYTES = 256 * 1024
 
 
@@ -128,15 +129,10 @@ class HttpServer:
     async def _accept(self, listener: trio.abc.Listener[trio.abc.Stream], connections: trio.Nursery) -> None:
         async with listener:
             while True:
-                try:
-                    streams = await accept(listener)
-                except OSError as error:
-                    # Out of descriptors, or a connection that broke before it was taken: other
-                    # clients are still served, so the listener must live.
-                    logger.warning("accept failed: %s", error)
-                    await trio.sleep(0.1)
+                if self._statistics.connections >= self.limits.sockets_max:
+                    await trio.sleep(SOCKETS_WAIT_SECONDS)
                     continue
-                for stream in streams:
+                for stream in await accept(listener):
                     connections.start_soon(self.handle, stream)
 
     async def handle(self, stream: trio.abc.Stream) -> None:

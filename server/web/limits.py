@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 import h11
 
+from everwrite.server.util.descriptors import HTTP_CONNECTIONS_MAX
+
 __all__ = ["Limits", "Refused"]
 
 
@@ -27,7 +29,9 @@ class Limits:
     target_bytes_max: int = 3 * (64 << 10) + 4096
     header_bytes_max: int = 32 << 10
     headers_max: int = 128
-    connections_max: int = 512
+    connections_max: int = HTTP_CONNECTIONS_MAX
+    # Open sockets, those being refused included. Beyond it new connections wait in the backlog.
+    sockets_max: int = 1 << 30
     keep_alive_seconds: float = 75.0
     head_seconds: float = 10.0
     # The longest pause in a body. A client slower than `body_bytes_per_second_min` uses it up.
