@@ -28,6 +28,7 @@ from collections.abc import (
     Sequence,
     ValuesView,
 )
+from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
@@ -675,13 +676,13 @@ def open_database(
     durability: str = "always",
     *,
     create: bool = True,
-    max_clock_drift_ms: int = 500,
-    memtable_bytes: int = _MEMTABLE_BYTES,
-    block_cache_bytes: int = _BLOCK_CACHE_BYTES,
+    max_clock_drift_ms: int | str | timedelta = 500,
+    memtable_bytes: int | str = _MEMTABLE_BYTES,
+    block_cache_bytes: int | str = _BLOCK_CACHE_BYTES,
     mapped_reads: bool = True,
-    log_keep_bytes: int = 256 << 20,
-    log_keep_seconds: int = 0,
-    segment_bytes: int = 64 << 20,
+    log_keep_bytes: int | str = 256 << 20,
+    log_keep_seconds: int | str | timedelta = 0,
+    segment_bytes: int | str = 64 << 20,
     files: Files | None = None,
     background: bool = True,
     store_id: int | None = None,
@@ -700,6 +701,7 @@ def open_database(
     long as there is room). `policies`: see `Database.set_policies`; `note_conflicts`: see
     `everwrite.bindings.discarded`. `files`, `background`, `store_id` and `now_ms` serve simulations.
     Under a cgroup memory limit, `memtable_bytes` defaults to at most 1/16 of it and `block_cache_bytes` to 1/8.
+    Sizes and durations may be written with units: "256MB", "2s", or a timedelta.
 
     Raises LockedError when it is open already, CorruptionError naming file and offset when it is
     damaged, FormatError when a newer release wrote it, ConfigError for an option that can't be.

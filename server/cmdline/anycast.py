@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from everwrite.server.cmdline.logs import log_to_stderr
+from everwrite.server.cmdline.node_api import NodeAddress
+
 if TYPE_CHECKING:
     from everwrite.server.traffic.anycast import Anycast, Dialogue, Route
 
@@ -109,7 +112,8 @@ def route_of(
 
 @click.command()
 @click.option(
-    "--node", "nodes", multiple=True, default=["127.0.0.1:7380"], show_default=True, metavar="HOST:PORT",
+    "--node", "nodes", type=NodeAddress(), multiple=True, default=["127.0.0.1:7380"], show_default=True,
+    metavar="HOST:PORT",
     help="HTTP address of a node of the region; give several, so that the death of one changes nothing.",
 )  # fmt: skip
 @route_options
@@ -123,12 +127,9 @@ def anycast(nodes: tuple[str, ...], recovering: bool, **options: Any) -> None:
     from everwrite.server.traffic.anycast import Dialogue
     from everwrite.server.util.addresses import split_address
 
-    try:
-        places = [split_address(node) for node in nodes]
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--node") from None
+    places = [split_address(node) for node in nodes]
     # ExaBGP has its own name, time and level for what it says itself, and passes this on.
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    log_to_stderr()
     trio.run(_serve, places, Dialogue(route_of(**options)), recovering)
 
 

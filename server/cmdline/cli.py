@@ -27,12 +27,14 @@ from everwrite.server.cmdline.dns import dns
 from everwrite.server.cmdline.health import health
 from everwrite.server.cmdline.home import home
 from everwrite.server.cmdline.lane import lane
-from everwrite.server.cmdline.options import output_option
+from everwrite.server.cmdline.options import echo_line, output_option
 from everwrite.server.cmdline.region import region
 from everwrite.server.cmdline.repair import repair
 from everwrite.server.cmdline.resolver import resolver
 from everwrite.server.cmdline.ring import ring
 from everwrite.server.cmdline.share import share
+from everwrite.util.quantities import unit_of
+from everwrite.util.terminal import escape_lines
 
 if TYPE_CHECKING:
     from everwrite.integrity.backup import BackupInfo
@@ -64,6 +66,7 @@ def main() -> NoReturn:
     except click.exceptions.Exit as exit_:
         status = exit_.exit_code
     except click.ClickException as error:
+        error.message = escape_lines(error.message)
         error.show()
         status = EXIT_USAGE
     except (click.Abort, KeyboardInterrupt):
@@ -73,7 +76,7 @@ def main() -> NoReturn:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         status = EXIT_FAILED
     except EverwriteError as error:
-        click.echo(f"everwrite: {error}", err=True)
+        click.echo(escape_lines(f"everwrite: {error}"), err=True)
         status = _status_of(error)
     sys.exit(status)
 
@@ -173,7 +176,8 @@ def _setting_options() -> list[click.Parameter]:
         elif setting.path == "buckets":
             attributes |= {"multiple": True, "metavar": "PREFIX=[LEVEL][@HOME][+POLICY]"}
         else:
-            attributes["metavar"] = _metavar(setting.allowed)
+            unit = unit_of(setting.path)
+            attributes["metavar"] = _metavar(setting.allowed) if unit is None else unit.metavar
             attributes["help"] += f" [default: {setting.default}]" if setting.default else ""
         options.append(click.Option([setting.flag, setting.path.replace(".", "__")], **attributes))
     return options
@@ -191,7 +195,10 @@ def _loaded(file: Path | None, options: dict[str, Any]) -> Loaded:
     for listed in ("peers", "buckets"):
         options[listed] = ",".join(options[listed]) or None
     flags = {name.replace("__", "."): value for name, value in options.items() if value is not None}
-    return load(file, flags=flags, environment=os.environ)
+    loaded = load(file, flags=flags, environment=os.environ)
+    for warning in loaded.warnings:
+        echo_line(f"everwrite: warning: {warning}", err=True)
+    return loaded
 
 
 @cli.command(cls=_NodeCommand)
@@ -225,13 +232,12 @@ def serve(parent_pid: int | None, file: Path | None, **options: Any) -> None:
 
 
 def _serve(config: Any) -> None:
-    import logging
-
     import trio
 
+    from everwrite.server.cmdline.logs import log_to_stderr
     from everwrite.server.node import run_node
 
-    logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    log_to_stderr()
     try:
         trio.run(run_node, config)
     except* EverwriteError as group:
@@ -351,9 +357,9 @@ def doctor(ctx: click.Context, path: Path, to: Path | None, output: str) -> None
     if output == "json":
         click.echo(json.dumps(report.to_dict() | ({"salvaged": saved.to_dict()} if saved else {}), indent=2))
     else:
-        click.echo(report)
+        click.echo(escape_lines(str(report)))
         if saved:
-            click.echo(saved)
+            click.echo(escape_lines(str(saved)))
     ctx.exit(0 if report.ok else EXIT_DAMAGED)
 
 

@@ -14,7 +14,7 @@ from everwrite.errors import ConfigError, UnreachableError
 from everwrite.server.cmdline.exabgp import exabgp
 from everwrite.server.cmdline.haproxy import haproxy
 from everwrite.server.cmdline.node_api import call_node, node_option
-from everwrite.server.cmdline.options import output_option, shown_time
+from everwrite.server.cmdline.options import echo_line, output_option, shown_time
 
 __all__ = ["config"]
 
@@ -61,7 +61,7 @@ def get(paths: tuple[str, ...], address: str, output: str) -> None:
     if not paths:
         _tell(found)
     for path, value in sorted(chosen.items()):
-        click.echo(f"{path}={_text(value)}")
+        echo_line(f"{path}={_text(value)}")
 
 
 @config.command("set")
@@ -141,7 +141,8 @@ def diff(versions: tuple[int, ...], address: str, output: str) -> None:
     if output == "json":
         click.echo(json.dumps([{"path": path, "before": old, "after": new} for path, old, new in found], indent=2))
         return
-    click.echo("".join(_lines(found)), nl=False)
+    for line in _lines(found):
+        echo_line(line)
 
 
 @config.command()
@@ -221,18 +222,18 @@ def _tell_found(found: Any, output: str) -> None:
 
 def _tell(found: Any) -> None:
     who = f"{found['leader']} leads in term {found['term']}" if found["leader"] else "nobody has set anything yet"
-    click.echo(f"version {found['version']}, {who}")
+    echo_line(f"version {found['version']}, {who}")
 
 
 def _tell_version(each: Mapping[str, Any], before: Mapping[str, Any] | None) -> None:
     from everwrite.server.conf.global_settings import differences
 
     made = f", {shown_time(each['at_ms'])}, by {each['by']}" if "by" in each else ""
-    click.echo(f"version {each['version']}{made}")
+    echo_line(f"version {each['version']}{made}")
     # Of the oldest one that is kept nobody knows what it has changed.
     known = before["settings"] if before is not None else {}
     for line in _lines(differences(_flat(known), _flat(each["settings"]))):
-        click.echo(f"  {line}", nl=False)
+        echo_line(f"  {line}")
 
 
 def _tell_watched(each: Mapping[str, Any], before: Mapping[str, Any] | None, output: str) -> None:
@@ -245,6 +246,6 @@ def _tell_watched(each: Mapping[str, Any], before: Mapping[str, Any] | None, out
 def _lines(found: Iterable[tuple[str, Any, Any]]) -> Iterable[str]:
     for path, before, after in found:
         if before is not None:
-            yield f"- {path}={_text(before)}\n"
+            yield f"- {path}={_text(before)}"
         if after is not None:
-            yield f"+ {path}={_text(after)}\n"
+            yield f"+ {path}={_text(after)}"

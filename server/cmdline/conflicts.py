@@ -11,11 +11,14 @@ import click
 
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.cmdline.node_api import call_node, node_option
-from everwrite.server.cmdline.options import output_option, shown_time
+from everwrite.server.cmdline.options import echo_line, output_option, shown_time
+from everwrite.util.choices import parse_choice
+from everwrite.util.terminal import escape
 
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
+RULES = ("lww", "type", "expiry")
 
 
 # ---- buckets ----
@@ -86,7 +89,7 @@ def _filters(command: Any) -> Any:
         click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True),
         click.option("--until", "until_ms", type=int, metavar="MS", help="Only those resolved before, in Unix ms."),
         click.option("--since", "since_ms", type=int, metavar="MS", help="Only those resolved since, in Unix ms."),
-        click.option("--rule", type=click.Choice(["lww", "type", "expiry"]), help="Only those of this rule."),
+        click.option("--rule", type=click.Choice(RULES, case_sensitive=False), help="Only those of this rule."),
         click.option("--region", help="Only those whose loser was written there."),
         click.option("--prefix", help="Only keys that begin with it."),
     ):
@@ -156,12 +159,12 @@ def restore(names: tuple[str, ...], address: str) -> None:
             # Even without its content: the key may still have it, beside what shows.
             content = json.dumps(found.get("content") or []).encode()
             call_node(address, "PUT", f"{path}?type={quote(found['type'])}", content)
-            click.echo(f"{_shown(found['key'])} is a {found['type']}")
+            echo_line(f"{_shown(found['key'])} is a {found['type']}")
             continue
         if found["value_left_out"]:
             raise ServerError(f"{address}: of {found['id']} no value was kept: it was too large")
         call_node(address, "DELETE" if value is None else "PUT", path, None if value is None else _bytes(value))
-        click.echo(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
+        echo_line(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
 
 
 @conflicts.command()
@@ -176,7 +179,11 @@ def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, ou
     from everwrite.server.labs.view import columns
 
     name, _, resolver = policy.partition(":")
-    if name not in ("lww", "siblings", "custom") or (name == "custom") != bool(resolver):
+    try:
+        name = parse_choice(name, ("lww", "siblings", "custom"))
+    except ValueError:
+        name = ""
+    if not name or (name == "custom") != bool(resolver):
         raise click.BadParameter("must be lww, siblings or custom:MODULE:FUNCTION", param_hint="--policy")
     rows = [("key", "shows", "would show")]
     for each in _find(address, prefix=prefix, rule="lww", limit=limit):
@@ -187,11 +194,11 @@ def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, ou
     else:
         differ = sum(row[1] != row[2] for row in rows[1:])
         click.echo(columns([rows[0], *(row for row in rows[1:] if row[1] != row[2])]))
-        click.echo(f"{differ} of {len(rows) - 1} conflicts would have come out differently")
+        echo_line(f"{differ} of {len(rows) - 1} conflicts would have come out differently")
     if applies:
         body = json.dumps({"prefix": prefix, "policy": name, "resolver": resolver}).encode()
         call_node(address, "POST", "/v1/buckets", body)
-        click.echo(f"{prefix} has the policy {name} now", err=output == "json")
+        echo_line(f"{prefix} has the policy {name} now", err=output == "json")
 
 
 def _otherwise(conflict: Any, policy: str, resolver: str) -> str:
@@ -244,8 +251,7 @@ def _shown(value: Any) -> str:
 
 
 def _shown_bytes(value: bytes) -> str:
-    text = value.decode(errors="backslashreplace")
-    text = "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    text = escape(value)
     return text if len(text) <= VALUE_SHOWN else f"{text[:VALUE_SHOWN]}..."
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -10,6 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
+
+from everwrite.server.cmdline.logs import log_to_stderr
+from everwrite.server.cmdline.node_api import NodeAddress
+from everwrite.server.cmdline.options import Seconds
 
 if TYPE_CHECKING:
     from everwrite.server.dns.zone import Zone
@@ -33,7 +36,8 @@ _OPTIONS: Final = {
     help="Where clients of a region go, IPv4 or IPv6. Repeat it for each.",
 )  # fmt: skip
 @click.option(
-    "--node", "nodes", multiple=True, default=["127.0.0.1:7380"], show_default=True, metavar="HOST:PORT",
+    "--node", "nodes", type=NodeAddress(), multiple=True, default=["127.0.0.1:7380"], show_default=True,
+    metavar="HOST:PORT",
     help="HTTP address of a node that tells how the regions are; give one or more of each region.",
 )  # fmt: skip
 @click.option(
@@ -58,7 +62,7 @@ _OPTIONS: Final = {
     "--name-server", "servers", multiple=True, metavar="NAME[=ADDRESS,...]",
     help="A name server of the zone, for NS and SOA; with its addresses if the name is inside the zone.",
 )  # fmt: skip
-@click.option("--ttl", type=click.IntRange(0, 86400), default=1, show_default=True, help="Seconds an answer is kept.")
+@click.option("--ttl", type=Seconds(0, 86400), default=1, show_default=True, help="Seconds an answer is kept.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option("--port", type=click.IntRange(0, 65535), default=5353, show_default=True, help="Port, for UDP and TCP.")
 @click.option(
@@ -99,12 +103,9 @@ def dns(
         )  # fmt: skip
     except ZoneError as error:
         raise click.BadParameter(str(error), param_hint=_OPTIONS[error.part]) from None
-    try:
-        sources = [told_by(*split_address(node)) for node in nodes]
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--node") from None
+    sources = [told_by(*split_address(node)) for node in nodes]
 
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    log_to_stderr()
     default_server_addresses(served, host if socket is None else None)
     # The sockets are trio's, and so are made within its run.
     weighed = Weights(served, [split_address(node) for node in nodes])

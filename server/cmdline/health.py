@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from everwrite.server.cmdline.node_api import call_node, node_option
-from everwrite.server.cmdline.options import output_option, shown_time
+from everwrite.server.cmdline.options import echo_line, output_option, shown_time
 
 __all__ = ["health"]
 
@@ -62,7 +62,7 @@ def _tell_event(event: Any, output: str) -> None:
         return
     why = "; ".join(event["reasons"]) or event["signal"]
     if "missed" in event:  # no change of its state
-        click.echo(f"{shown_time(event['at_ms'])} {event['region']}: {event['signal']}: {why}")
+        echo_line(f"{shown_time(event['at_ms'])} {event['region']}: {event['signal']}: {why}")
         return
     lag, behind = event.get("lag_seconds") or 0.0, ""
     # One that was heard a moment ago still sends what it has.
@@ -70,4 +70,4 @@ def _tell_event(event: Any, output: str) -> None:
         behind = f"; what was written there in the last {lag:.1f} s may come only when it does"
     lacking = [f"{each['node']} lacks {each['changes']} changes" for each in event.get("lag", ()) if each["changes"]]
     behind += f" ({', '.join(lacking)})" if lacking else ""
-    click.echo(f"{shown_time(event['at_ms'])} {event['region']} is {event['after']}: {why}{behind}")
+    echo_line(f"{shown_time(event['at_ms'])} {event['region']} is {event['after']}: {why}{behind}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from everwrite.server.cmdline.options import output_option
+from everwrite.server.cmdline.options import echo_line, output_option
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -65,7 +65,7 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
             return
         written = left = 0
         for addition in found:
-            click.echo(_line(addition))
+            echo_line(_line(addition))
             written += not addition.by_hand
             left += bool(addition.by_hand)
     click.echo(f"{written} keys {'written' if replay else 'to write: add --replay'}, {left} left for you")

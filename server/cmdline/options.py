@@ -3,18 +3,42 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from typing import Any
 
 import click
 
-__all__ = ["output_option", "shown_time"]
+from everwrite.util.quantities import parse_duration
+from everwrite.util.terminal import escape
+
+__all__ = ["Seconds", "echo_line", "output_option", "shown_time"]
 
 output_option = click.option(
     "--output",
-    type=click.Choice(["text", "json"]),
+    type=click.Choice(["text", "json"], case_sensitive=False),
     default="text",
     show_default=True,
     help="How to print the result.",
 )
+
+
+class Seconds(click.IntRange):
+    """A whole number of seconds within a range, which may be written with a unit: `30`, `5m`."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse the duration and check its range, or fail with a usage error."""
+        if isinstance(value, str):
+            try:
+                value = parse_duration(value, "seconds")
+            except ValueError as error:
+                self.fail(f"{value!r} {error}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+def echo_line(text: str, *, err: bool = False) -> None:
+    """Print one line that may contain users' text, with control characters escaped."""
+    click.echo(escape(text), err=err)
 
 
 def shown_time(unix_ms: int) -> str:

@@ -14,7 +14,7 @@ import click
 
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.cmdline.node_api import call_node, node_option
-from everwrite.server.cmdline.options import output_option, shown_time
+from everwrite.server.cmdline.options import echo_line, output_option, shown_time
 
 __all__ = ["region"]
 
@@ -62,7 +62,7 @@ def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: b
         while found["state"] == "running" and not found["drained"]:
             found = _look_again(address, "/v1/regions/drain")
     if found["drained"] and output != "json":
-        click.echo(f"what clients of {name} write is carried out in {to} from now on")
+        echo_line(f"what clients of {name} write is carried out in {to} from now on")
     with _when_cut_short(f"{name} is drained, and its nodes go on handing over their rights: {again}"):
         _follow_drain(address, found, name, to, again)
     with _when_cut_short(f"{name} is drained, but nobody knows yet if anything is left that only it has: {again}"):
@@ -75,7 +75,7 @@ def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: b
     if output == "json":
         click.echo(json.dumps(call_node(address, "GET", "/v1/regions"), indent=2))
     else:
-        click.echo(f"nothing is left that only {name} has: it can be stopped, and expelled if it won't come back")
+        echo_line(f"nothing is left that only {name} has: it can be stopped, and expelled if it won't come back")
 
 
 def _follow_drain(address: str, found: Any, name: str, to: str, again: str) -> None:
@@ -87,7 +87,7 @@ def _follow_drain(address: str, found: Any, name: str, to: str, again: str) -> N
             f"{found['counters']} counters so far"
         )
         if found["nodes_left"] and line != shown:
-            click.echo(line, err=True)
+            echo_line(line, err=True)
             shown = line
         found = _look_again(address, "/v1/regions/drain")
     if (found["region"], found["to"]) != (name, to):
@@ -129,7 +129,7 @@ def fail(name: str, reason: str, address: str, output: str, force: bool, dry_run
     if output == "json":
         click.echo(json.dumps(regions, indent=2))
     else:
-        click.echo(f"{name} counts as unhealthy until `everwrite region restore {name}`")
+        echo_line(f"{name} counts as unhealthy until `everwrite region restore {name}`")
 
 
 @region.command()
@@ -163,7 +163,7 @@ def missed(name: str | None, address: str, output: str) -> None:
     for each in found:
         _tell_missed(each)
     if not found:
-        click.echo(f"this node hasn't seen {name or 'any region'} end")
+        echo_line(f"this node hasn't seen {name or 'any region'} end")
 
 
 @region.command()
@@ -197,9 +197,9 @@ def converged(address: str, output: str) -> None:
     if output == "json":
         click.echo(json.dumps(found, indent=2))
         return
-    click.echo(f"{', '.join(found['regions'])} are equal up to {shown_time(found['as_of_ms'])}")
+    echo_line(f"{', '.join(found['regions'])} are equal up to {shown_time(found['as_of_ms'])}")
     if found["keys_differed"]:
-        click.echo(f"{found['keys_differed']} keys differed at first: as a rule what was written meanwhile")
+        echo_line(f"{found['keys_differed']} keys differed at first: as a rule what was written meanwhile")
 
 
 def _prove(address: str) -> Any:
@@ -238,7 +238,7 @@ def _tell(regions: Any, output: str) -> None:
     ]
     click.echo(columns(rows))
     for line in _left_behind(regions):
-        click.echo(line)
+        echo_line(line)
 
 
 def _left_behind(regions: Any) -> list[str]:
@@ -273,9 +273,9 @@ def _tell_plan(address: str, output: str, asked: dict[str, str], *, force: bool)
         click.echo(json.dumps(found, indent=2))
     else:
         for each in found["obstacles"]:
-            click.echo(f"prevented: {each['why']}" + (" (--force does it all the same)" if each["forced"] else ""))
+            echo_line(f"prevented: {each['why']}" + (" (--force does it all the same)" if each["forced"] else ""))
         for line in [*found["effects"], *_circumstances(found)]:
-            click.echo(line)
+            echo_line(line)
         click.echo("nothing was changed")
     if prevented:
         raise SystemExit(1)
@@ -308,9 +308,9 @@ def _tell_missed(found: Any) -> None:
         "complete": f"{count} writes had not left it, and are here now" if count != "0" else "everything had left it",
         "given up": f"it was given up; {count} writes had come late",
     }[found["state"]]
-    click.echo(f"{ended}: {state}")
+    echo_line(f"{ended}: {state}")
     for each in found["keys"][:KEYS_SHOWN]:
         key = each["key"].get("text", each["key"])
-        click.echo(f"  {shown_time(each['at_ms'])} {each['node']} {key}")
+        echo_line(f"  {shown_time(each['at_ms'])} {each['node']} {key}")
     if found["writes"] > KEYS_SHOWN:
-        click.echo(f"  ... {found['writes'] - KEYS_SHOWN} more, of which --output json shows some")
+        echo_line(f"  ... {found['writes'] - KEYS_SHOWN} more, of which --output json shows some")

@@ -10,6 +10,7 @@ import click
 
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option
+from everwrite.util.terminal import escape
 
 __all__ = ["repair"]
 
@@ -60,4 +61,4 @@ def _text(found: Any) -> str:
         notes.append("nothing differed")
     elif found["dry_run"]:
         notes.append("nothing was changed")
-    return "\n".join([columns(rows), *notes])
+    return "\n".join([columns(rows), *map(escape, notes)])

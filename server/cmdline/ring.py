@@ -133,7 +133,7 @@ def _node(text: str, option: str) -> NodeBody:
             case "rack":
                 node.rack = value
             case "roles":
-                node.roles = tuple(value.split("+"))
+                node.roles = tuple(value.lower().split("+"))
             case _:
                 raise click.BadParameter(f"{item!r} in {text!r}: known are weight, rack and roles", param_hint=option)
     return node

@@ -24,9 +24,11 @@ from everwrite.errors import ConfigError
 from everwrite.server.conf.node_config import Bucket, Certs, Dns, Etcd, NodeConfig, Peer
 from everwrite.server.dns.setup import ZoneError, zone_of
 from everwrite.server.placement import ring
-from everwrite.server.placement.region_paths import Topology
-from everwrite.server.util.addresses import is_host, is_loopback, split_address
+from everwrite.server.placement.region_paths import Topology, normalize_topology
+from everwrite.server.util.addresses import is_host, is_loopback, normalize_address, split_address
 from everwrite.server.util.urls import check_http_url
+from everwrite.util.choices import parse_choice, parse_switch
+from everwrite.util.quantities import unit_of
 
 __all__ = [
     "SETTINGS",
@@ -48,10 +50,14 @@ FILE_BYTES_MAX = 1 << 20
 # Variables of ours that are no settings: the file to read, and what the build and the tests listen to.
 _NOT_SETTINGS = re.compile(r"EVERWRITE_(CONFIG|CHECKED|CFLAGS|LDFLAGS|BUILD_.*|TEST_.*|BENCH_.*)")
 # Kubernetes sets these for each service called everwrite or everwrite-*; refusing them would refuse to start there.
-_KUBERNETES = re.compile(r"EVERWRITE_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
+_KUBERNETES = re.compile(r"EVERWRITE_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
+# The value that Kubernetes gives to <SERVICE>_PORT. For a service called everwrite-http that is also a setting's name.
+_SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://\S+")
 
 # The tables of settings that are there as a whole or not at all.
 TABLES: dict[str, type[msgspec.Struct]] = {"certs": Certs, "dns": Dns, "etcd": Etcd}
+
+_CLIENT_SCHEMES = {"redis": 7379, "everwrite": 7379}
 
 # A flag gives one entry of a list, and is repeated.
 _SINGULAR = {"peers": "peer", "buckets": "bucket"}
@@ -78,10 +84,11 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """A checked configuration, and for each setting where its value came from."""
+    """A checked configuration, where each setting's value came from, and warnings about ignored input."""
 
     config: NodeConfig
     origins: dict[str, str]
+    warnings: tuple[str, ...] = ()
 
 
 def load(
@@ -95,12 +102,13 @@ def load(
     Raises `ConfigError` with one line for each thing that is wrong: where, which key, which value, what is allowed.
     """
     problems: list[str] = []
+    warnings: list[str] = []
     values: dict[str, Any] = {}
     origins = {setting.path: "default" for setting in SETTINGS}
     if file is not None:
         for path, value in _from_file(_read_toml(file), file, problems).items():
             values[path], origins[path] = value, f"file {file}"
-    for layer in (_from_environment(environment or {}, problems), _from_flags(flags or {}, problems)):
+    for layer in (_from_environment(environment or {}, problems, warnings), _from_flags(flags or {}, problems)):
         for path, (value, origin) in layer.items():
             values[path], origins[path] = value, origin
     if not problems:
@@ -108,7 +116,7 @@ def load(
         problems.extend(f"{_place(origins[path], path)}: {text}" for path, text in _contradictions(config, origins))
     if problems:
         raise ConfigError("\n".join(problems))
-    return Loaded(config, origins)
+    return Loaded(config, origins, tuple(warnings))
 
 
 # ---- settings, from the structs ----
@@ -205,7 +213,7 @@ def _read_toml(file: Path) -> dict[str, Any]:
     if len(raw) > FILE_BYTES_MAX:
         raise ConfigError(f"{file}: is larger than {FILE_BYTES_MAX} bytes: that is no configuration file")
     try:
-        return tomllib.loads(raw.decode())
+        return tomllib.loads(raw.decode().removeprefix("\ufeff"))
     except UnicodeDecodeError as error:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{file}: line {line}: is not UTF-8 text (byte {raw[error.start]:#04x})") from error
@@ -281,18 +289,25 @@ def _tables(
     return tuple(made)
 
 
-def _from_environment(environment: Mapping[str, str], problems: list[str]) -> dict[str, tuple[Any, str]]:
+def _from_environment(
+    environment: Mapping[str, str], problems: list[str], warnings: list[str]
+) -> dict[str, tuple[Any, str]]:
     values: dict[str, tuple[Any, str]] = {}
     variables = {setting.variable: setting for setting in SETTINGS}
     for variable, text in environment.items():
         setting = variables.get(variable)
+        injected = variable.endswith("_PORT") and _SERVICE_LINK.fullmatch(text)
+        if injected or not variable.startswith(ENVIRONMENT_PREFIX):
+            continue
         if setting is not None:
             values[setting.path] = _convert_text(setting, text, variable, problems), variable
-        elif (
-            variable.startswith(ENVIRONMENT_PREFIX)
-            and not _NOT_SETTINGS.fullmatch(variable)
-            and not _KUBERNETES.fullmatch(variable)
-        ):
+        elif _NOT_SETTINGS.fullmatch(variable) or _KUBERNETES.fullmatch(variable):
+            continue
+        elif variable.endswith("_PORT"):
+            # Not an error: applications that share the environment use such a name to find the node.
+            ports = ", ".join(name for name in variables if name.endswith("_PORT"))
+            warnings.append(f"environment: {variable} = {_shown(text)} is ignored: the port settings are {ports}")
+        else:
             problems.append(
                 f"environment: {variable}: there is no such setting; {_suggestion(variable, list(variables))}"
             )
@@ -354,30 +369,60 @@ def _bucket_of(text: str) -> Bucket:
     given = {"consistency": level, "home": home, "policy": "custom" if resolver else policy, "resolver": resolver}
     if not any(given.values()):
         raise ValueError("nothing about the bucket")
-    return msgspec.convert({"prefix": prefix} | {name: value for name, value in given.items() if value}, Bucket)
+    hints = typing.get_type_hints(Bucket)
+    given = {name: _normalized(name, value, hints[name]) for name, value in given.items() if value}
+    return msgspec.convert({"prefix": prefix} | given, Bucket)
 
 
 def _convert(path: str, value: Any, origin: str, problems: list[str], *, hint: Any = None, strict: bool = True) -> Any:
     """`value` as the type of the setting; None, and a line in `problems`, when it can't be."""
     hint = hint or _BY_PATH[path].hint
     try:
-        converted = msgspec.convert(value, hint, strict=strict, dec_hook=_decode_path)
+        normalized = _normalized(path, value, hint, text_only=not strict)
+        converted = msgspec.convert(normalized, hint, strict=strict, dec_hook=_decode_path)
         if path in ("host", "peer_host", "dns.host"):
             if not is_host(converted):
                 raise ValueError
         elif path.endswith(".address") or (path in ("peer_address", "agent_check") and converted):
             split_address(converted)
         elif path == "topology":
-            Topology.parse(converted)
+            converted = normalize_topology(converted)
         elif path == "client_address" and converted:
-            split_address(converted)
+            converted = normalize_address(converted, _CLIENT_SCHEMES)
         elif path.endswith("roles") and len(set(converted)) < len(converted):
             raise ValueError
     except ValueError:
         shown = "" if path == "alert_webhook" else f" = {_shown(value)}"  # its path is often a secret, too
-        problems.append(f"{_place(origin, path)}{shown}: must be {_allowed(hint)}")
+        unit = unit_of(path)
+        also = "" if unit is None else f", or {unit.example} that comes to such a number"
+        problems.append(f"{_place(origin, path)}{shown}: must be {_allowed(hint)}{also}")
         return None
     return converted
+
+
+def _normalized(path: str, value: Any, hint: Any, *, text_only: bool = False) -> Any:
+    """`value` with units applied and choices in their own spelling. Raises ValueError.
+
+    `text_only`: the source has no types of its own, so text may also stand for a boolean.
+    """
+    bare, _ = _meta(hint)
+    origin, arguments = typing.get_origin(bare), typing.get_args(bare)
+    if origin is tuple and isinstance(value, list):
+        return [_normalized(path, item, arguments[0]) for item in value]
+    if not isinstance(value, str):
+        return value
+    if origin in (typing.Union, types.UnionType):
+        return _normalized(path, value, arguments[0], text_only=text_only)
+    if origin is Literal:
+        return parse_choice(value, arguments)
+    if bare is bool and text_only:
+        return parse_switch(value)
+    if bare is int and (unit := unit_of(path)) is not None:
+        try:
+            return unit.parse(value)
+        except ValueError:
+            return value  # msgspec knows further spellings of numbers, such as 1e6
+    return value.strip() if bare in (int, float) else value
 
 
 def _decode_path(kind: type, value: Any) -> Path:

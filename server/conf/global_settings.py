@@ -19,9 +19,10 @@ from everwrite.bindings.siblings import POLICIES
 from everwrite.errors import ConfigError
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.conf.policies import Policy, check_policy
-from everwrite.server.placement.region_paths import Topology
+from everwrite.server.placement.region_paths import Topology, normalize_topology
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.priorities import LOW, NORMAL
+from everwrite.util.choices import parse_choice, parse_switch
 
 __all__ = [
     "KINDS",
@@ -64,9 +65,7 @@ class _Kind(NamedTuple):
 
 def _word(*words: str) -> Callable[[object], Value]:
     def take(given: object) -> Value:
-        if given not in words:
-            raise ValueError
-        return str(given)
+        return parse_choice(given, words)
 
     return take
 
@@ -84,6 +83,10 @@ def _of_node(given: object) -> Value:
     return given
 
 
+def _roles(given: object) -> Value:
+    return "+".join(parse_choice(role, ("data", "api")) for role in str(given).split("+"))
+
+
 def _share(given: object) -> Value:
     if isinstance(given, bool) or not isinstance(given, str | int | float):
         raise ValueError
@@ -94,12 +97,11 @@ def _share(given: object) -> Value:
 
 
 def _topology(given: object) -> Value:
-    Topology.parse(str(given))
-    return str(given)
+    return normalize_topology(str(given))
 
 
 def _switch(given: object) -> Value:
-    return {"on": True, "true": True, "off": False, "false": False}[str(given).lower()]
+    return parse_switch(str(given))
 
 
 _LEVELS: Final = tuple(level.name for level in Level)
@@ -134,7 +136,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("nodes", "address"): _Kind("HOST:PORT", _of_node, "no such node", "where the others of its region reach it"),
     ("nodes", "weight"): _Kind("a number above 0", _share, "1", "its share of the region's keys"),
     ("nodes", "rack"): _Kind("a name", _of_node, "none", "what it shares a fate with"),
-    ("nodes", "roles"): _Kind("data, api or data+api", _of_node, "data", "whether it holds keys"),
+    ("nodes", "roles"): _Kind("data, api or data+api", _roles, "data", "whether it holds keys"),
     ("rings", "epoch"): _Kind("a number", _share, "read-only", "the ring on which the list of nodes builds"),
     ("rings", "digest"): _Kind("a hash", _of_node, "read-only", "of that ring; with `+` where the list changes it"),
     ("rings", "partitions"): _Kind("a number", _share, "read-only", "into how many parts the keys are divided"),
@@ -186,7 +188,7 @@ def parse_pairs(pairs: Iterable[str]) -> dict[str, Value | None]:
 def read_file(path: Path) -> Any:
     """What a TOML or JSON file holds. Raises ConfigError that says where it can't be read."""
     try:
-        text = path.read_text(encoding="utf-8")
+        text = path.read_text(encoding="utf-8-sig")
         return json.loads(text) if path.suffix == ".json" else tomllib.loads(text)
     except OSError as error:
         raise ConfigError(f"{path} can't be read: {error.strerror or error}") from None

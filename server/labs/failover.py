@@ -26,6 +26,7 @@ from everwrite.errors import (
 )
 from everwrite.server.labs.control import LabStatus, call
 from everwrite.server.labs.process import get_json
+from everwrite.util.terminal import escape
 
 __all__ = ["play"]
 
@@ -62,7 +63,7 @@ class _Tally:
     problem: str = ""  # why it can't go on
 
     def tell(self, what: str) -> None:
-        click.echo(f"{trio.current_time() - self.began:6.1f} s  {what}")
+        click.echo(f"{trio.current_time() - self.began:6.1f} s  {escape(what)}")
 
 
 async def play(data: Path, region: str | None) -> None:

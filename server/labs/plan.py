@@ -9,6 +9,7 @@ import msgspec
 
 from everwrite.errors import ConfigError, LabError
 from everwrite.server.conf.config import Certs, NodeConfig, Peer
+from everwrite.util.choices import parse_choice
 
 __all__ = ["CLUSTER", "NODES_MAX", "REGIONS", "REGIONS_USUAL", "TOPOLOGIES", "Place", "Plan", "round_trip_ms"]
 
@@ -88,8 +89,11 @@ class Plan:
             raise ConfigError(f"--regions {regions}: must be from 2 to {len(REGIONS)}")
         if not 1 <= nodes <= NODES_MAX:
             raise ConfigError(f"--nodes {nodes}: must be from 1 to {NODES_MAX}")
-        if topology not in TOPOLOGIES:
-            raise ConfigError(f"--topology {topology}: must be {', '.join(TOPOLOGIES[:-1])} or {TOPOLOGIES[-1]}")
+        try:
+            topology = parse_choice(topology, TOPOLOGIES)
+        except ValueError:
+            allowed = f"{', '.join(TOPOLOGIES[:-1])} or {TOPOLOGIES[-1]}"
+            raise ConfigError(f"--topology {topology}: must be {allowed}") from None
         last_port = base_port + 100 * (regions - 1) + 10 * (nodes - 1) + 3
         if base_port < 0 or last_port > 65535:
             most = 65535 - (last_port - base_port)

@@ -15,6 +15,7 @@ from everwrite.server.placement.steering import UNKNOWN
 
 if TYPE_CHECKING:
     from rich.console import Group
+from everwrite.util.terminal import escape, escape_lines
 
 __all__ = [
     "LINK_COLUMNS",
@@ -41,7 +42,8 @@ COLOURS = {
 
 
 def columns(rows: Sequence[Sequence[str]]) -> str:
-    """Rows of cells as aligned text."""
+    """Rows of cells as aligned text, with control characters escaped."""
+    rows = [[escape(cell) for cell in row] for row in rows]
     widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
     return "\n".join(
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows
@@ -173,7 +175,7 @@ class PlainView:
 
     def event(self, text: str) -> None:
         """Print the line."""
-        self._print(text)
+        self._print(escape_lines(text))
 
     def ready(self, status: LabStatus) -> None:
         """Print the tables and the hints; what they say isn't printed again."""
@@ -183,7 +185,7 @@ class PlainView:
     def show(self, status: LabStatus) -> None:
         """Print what is different from the last time."""
         for line in self._changes(status):
-            self._print(line)
+            self._print(escape(line))
 
     def close(self) -> None:
         """Nothing is left open."""
@@ -230,7 +232,7 @@ class LiveView:
     def event(self, text: str) -> None:
         """Print the line above the tables."""
         with self._unless_gone():
-            self._console.print(text, markup=False)
+            self._console.print(escape_lines(text), markup=False)
 
     def ready(self, status: LabStatus) -> None:
         """Print the hints and begin to draw."""
@@ -270,6 +272,9 @@ class LiveView:
             for row in rows:
                 state = row[2]
                 style = COLOURS.get(state.partition(" (")[0], "red")
-                table.add_row(*row[:2], Text(state, style=style), *row[3:])
+                # As Text, because rich would read markup in a string.
+                cells = [Text(escape(cell)) for cell in row]
+                cells[2].style = style
+                table.add_row(*cells)
             tables.append(table)
         return Group(*tables)

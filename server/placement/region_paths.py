@@ -18,7 +18,9 @@ from functools import lru_cache
 from itertools import product
 from typing import Final
 
-__all__ = ["MESH", "Paths", "Topology"]
+from everwrite.util.choices import parse_choice
+
+__all__ = ["MESH", "Paths", "Topology", "normalize_topology"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,14 @@ class Topology:
 
 
 MESH: Final = Topology()
+
+
+def normalize_topology(text: str) -> str:
+    """Check a topology whose kind may be in any case, and spell it as `Topology.parse` requires. Raises ValueError."""
+    kind, colon, rest = text.partition(":")
+    text = parse_choice(kind, ("mesh", "hub", "hierarchical")) + colon + rest
+    Topology.parse(text)
+    return text
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import enum
 
+from everwrite.util.choices import parse_choice
+
 __all__ = ["Level"]
 
 
@@ -35,8 +37,8 @@ class Level(enum.IntEnum):
     def parse(cls, text: str) -> Level:
         """The level of this name, in any case. Raises ValueError that lists the names."""
         try:
-            return cls[text.upper()]
-        except KeyError:
+            return cls[parse_choice(text, cls.__members__)]
+        except ValueError:
             names = ", ".join(level.name for level in cls)
             raise ValueError(f"unknown consistency level {text[:64]!r}: the levels are {names}") from None
 

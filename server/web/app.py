@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -57,6 +57,7 @@ from everwrite.server.web.relay import TOKEN_HEADER, RelayedRequest, RelayedResp
 from everwrite.server.web.repair_routes import RepairHost, repair_routes
 from everwrite.server.web.ring_routes import ring_routes
 from everwrite.server.web.serial import CONDITIONS, SerialValues, etag_of, refuse_conditions
+from everwrite.util.quantities import parse_duration
 
 __all__ = ["KEY_BYTES_MAX", "TTL_SECONDS_MAX", "VALUE_BYTES_MAX", "HttpNode", "HttpStore", "make_app"]
 
@@ -323,7 +324,8 @@ class _Routes:
         parameters = _parameters(request, known=("consistency", "max_staleness"))
         level, headers = _level(parameters), dict[str, str]()
         if "max_staleness" in parameters:
-            ages = await self.node.sessions.within(_milliseconds(parameters["max_staleness"].removesuffix("ms")))
+            within_ms = _duration("max_staleness", parameters["max_staleness"], "ms", WITHIN_MS_MAX)
+            ages = await self.node.sessions.within(within_ms)
             headers["x-everwrite-age"] = ", ".join(f"{region}={age * 1000:.0f}" for region, age in sorted(ages.items()))
         if self._is_serial(key, level):
             found = await self._shown(key, self.serial.get)
@@ -353,7 +355,7 @@ class _Routes:
         if "type" in parameters:
             return await self._reinstate(request, key, parameters, level)
         ttl = parameters.get("ttl")
-        seconds = None if ttl is None else _ttl_seconds(ttl)
+        seconds = None if ttl is None else _duration("ttl", ttl, "seconds", TTL_SECONDS_MAX)
         if self._is_serial(key, level):
             body = await self._body(request)
             await self.serial.put(key, body, seconds, request.headers)
@@ -497,18 +499,14 @@ def _level(parameters: Mapping[str, str]) -> Level | None:
         raise HTTPException(400, str(error)) from None
 
 
-def _milliseconds(text: str) -> int:
-    if not re.fullmatch("[0-9]{1,7}", text) or not 1 <= int(text) <= WITHIN_MS_MAX:
-        raise HTTPException(400, f"max_staleness must be 1 to {WITHIN_MS_MAX} milliseconds, not {text[:40]!r}")
-    return int(text)
-
-
-def _ttl_seconds(text: str) -> int:
-    if not re.fullmatch("[0-9]{1,10}", text) or not 1 <= int(text) <= TTL_SECONDS_MAX:
-        raise HTTPException(
-            400, f"ttl must be a whole number of seconds from 1 to {TTL_SECONDS_MAX}, not {text[:40]!r}"
-        )
-    return int(text)
+def _duration(name: str, text: str, unit: str, most: int) -> int:
+    """The query parameter `name` in `unit`, from 1 to `most`."""
+    with suppress(ValueError):
+        if 1 <= (count := parse_duration(text, unit)) <= most:
+            return count
+    raise HTTPException(
+        400, f"{name} must be a whole number of {unit} from 1 to {most}, or a duration such as 5m, not {text[:40]!r}"
+    )
 
 
 def _presentable(value: object, names: Mapping[int, tuple[str, str]]) -> object:

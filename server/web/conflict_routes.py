@@ -16,13 +16,14 @@ from starlette.routing import Route
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import RULE_NAMES
 from everwrite.server.admin.config_agent import Wish
-from everwrite.server.conf.global_settings import NO_POLICY
+from everwrite.server.conf.global_settings import NO_POLICY, taken
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.conf.policies import Policy
 from everwrite.server.services.journal import Conflict
 from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import error_response, json_response, small_body
 from everwrite.server.web.config_routes import ConfigurationHost
+from everwrite.util.choices import parse_choice
 
 __all__ = ["JournalHost", "PoliciesHost", "conflict_routes", "content_of"]
 
@@ -81,9 +82,8 @@ def conflict_routes(policies: PoliciesHost, journal: JournalHost, configuration:
             raise HTTPException(400, text) from None
         bucket = f"buckets.{body.prefix}"
         # Taken out, what some nodes' own configurations say would come back.
-        await configuration.change(
-            Wish({f"{bucket}.policy": body.policy or NO_POLICY, f"{bucket}.resolver": body.resolver or None})
-        )
+        policy = taken(f"{bucket}.policy", body.policy or NO_POLICY)
+        await configuration.change(Wish({f"{bucket}.policy": policy, f"{bucket}.resolver": body.resolver or None}))
         return json_response(policies.shown())
 
     async def conflicts(request: Request) -> Response:
@@ -114,9 +114,10 @@ def _filters(request: Request) -> dict[str, Any]:
     if "region" in given:
         filters["region"] = given.pop("region")
     if "rule" in given:
-        filters["rule"] = given.pop("rule")
-        if filters["rule"] not in RULES:
-            raise HTTPException(400, f"rule must be one of {', '.join(RULES)}")
+        try:
+            filters["rule"] = parse_choice(given.pop("rule"), RULES)
+        except ValueError as error:
+            raise HTTPException(400, f"rule {error}") from None
     for name in ("since_ms", "until_ms", "limit"):
         if name in given:
             text = given.pop(name)
