@@ -72,8 +72,8 @@ def zone_of(
         known[_known(region, known, "weights")].weight = weight
     nearest: dict[Network, list[str]] = {}
     rules: dict[str, list[str]] = {}
-    for text, names in _pairs(near, "near"):
-        listed = [_known(each, known, "near") for each in names.split(",")]
+    for text, given in _pairs(near, "near"):
+        listed = [_known(each, known, "near") for each in given.split(",")]
         if RULE.fullmatch(text):
             rules[text] = listed
             continue
