@@ -23,6 +23,7 @@ import trio
 
 import everwrite
 from everwrite.errors import EverwriteError, ReadOnlyError, StorageError
+from everwrite.replica.store import clock_of
 from everwrite.server.admin.control import Control
 from everwrite.server.admin.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
 from everwrite.server.admin.ring_keeper import RingKeeper
@@ -40,6 +41,7 @@ from everwrite.server.failover.health_signals import LocalEvidence
 from everwrite.server.failover.initial_sync import InitialSync
 from everwrite.server.failover.manual_failover import Failing
 from everwrite.server.failover.readiness import Readiness, ReplicaCheck
+from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.peer import PeerAddress, called
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import origin_names
@@ -88,6 +90,7 @@ logger = logging.getLogger("everwrite.node")
 REAP_INTERVAL_SECONDS: Final = 0.1
 REAP_KEYS_MAX: Final = 1000
 SWEEP_INTERVAL_SECONDS: Final = 1.0
+CLOCK_INTERVAL_SECONDS: Final = 0.1
 # Together below the ten seconds that a service manager is promised.
 DRAIN_CLIENTS_SECONDS: Final = 3.0
 DRAIN_PEERS_SECONDS: Final = 2.0
@@ -103,7 +106,8 @@ class Node:
         self.identity = Identity(config.cluster, config.region, config.node)
         self.state = "starting"
         self.ports: dict[str, int] = {}
-        self.replicator = Replicator(
+        self.clock = ClockWatch(clock_of(store), config.region, lambda: len(self.replicator.peers) > 0)
+        self.replicator: Replicator = Replicator(
             store,
             self.identity,
             [PeerAddress(peer.region, peer.node, peer.address) for peer in config.peers],
@@ -118,7 +122,9 @@ class Node:
             software=software_version(),
             ring=ring_setup(config, store),
             topology=Topology.parse(config.topology),
+            clock=self.clock,
         )
+        self.clock.check()
         self.frontend = Frontend(store, Control(self))
         self.coordination: Coordination
         self.remote: Remote
@@ -282,7 +288,7 @@ class Node:
             region=config.region,
             node=config.node,
             data=config.data,
-            evidence=LocalEvidence(store, self.replicator, self.transport.catch_up),
+            evidence=LocalEvidence(store, self.replicator, self.transport.catch_up, self.clock.health_reasons),
             regions=lambda: {
                 region: nodes
                 for region, nodes in {**reachable(), config.region: self.coordination.living_neighbours()}.items()
@@ -295,6 +301,7 @@ class Node:
         sync = InitialSync(store, membership, self.health.health, RingFile(config.data, "bootstrap"), joins=config.join)
         self.health.bootstrapping = sync.is_copying
         self.readiness = Readiness(
+            self.clock.ready_reasons,
             ReplicaCheck(self.coordination, lambda: membership.ring, Level.parse(config.consistency)),
             lambda: sync.reasons(trio.current_time()),
             self.health.disk_failures,
@@ -361,6 +368,10 @@ class Node:
         reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is about to stop"]}
         return reasons.get(self.state) or self.readiness.reasons()
 
+    def write_refusal(self) -> str:
+        """Why the node refuses client writes; empty when it accepts them."""
+        return self.clock.write_refusal()
+
     @property
     def forwarded(self) -> Mapping[str, int]:
         """Commands sent to other nodes of the region, by node."""
@@ -422,6 +433,7 @@ class Node:
         """Counters of replication over all peers."""
         return {
             **self.replicator.statistics(),
+            **self.clock.statistics(),
             **self.serial.statistics(),
             **self.transport.statistics(),
             **self.certificates.statistics(),
@@ -476,6 +488,7 @@ class Node:
                 )
                 nursery.start_soon(self._run_reaper)
                 nursery.start_soon(self._run_wait_sweeper)
+                nursery.start_soon(self._run_clock_watch)
                 for part in (
                     self.certificates, self.coordination, self.remote, self.sessions, self.serial, self.watermarks,
                     self.convergence, self.homes, self.drains, self.configuration, self.resolvers, self.journal,
@@ -508,6 +521,8 @@ class Node:
             await trio.sleep(REAP_INTERVAL_SECONDS)
             if self.store.failed_with is not None:
                 self._raise_failure()
+            if self.write_refusal():
+                continue
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             with suppress(ReadOnlyError):
                 while (seen := self.store.reap_expired(REAP_KEYS_MAX)) > 0:
@@ -515,6 +530,11 @@ class Node:
                     if seen < REAP_KEYS_MAX:
                         break
                     await trio.lowlevel.checkpoint()
+
+    async def _run_clock_watch(self) -> None:
+        while True:
+            await trio.sleep(CLOCK_INTERVAL_SECONDS)
+            self.clock.check()
 
     async def _run_wait_sweeper(self) -> None:
         """Forget what clients that have gone were waiting for: a wait may last an hour."""

@@ -162,7 +162,9 @@ def _cache(figures: Mapping[str, Any]) -> Lines:
 
 def _replication(host: InfoHost) -> Lines:
     lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
-    for number, peer in enumerate(host.status()["peers"]):
+    status = host.status()
+    lines |= {name: value for name, value in status.get("replication", {}).items() if name.startswith("clock_")}
+    for number, peer in enumerate(status["peers"]):
         lines[f"peer{number}"] = ",".join(
             f"{name}={peer[name]}"
             for name in ("region", "node", "connected", "lag_seconds", "lag_changes")

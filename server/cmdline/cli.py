@@ -30,6 +30,7 @@ from everwrite.server.cmdline.lane import lane
 from everwrite.server.cmdline.options import echo_line, output_option
 from everwrite.server.cmdline.region import region
 from everwrite.server.cmdline.repair import repair
+from everwrite.server.cmdline.repair_clock import repair_clock
 from everwrite.server.cmdline.resolver import resolver
 from everwrite.server.cmdline.ring import ring
 from everwrite.server.cmdline.share import share
@@ -131,6 +132,7 @@ cli.add_command(dns)
 cli.add_command(health)
 cli.add_command(home)
 cli.add_command(repair)
+cli.add_command(repair_clock)
 cli.add_command(ring)
 cli.add_command(share)
 

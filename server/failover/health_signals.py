@@ -20,10 +20,15 @@ class LocalEvidence:
     """What `health_agent.Evidence` asks for, of a running node. `compare`: see `Arrears`."""
 
     def __init__(
-        self, store: everwrite.Database, replicator: Replicator, compare: Callable[[], bool] = lambda: False
+        self,
+        store: everwrite.Database,
+        replicator: Replicator,
+        compare: Callable[[], bool] = lambda: False,
+        clock_reasons: Callable[[], list[str]] = list,
     ) -> None:
         self._store = store
         self._replicator = replicator
+        self._own_clock_reasons = clock_reasons
         self._arrears = Arrears(store, replicator, compare)
         self._agreement = Agreement(replicator.filling.catching_up, compare)
         # By region, when it was last connected, and by how many seconds and changes this node was behind it then.
@@ -53,7 +58,7 @@ class LocalEvidence:
             reasons.append(str(full))
         if self._replicator.region.statistics()["recovering"]:
             reasons.append("it is catching up with its region")
-        return reasons + self._clock_reasons()
+        return reasons + self._own_clock_reasons() + self._clock_reasons()
 
     def _clock_reasons(self) -> list[str]:
         """Whose clocks differ from the node's, unless most agree with it: then it is for those others to say."""

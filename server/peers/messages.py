@@ -109,13 +109,15 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=4):
     """Sent both ways. `newest` is the newest timestamp of the speaker's own origin, `pending` how many
     changes it has yet to send on this connection (0 from a receiver). `complete`: the speaker holds all that it
     has ever acknowledged, so that its answers count for a quorum. `reaches`: the regions of which it can pass changes
-    on; within the region those whose logs it receives itself, with "!" before it if it is behind."""
+    on; within the region those whose logs it receives itself, with "!" before it if it is behind. `system_ms`: the
+    speaker's system clock while it holds back a step of it, else 0."""
 
     now_ms: Unsigned
     newest: Unsigned
     pending: Unsigned
     complete: bool
     reaches: tuple[Name, ...] = ()
+    system_ms: Unsigned = 0
 
 
 class Pull(msgspec.Struct, array_like=True, frozen=True, tag=5):

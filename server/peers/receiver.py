@@ -229,9 +229,10 @@ class Receiver:
         news = self._news(committed)
         return self.session.encode(Ack(self.acked_sequence, news)) if news else None
 
-    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = ()) -> bytes:
+    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = (), system_ms: int = 0) -> bytes:
         """The frame of a heartbeat; see `Heartbeat`."""
-        return self.session.encode(Heartbeat(self._store.now_ms(), self._store.last_timestamp, 0, complete, reaches))
+        store = self._store
+        return self.session.encode(Heartbeat(store.now_ms(), store.last_timestamp, 0, complete, reaches, system_ms))
 
     # -- figures ----------------------------------------------------------------------------------
 

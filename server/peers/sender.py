@@ -252,10 +252,11 @@ class Sender:
                 self.flush_at = now
         return [frame]
 
-    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = ()) -> bytes:
+    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = (), system_ms: int = 0) -> bytes:
         """The frame of a heartbeat; see `Heartbeat`."""
         store = self._store
-        return self.session.encode(Heartbeat(store.now_ms(), store.last_timestamp, self.pending(), complete, reaches))
+        beat = Heartbeat(store.now_ms(), store.last_timestamp, self.pending(), complete, reaches, system_ms)
+        return self.session.encode(beat)
 
     def close(self) -> None:
         """Let go of the log."""

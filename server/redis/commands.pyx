@@ -3,6 +3,7 @@
 from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcpy, memset, strlen
 
+from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.collection_commands cimport (
     run_hdel,
@@ -165,6 +166,10 @@ cdef void run_command(Store store, const Command* command, Call* call) noexcept 
         return
     call.scratch.size = 0
     call.unresolved = False
+    if command.family == Family.FAMILY_WRITE and (<GuardedClock>store.clock).refuses_writes:
+        reply_error(call.reply, b"UNAVAILABLE this node's clock is ahead, so its writes cannot replicate; nothing was "
+                    b"done: use another node, and see /readyz on this one")
+        return
     command.run(store, call)
     if call.reply.failed:
         # Over the limit, or out of memory: nothing of it can have been sent yet.

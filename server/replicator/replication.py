@@ -19,6 +19,7 @@ from typing import Any
 
 from everwrite.errors import EverwriteError, PeerError, StorageError
 from everwrite.server.peers.causes import cause_of
+from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.cursor_waits import RegionWaits
 from everwrite.server.peers.dialler import Dialler
 from everwrite.server.peers.effects import Close, Effect, Fail, Log, Persist, Resume, SendFrame, SetTimer
@@ -75,11 +76,12 @@ class Replicator:
         software: str = "",
         ring: RingSetup | None = None,
         topology: Topology = MESH,
+        clock: ClockWatch | None = None,
     ) -> None:
         self.identity, self.settings = identity, settings or ReplicationSettings()
         self._near_settings = self.settings.within_region()
         self.peers = PeerTable(identity.region, peers)
-        self._store, self._software = store, software
+        self._store, self._software, self._clock = store, software, clock
         self._links: dict[int, Receiver | Sender] = {}
         self._peer_of: dict[int, Peer] = {}
         self._effects: list[Effect] = []
@@ -320,6 +322,8 @@ class Replicator:
 
     def _handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         self._stirred |= not isinstance(message, CALM)
+        if self._clock is not None and link.session.identity is not None:
+            self._clock.heard(link.session.identity, message)
         if isinstance(message, Hello):
             self._greet(now, link, message)
         elif isinstance(message, Goodbye):
@@ -370,7 +374,7 @@ class Replicator:
             selection, behind = self._gateways.selection(now, link), peer.behind(self._local_changes()) or 0
             self._drive(link, link.begin, now, selection, peer.behind_since, behind)
             if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
-                self._send(link, [link.heartbeat(self.region.complete, self._gateways.reaches(link))])
+                self._send(link, [self._heartbeat_frame(link)])
             self._dialler.hurry(now, peer)
         else:
             peer = self._peer_of[session.connection]
@@ -417,7 +421,11 @@ class Replicator:
 
     def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
         link.session.heartbeat_at = now
-        self._send(link, [link.heartbeat(self.region.complete, self._gateways.reaches(link))], urgent=True)
+        self._send(link, [self._heartbeat_frame(link)], urgent=True)
+
+    def _heartbeat_frame(self, link: Receiver | Sender) -> bytes:
+        system_ms = self._clock.unconfirmed_ms() if self._clock is not None else 0
+        return link.heartbeat(self.region.complete, self._gateways.reaches(link), system_ms)
 
     def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
         store, session = self._store, link.session

@@ -173,6 +173,10 @@ class HttpNode(metrics.MeasuredNode, Protocol):
         """Why the node can't serve now; empty when it can."""
         ...
 
+    def write_refusal(self) -> str:
+        """Why the node refuses client writes; empty when it accepts them."""
+        ...
+
     def notify_write(self) -> None:
         """Tell replication that the store has local changes that are committed."""
         ...
@@ -276,6 +280,8 @@ class _Routes:
             # The level is this node's to say, whatever another one is configured with.
             level = _level(request.query_params) or self.node.coordination.level_of([key])
             return await self._relayed(request, key, level, "" if elsewhere else home or "")
+        if request.method in ("PUT", "DELETE") and (refusal := self.node.write_refusal()):
+            return error_response(503, "clock_ahead", refusal, outcome="not applied")
         return await self._in_session(request, key, methods[request.method])
 
     async def _in_session(

@@ -194,7 +194,12 @@ STORE: Final[Mapping[str, Family]] = {
 }
 _CONFLICT_PREFIX = "conflicts_"
 # Figures kept in another unit than the metric's, and what they are multiplied by.
-_SCALE: Final[Mapping[str, float]] = {"sync_nanoseconds": 1e-9, "collection_behind_ms": 1e-3}
+_SCALE: Final[Mapping[str, float]] = {
+    "sync_nanoseconds": 1e-9,
+    "collection_behind_ms": 1e-3,
+    "clock_ahead_ms": 1e-3,
+    "clock_step_ms": 1e-3,
+}
 
 # What `Frontend.statistics()` calls a figure.
 FRONTEND: Final[Mapping[str, Family]] = {
@@ -281,6 +286,13 @@ REPLICATION: Final[Mapping[str, Family]] = {
     "tls_failures": _counter("replication_tls_failures", "Connections on the peer port without valid mutual TLS."),
     "handshakes_refused": _counter("replication_handshakes_refused", "Connections on the peer port over its limit."),
     "outbox_bytes": _gauge("replication_outbox_bytes", "Bytes that wait to be written to peers."),
+    "clock_ahead_ms": _gauge(
+        "clock_ahead_seconds", "How far the node's timestamps are ahead of its wall clock; 0 within the drift bound."
+    ),
+    "clock_step_ms": _gauge(
+        "clock_step_seconds", "Step of the system clock that the node does not follow; negative for a backward one."
+    ),
+    "clock_refuses_writes": _gauge("clock_refuses_writes", "1 while writes are refused because the clock is ahead."),
     "certificate_expires": _gauge(
         "certificate_expiry_timestamp_seconds", "Until when the certificates for peers are valid, in Unix time."
     ),

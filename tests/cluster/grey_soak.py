@@ -206,11 +206,11 @@ FAULTS: Final[dict[str, Fault]] = {
     "stuck-writes": Fault(partial(_set, stuck=True), "unhealthy", 1, idle=True),
     "loss": Fault(partial(_lose, percent=30, back=True), "healthy", 0),
     "one-way-cut": Fault(partial(_lose, percent=100, back=False), "healthy", 0),
-    # What a node writes while its clock is ahead others refuse until theirs have come as far, long after the fault.
-    "clock-ahead": Fault(partial(_set, clock_ms=JUMP_MS), "degraded", 1, nodes=3, idle=True),
+    # The node holds the step back and keeps replicating, but reports it.
+    "clock-ahead": Fault(partial(_set, clock_ms=JUMP_MS), "degraded", 1, nodes=3),
     "clock-behind": Fault(partial(_set, clock_ms=-JUMP_MS), "degraded", 1, nodes=3),
-    "clocks-ahead": Fault(partial(_set, clock_ms=JUMP_MS), "unhealthy", 1, idle=True),
-    "clocks-behind": Fault(partial(_set, clock_ms=-JUMP_MS), "unhealthy", 1),
+    "clocks-ahead": Fault(partial(_set, clock_ms=JUMP_MS), "degraded", 1),
+    "clocks-behind": Fault(partial(_set, clock_ms=-JUMP_MS), "degraded", 1),
 }
 
 

@@ -9,6 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from everwrite.errors import StorageError
+from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.effects import (
     Answered,
     Close,
@@ -124,6 +125,7 @@ class Node:
             settings=self.settings,
             ring=self.ring_setup(),
             topology=self.topology,
+            clock=self.clock_watch(),
         )
         self.begin()
         try:
@@ -138,6 +140,10 @@ class Node:
         replica = Replica(self.store, self.history, self.pulled)
         replica.restarted()
         return replica
+
+    def clock_watch(self) -> ClockWatch | None:
+        """What guards the clock of a new process; None: the store follows every jump."""
+        return None
 
     def begin(self) -> None:
         """A new process knows nothing of what an earlier one was asked."""

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from tests.simulation.clocks import ClockScenario
 from tests.simulation.direct import DirectScenario
 from tests.simulation.disks import EngineDisk, ModelDisk
 from tests.simulation.policies import PoliciesScenario
@@ -17,7 +18,7 @@ from tests.simulation.sharded import ShardScenario
 
 MODES: Final = {
     "sessions": Scenario, "direct": DirectScenario, "quorum": QuorumScenario, "sharded": ShardScenario,
-    "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario,
+    "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario, "clocks": ClockScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -445,6 +445,9 @@ class FakeNode:
     def ready_reasons(self) -> list[str]:
         return self.reasons
 
+    def write_refusal(self) -> str:
+        return ""
+
     def notify_write(self) -> None:
         self.written += 1
 

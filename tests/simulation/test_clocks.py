@@ -1,0 +1,32 @@
+"""Clocks that jump by hours, in the simulator; and proof that it notices each missing defence."""
+
+from __future__ import annotations
+
+import pytest
+
+from everwrite.server.peers.clock_watch import ClockWatch
+from tests.simulation.runner import SeedFailed, run_seeds
+from tests.support.sampling import sized
+
+
+@pytest.mark.slow
+def test_acknowledged_writes_replicate_after_a_clock_was_wrong() -> None:
+    counts = run_seeds("clocks", "engine", range(sized(20, 500)))
+    for what in ("corrections", "refused", "repairs", "written while held"):
+        assert counts[what], f"no run had any {what}"
+
+
+@pytest.mark.parametrize(("follows", "finding"), [(True, "followed a jump|lost the sessions"), (False, "still differ")])
+def test_the_simulator_finds_a_node_that_follows_every_step_or_none(
+    follows: bool, finding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ClockWatch, "_confirmed", lambda *_: follows)
+    with pytest.raises(SeedFailed, match=finding):
+        run_seeds("clocks", "engine", range(50))
+
+
+@pytest.mark.slow
+def test_the_simulator_finds_a_store_that_stays_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.simulation.clocks.ClockNode.repair", lambda _: None)
+    with pytest.raises(SeedFailed, match="still differ"):
+        run_seeds("clocks", "engine", range(50))
