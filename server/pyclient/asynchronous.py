@@ -18,7 +18,7 @@ from everwrite.client import commands
 from everwrite.client.addresses import Address
 from everwrite.client.async_locks import AsyncLock
 from everwrite.client.commands import Command, Options
-from everwrite.client.forks import PerProcess, disown
+from everwrite.client.forks import PerProcess, disown, name_methods
 from everwrite.client.pipeline import Recorder, checked
 from everwrite.client.pool import Idle
 from everwrite.client.request import Answer, Discard, Effect, Forget, Lost, Open, Pause, Release, Talk, Unconnected
@@ -485,6 +485,9 @@ class AsyncSession(_Calls):
 
 
 class _KeyClient:
+    def __init_subclass__(cls) -> None:
+        name_methods(cls)
+
     def __init__(self, client: _Calls, key: bytes) -> None:
         self._client = client
         self.key = key

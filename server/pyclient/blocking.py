@@ -16,7 +16,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 from everwrite.client import commands
 from everwrite.client.addresses import Address
 from everwrite.client.commands import Command, Options
-from everwrite.client.forks import PerProcess, disown
+from everwrite.client.forks import PerProcess, disown, name_methods
 from everwrite.client.locks import Lock
 from everwrite.client.pipeline import Recorder, checked
 from everwrite.client.pool import Idle
@@ -480,6 +480,9 @@ class Session(_Calls):
 
 
 class _KeyClient:
+    def __init_subclass__(cls) -> None:
+        name_methods(cls)
+
     def __init__(self, client: _Calls, key: bytes) -> None:
         self._client = client
         self.key = key
