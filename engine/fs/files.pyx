@@ -19,7 +19,7 @@ from everwrite.errors import LockedError, ReadOnlyError, StorageError
 from everwrite.fs.lock_owner import describe_holder, holder_record
 from everwrite.util.resources import out_of_descriptors
 
-from everwrite.fs.inheritance cimport track_descriptor, untrack_descriptor
+from everwrite.fs.inheritance cimport tracked_close, tracked_open
 from everwrite.fs.mapping cimport (
     FileMapping, mapping_for_reading, mapping_for_writing, mapping_resident, mapping_unmap, mapping_will_need,
 )
@@ -33,12 +33,6 @@ cdef extern from *:
     #include <sys/stat.h>
     #include <sys/types.h>
     #include <unistd.h>
-
-    #ifndef O_CLOEXEC
-      #define O_CLOEXEC 0
-    #endif
-
-    static int ew_open(const char* path, int flags) { return open(path, flags | O_CLOEXEC, 0644); }
 
     static int ew_fdatasync(int handle) {
     #ifdef __APPLE__
@@ -87,13 +81,11 @@ cdef extern from *:
     }
     """
     int O_RDONLY, O_RDWR, O_CREAT, O_TRUNC, O_DIRECTORY
-    int ew_open(const char* path, int flags) noexcept nogil
     void ew_set_errno(int number) noexcept nogil
     int ew_fdatasync(int handle) noexcept nogil
     long long ew_file_size(int handle) noexcept nogil
     void ew_handle_path(int handle, char* path, size_t size) noexcept nogil
     int ew_fallocate(int handle, int64_t offset, int64_t size) noexcept nogil
-    int posix_close "close"(int handle) noexcept nogil
     ssize_t ew_read_resident(int handle, void* data, size_t size, long long offset) noexcept nogil
     ssize_t pread(int handle, void* data, size_t size, int64_t offset) noexcept nogil
     ssize_t pwrite(int handle, const void* data, size_t size, int64_t offset) noexcept nogil
@@ -356,14 +348,10 @@ cdef class PosixFiles(Files):
     """The operating system's files."""
 
     cdef int _sys_open(self, const char* path, int flags) noexcept nogil:
-        cdef int handle = ew_open(path, flags)
-        if handle >= 0:
-            track_descriptor(handle)
-        return handle
+        return tracked_open(path, flags)
 
     cdef int _sys_close(self, int handle) noexcept nogil:
-        untrack_descriptor(handle)
-        return posix_close(handle)
+        return tracked_close(handle)
 
     cdef int64_t _sys_pread(self, int handle, void* data, size_t size, int64_t offset) noexcept nogil:
         return pread(handle, data, size, offset)
@@ -569,17 +557,21 @@ cdef class PosixFiles(Files):
         this process or another.
         """
         name = os.fsdecode(path)
-        try:
-            handle = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        except OSError as error:
-            raise _storage_error(error, "opening the lock file") from error
-        track_descriptor(handle)
+        cdef bytes encoded = os.fsencode(path)
+        cdef const char* raw = encoded
+        cdef int handle
+        cdef int number = EINTR
+        while number == EINTR:
+            with nogil:
+                handle = tracked_open(raw, O_RDWR | O_CREAT)
+                number = errno if handle < 0 else 0
+        if number:
+            raise _storage_error(OSError(number, os.strerror(number), name), "opening the lock file")
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             content = os.pread(handle, 4096, 0)
-            untrack_descriptor(handle)
-            os.close(handle)
+            tracked_close(handle)
             if error.errno not in (error_numbers.EAGAIN, error_numbers.EACCES):
                 raise _storage_error(error, "locking the store") from error
             raise LockedError(
@@ -611,13 +603,12 @@ class _PosixLock:
         if handle < 0:
             return
         self._handle = -1
-        untrack_descriptor(handle)
         try:
             # Closing is not enough while a child that was just forked still shares the descriptor.
             if self._pid == os.getpid():
                 fcntl.flock(handle, fcntl.LOCK_UN)
         finally:
-            os.close(handle)
+            tracked_close(handle)
 
     def __del__(self):
         self.release()

@@ -1,7 +1,9 @@
-"""A registry of the engine's descriptors and mappings, which the child of a fork gives up. Thread-safe."""
+"""Descriptors and mappings that the child of a fork gives up. Thread-safe; each call sets errno as the system does."""
 
-cdef void track_descriptor(int handle) noexcept nogil
-cdef void track_mapping(const void* data, size_t size) noexcept nogil
-# Call these before close() and munmap(): afterwards the number or address may be another thread's.
-cdef void untrack_descriptor(int handle) noexcept nogil
-cdef void untrack_mapping(const void* data) noexcept nogil
+ctypedef void* (*Mapper)(int handle, size_t size, bint for_writing) noexcept nogil
+
+cdef int tracked_open(const char* path, int flags) noexcept nogil
+cdef int tracked_close(int handle) noexcept nogil
+# What `mapper` returns: a mapping of `size` bytes, or NULL.
+cdef void* tracked_map(Mapper mapper, int handle, size_t size, bint for_writing) noexcept nogil
+cdef void tracked_unmap(void* data, size_t size) noexcept nogil

@@ -6,8 +6,8 @@ close them later, and must not hit a file or memory that has been given the same
 """
 
 from libc.stdlib cimport realloc
-from posix.fcntl cimport F_SETFD, FD_CLOEXEC, O_RDONLY, fcntl, open as posix_open
-from posix.mman cimport MAP_ANONYMOUS, MAP_FIXED, MAP_PRIVATE, PROT_READ, mmap
+from posix.fcntl cimport F_SETFD, FD_CLOEXEC, O_CLOEXEC, O_RDONLY, fcntl, open as posix_open
+from posix.mman cimport MAP_ANONYMOUS, MAP_FIXED, MAP_PRIVATE, PROT_READ, mmap, munmap
 from posix.unistd cimport close, dup2
 
 import os
@@ -17,6 +17,12 @@ from everwrite.util.threads cimport pthread_mutex_init, pthread_mutex_lock, pthr
 ctypedef void (*ForkHandler)() noexcept nogil
 
 cdef extern from "<pthread.h>":
+    ctypedef struct pthread_rwlock_t:
+        pass
+    int pthread_rwlock_init(pthread_rwlock_t* lock, const void* attributes) noexcept nogil
+    int pthread_rwlock_rdlock(pthread_rwlock_t* lock) noexcept nogil
+    int pthread_rwlock_wrlock(pthread_rwlock_t* lock) noexcept nogil
+    int pthread_rwlock_unlock(pthread_rwlock_t* lock) noexcept nogil
     int pthread_atfork(ForkHandler prepare, ForkHandler parent, ForkHandler child) noexcept nogil
 
 
@@ -26,24 +32,30 @@ cdef struct Resource:
     size_t size
 
 
-cdef pthread_mutex_t mutex
+# Shared during a system call and its bookkeeping, exclusive during fork(): a child sees both or neither.
+cdef pthread_rwlock_t fork_lock
+cdef pthread_mutex_t mutex             # of the three below
 cdef Resource* resources = NULL
 cdef size_t count = 0
 cdef size_t capacity = 0
 
 
-cdef void _lock() noexcept nogil:
-    pthread_mutex_lock(&mutex)
+cdef void _before_fork() noexcept nogil:
+    pthread_rwlock_wrlock(&fork_lock)
 
 
-cdef void _unlock() noexcept nogil:
-    pthread_mutex_unlock(&mutex)
+cdef void _after_fork_in_parent() noexcept nogil:
+    pthread_rwlock_unlock(&fork_lock)
+
+
+cdef void _after_fork_in_child() noexcept nogil:
+    pthread_rwlock_init(&fork_lock, NULL)
 
 
 cdef void _add(int handle, const void* data, size_t size) noexcept nogil:
     global resources, count, capacity
     cdef Resource* grown
-    _lock()
+    pthread_mutex_lock(&mutex)
     if count == capacity:
         grown = <Resource*>realloc(resources, (2 * capacity + 64) * sizeof(Resource))
         if grown != NULL:
@@ -53,13 +65,13 @@ cdef void _add(int handle, const void* data, size_t size) noexcept nogil:
     if count < capacity:
         resources[count] = Resource(handle, data, size)
         count += 1
-    _unlock()
+    pthread_mutex_unlock(&mutex)
 
 
 cdef void _remove(int handle, const void* data) noexcept nogil:
     global count
     cdef size_t i
-    _lock()
+    pthread_mutex_lock(&mutex)
     i = count
     while i:
         i -= 1
@@ -67,23 +79,44 @@ cdef void _remove(int handle, const void* data) noexcept nogil:
             count -= 1
             resources[i] = resources[count]
             break
-    _unlock()
+    pthread_mutex_unlock(&mutex)
 
 
-cdef void track_descriptor(int handle) noexcept nogil:
-    _add(handle, NULL, 0)
+cdef int tracked_open(const char* path, int flags) noexcept nogil:
+    cdef int handle
+    pthread_rwlock_rdlock(&fork_lock)
+    handle = posix_open(path, flags | O_CLOEXEC, 0o644)
+    if handle >= 0:
+        _add(handle, NULL, 0)
+    pthread_rwlock_unlock(&fork_lock)
+    return handle
 
 
-cdef void track_mapping(const void* data, size_t size) noexcept nogil:
-    _add(-1, data, size)
-
-
-cdef void untrack_descriptor(int handle) noexcept nogil:
+cdef int tracked_close(int handle) noexcept nogil:
+    cdef int status
+    pthread_rwlock_rdlock(&fork_lock)
+    # First, because afterwards the number may be another thread's.
     _remove(handle, NULL)
+    status = close(handle)
+    pthread_rwlock_unlock(&fork_lock)
+    return status
 
 
-cdef void untrack_mapping(const void* data) noexcept nogil:
+cdef void* tracked_map(Mapper mapper, int handle, size_t size, bint for_writing) noexcept nogil:
+    cdef void* data
+    pthread_rwlock_rdlock(&fork_lock)
+    data = mapper(handle, size, for_writing)
+    if data != NULL:
+        _add(-1, data, size)
+    pthread_rwlock_unlock(&fork_lock)
+    return data
+
+
+cdef void tracked_unmap(void* data, size_t size) noexcept nogil:
+    pthread_rwlock_rdlock(&fork_lock)
     _remove(-1, data)
+    munmap(data, size)
+    pthread_rwlock_unlock(&fork_lock)
 
 
 def _release_inherited():
@@ -108,6 +141,6 @@ def _release_inherited():
 
 
 pthread_mutex_init(&mutex, NULL)
-# Held across fork(), so that the child sees a consistent registry.
-pthread_atfork(_lock, _unlock, _unlock)
+pthread_rwlock_init(&fork_lock, NULL)
+pthread_atfork(_before_fork, _after_fork_in_parent, _after_fork_in_child)
 os.register_at_fork(after_in_child=_release_inherited)

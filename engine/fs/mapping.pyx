@@ -3,7 +3,7 @@
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport free, malloc
 
-from everwrite.fs.inheritance cimport track_mapping, untrack_mapping
+from everwrite.fs.inheritance cimport tracked_map, tracked_unmap
 from everwrite.util.pins cimport counted_init
 
 cdef extern from *:
@@ -80,7 +80,6 @@ cdef extern from *:
     }
     """
     void* ew_map(int handle, size_t size, bint for_writing) noexcept nogil
-    int munmap(void* data, size_t size) noexcept nogil
     bint ew_resident(const uint8_t* data, size_t size) noexcept nogil
     void ew_will_need(const uint8_t* data, size_t size) noexcept nogil
 
@@ -97,24 +96,19 @@ cdef FileMapping* mapping_for_reading(int handle, size_t size) noexcept nogil:
         return NULL
     counted_init(&mapping.counted, _mapping_drop)
     mapping.size = size
-    mapping.data = <const uint8_t*>ew_map(handle, size, False)
+    mapping.data = <const uint8_t*>tracked_map(ew_map, handle, size, False)
     if mapping.data == NULL:
         free(mapping)
         return NULL
-    track_mapping(mapping.data, size)
     return mapping
 
 
 cdef uint8_t* mapping_for_writing(int handle, size_t size) noexcept nogil:
-    cdef void* data = ew_map(handle, size, True)
-    if data != NULL:
-        track_mapping(data, size)
-    return <uint8_t*>data
+    return <uint8_t*>tracked_map(ew_map, handle, size, True)
 
 
 cdef void mapping_unmap(uint8_t* data, size_t size) noexcept nogil:
-    untrack_mapping(data)
-    munmap(data, size)
+    tracked_unmap(data, size)
 
 
 cdef bint mapping_resident(const FileMapping* mapping, uint64_t offset, size_t size) noexcept nogil:
