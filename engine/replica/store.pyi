@@ -1,5 +1,6 @@
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
+from datetime import timedelta
 from typing import Self
 
 from typing_extensions import disjoint_base
@@ -24,13 +25,13 @@ class Store:
         durability: str = "always",
         *,
         create: bool = True,
-        max_clock_drift_ms: int = 500,
-        memtable_bytes: int = ...,
-        block_cache_bytes: int = ...,
+        max_clock_drift_ms: int | str | timedelta = 500,
+        memtable_bytes: int | str = ...,
+        block_cache_bytes: int | str = ...,
         mapped_reads: bool = True,
-        log_keep_bytes: int = ...,
-        log_keep_seconds: int = ...,
-        segment_bytes: int = ...,
+        log_keep_bytes: int | str = ...,
+        log_keep_seconds: int | str | timedelta = ...,
+        segment_bytes: int | str = ...,
         files: Files | None = None,
         background: bool = True,
         store_id: int | None = None,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from fractions import Fraction
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, SupportsFloat
 
 __all__ = ["Duration", "Unit", "parse_duration", "parse_size", "to_seconds", "unit_of"]
 
@@ -68,7 +68,7 @@ def parse_duration(value: str | timedelta, unit: str) -> int:
     return int(count)
 
 
-def to_seconds(value: Duration, name: str) -> float:
+def to_seconds(value: object, name: str) -> float:
     """Convert the argument `name` to seconds.
 
     Raises ValueError for malformed text, and TypeError for text without a unit and for other types.
@@ -80,14 +80,13 @@ def to_seconds(value: Duration, name: str) -> float:
     """
     if isinstance(value, int | float):
         return value
-    try:
-        # Other number types, such as Decimal and numpy's, convert themselves.
-        if hasattr(value, "__float__"):
-            return float(value)
-        if isinstance(value, timedelta) or (isinstance(value, str) and not re.fullmatch(_NUMBER, value)):
+    if isinstance(value, timedelta) or (isinstance(value, str) and not re.fullmatch(_NUMBER, value)):
+        try:
             return float(_milliseconds(value, "seconds") / 1000)
-    except ValueError as error:
-        raise ValueError(f"{name} is {value!r:.80}; it {error}") from None
+        except ValueError as error:
+            raise ValueError(f"{name} is {value!r:.80}; it {error}") from None
+    if isinstance(value, SupportsFloat):  # Decimal, numpy's numbers
+        return float(value)
     raise TypeError(f"{name} is {value!r:.80}; it must be a number of seconds, a timedelta, or text with a unit ('5m')")
 
 

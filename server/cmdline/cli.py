@@ -10,6 +10,7 @@ Whatever takes long to import is imported by the command that needs it.
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import sys
@@ -67,8 +68,9 @@ def main() -> NoReturn:
     except click.exceptions.Exit as exit_:
         status = exit_.exit_code
     except click.ClickException as error:
-        error.message = escape_lines(error.message)
-        error.show()
+        shown = io.StringIO()
+        error.show(shown)
+        click.echo(escape_lines(shown.getvalue()), nl=False, err=True)
         status = EXIT_USAGE
     except (click.Abort, KeyboardInterrupt):
         status = EXIT_INTERRUPTED
