@@ -24,6 +24,7 @@ import trio
 import everwrite
 from everwrite.bindings.discarded import Discarded, notes_bytes, take_notes
 from everwrite.errors import EverwriteError, StorageError
+from everwrite.replica.store import clock_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -114,7 +115,7 @@ class Journal:
     def _open(self, folder: Path) -> Database:
         entries = everwrite.open(
             folder, "always", memtable_bytes=MEMTABLE_BYTES, block_cache_bytes=MEMTABLE_BYTES, log_keep_bytes=0,
-            background=False,
+            background=False, max_clock_drift_ms=1 << 48,  # never replicated, so its clock may be ahead
         )  # fmt: skip
         try:
             self._bytes = sum(len(value) for _, value in entries.scan())
@@ -150,7 +151,9 @@ class Journal:
     def tidy(self) -> None:
         """Give back the room of what has expired or was cut off."""
         with self._lock, suppress(StorageError):
-            if self._entries is None:
+            trusted_ms, system_ms, _ = clock_of(self._store).read()
+            # The entries expire by the system clock, which is wrong while the node holds back a step.
+            if self._entries is None or trusted_ms != system_ms:
                 return
             while self._entries.reap_expired(1000):
                 pass

@@ -16,6 +16,7 @@ import everwrite
 from everwrite import Database
 from everwrite.bindings.discarded import keep_notes
 from everwrite.errors import ServerError, SiblingsError
+from everwrite.replica.store import clock_of
 from everwrite.server.cmdline import cli, conflicts
 from everwrite.server.cmdline.resolver import _search
 from everwrite.server.conf.policies import Policies, Policy
@@ -313,6 +314,27 @@ def test_what_has_expired_takes_no_room(stores: tuple[Database, Database], tmp_p
     kept.tidy()
     assert entries.statistics()["table_bytes"] < 1 << 20
     assert kept.find() == []
+    kept.close()
+
+
+def test_a_clock_step_that_the_node_holds_back_removes_no_entry(
+    stores: tuple[Database, Database], tmp_path: Path
+) -> None:
+    store, other = stores
+    kept = journal(store, tmp_path / "journal", keep_seconds=600)
+    clash(store, other, b"key")
+    kept.take()
+    assert kept._entries is not None
+    now_ms = kept._entries.now_ms()
+    clock = clock_of(store)
+    clock.simulate(now_ms, 0)
+    clock.read()
+    clock.guarded = True
+    for each in (clock, clock_of(kept._entries)):
+        each.simulate(now_ms + 3_600_000, 0)
+    kept.tidy()
+    clock_of(kept._entries).simulate(now_ms, 0)
+    assert [each.key for each in kept.find()] == [b"key"]
     kept.close()
 
 
