@@ -32,7 +32,7 @@ from everwrite.server.conf.cert_rotation import Rotation
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.policies import Policies, Policy
 from everwrite.server.conf.token_keys import SessionTokens
-from everwrite.server.failover.agent_check import AgentCheck
+from everwrite.server.failover.agent_check import ASKERS_MAX, AgentCheck
 from everwrite.server.failover.alert_delivery import Alerts
 from everwrite.server.failover.drains import Drains
 from everwrite.server.failover.endpoints import own_listeners
@@ -72,9 +72,11 @@ from everwrite.server.services.resolvers import Resolvers
 from everwrite.server.services.rights import Rights
 from everwrite.server.services.scatter import Scatter
 from everwrite.server.services.watermarks import Watermarks
+from everwrite.server.traffic.nameserver import CONNECTIONS_MAX as DNS_CONNECTIONS_MAX
 from everwrite.server.traffic.node_nameserver import NodeNames
 from everwrite.server.util.addresses import split_address
 from everwrite.server.util.consistency import Level
+from everwrite.server.util.descriptors import client_budget, raise_descriptor_limit
 from everwrite.server.util.ports import close_all, listen, trio_listeners
 from everwrite.server.util.version import software_version
 from everwrite.server.web.adapter import HttpServer
@@ -82,6 +84,7 @@ from everwrite.server.web.app import make_app
 from everwrite.server.web.limits import Limits
 from everwrite.server.web.relay import HttpRelay
 from everwrite.server.web.shedding import admitted, never_refused, quick_refusal, shedding_low
+from everwrite.util.resources import default_bytes
 
 __all__ = ["Node", "run_node"]
 
@@ -90,6 +93,8 @@ logger = logging.getLogger("everwrite.node")
 REAP_INTERVAL_SECONDS: Final = 0.1
 REAP_KEYS_MAX: Final = 1000
 SWEEP_INTERVAL_SECONDS: Final = 1.0
+CLIENT_BUFFER_BYTES: Final = 1 << 30
+CLIENT_BUFFER_BYTES_MIN: Final = 128 << 20  # the largest value must still fit
 CLOCK_INTERVAL_SECONDS: Final = 0.1
 # Together below the ten seconds that a service manager is promised.
 DRAIN_CLIENTS_SECONDS: Final = 3.0
@@ -125,7 +130,17 @@ class Node:
             clock=self.clock,
         )
         self.clock.check()
-        self.frontend = Frontend(store, Control(self))
+        budget = client_budget(
+            raise_descriptor_limit(),
+            peers=len(config.peers),
+            other=ASKERS_MAX * bool(config.agent_check) + DNS_CONNECTIONS_MAX * (config.dns is not None),
+        )
+        self.frontend = Frontend(
+            store,
+            Control(self),
+            clients_max=budget.redis_clients,
+            buffer_bytes_max=max(CLIENT_BUFFER_BYTES_MIN, default_bytes(CLIENT_BUFFER_BYTES, 4)),
+        )
         self.coordination: Coordination
         self.remote: Remote
         arrivals = Arrivals(store)
@@ -345,7 +360,11 @@ class Node:
         self.replicator.filling.reconciliations.pace = RepairPace(self.frontend.latency, lambda: gate.crowded)
         self.http = HttpServer(
             shedding_low(admitted(app, gate, config.request_timeout_ms / 1000), shedding),
-            Limits(drain_seconds=DRAIN_HTTP_SECONDS),
+            Limits(
+                connections_max=budget.http_connections,
+                sockets_max=budget.http_sockets,
+                drain_seconds=DRAIN_HTTP_SECONDS,
+            ),
             quick_refusal(gate),
             never_refused,
         )
@@ -597,6 +616,7 @@ async def run_node(config: NodeConfig, *, task_status: trio.TaskStatus[Node] = t
     Raises what opening the store raises (`LockedError`, `CorruptionError` and so on), `StaleStoreError` when its folder
     was set back, `PortInUseError`, `ConfigError` for certificates, and `StorageError` when the store fails later on.
     """
+    raise_descriptor_limit()
     store = await trio.to_thread.run_sync(lambda: _open(config))
     try:
         check_folder(store)
