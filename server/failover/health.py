@@ -8,6 +8,7 @@ to be asked while a region is dying. Of its own region it goes by what the nodes
 from __future__ import annotations
 
 import enum
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -36,6 +37,8 @@ LOOK_SECONDS: Final = 0.5
 # After SILENT_SECONDS a node counts as silent. One of another region does once phi has reached its threshold,
 # which with this deviation is as soon on a steady link, and later on one that loses or delays; but not beyond a bound.
 SILENT_SECONDS_MAX: Final = 3.0
+# Other traffic counts only once a report is this old, so that it does not delay the detection of a crash.
+OVERDUE_SECONDS: Final = 2 * LOOK_SECONDS
 SILENT_PHI: Final = 8.0
 DEVIATION_SECONDS_MIN: Final = 0.23
 # Who wasn't well when he fell silent counts as that for so long: one who stalls is heard only now and then.
@@ -156,6 +159,7 @@ class Transition(NamedTuple):
 @dataclass(slots=True)
 class _Standing:
     first: float  # when the region was first named
+    traffic_at: float = -math.inf  # when bytes last arrived from a node that has yet to report
     known: bool = False  # whether anything was heard of it
     state: State = State.HEALTHY
     since: float = 0.0
@@ -167,10 +171,11 @@ class _Standing:
 class _Heard:
     """A node's last report, when it came, and for how many seconds it counts. `far`: it is of another region."""
 
-    __slots__ = ("at", "detector", "lasts", "report")
+    __slots__ = ("at", "delayed", "detector", "lasts", "report")
 
     def __init__(self, now: float, report: Report, *, far: bool) -> None:
         self.at, self.report, self.lasts = now, report, SILENT_SECONDS
+        self.delayed = False  # the next report is overdue, but other bytes arrive
         self.detector: FailureDetector | None = None
         if far:
             self.detector = FailureDetector(
@@ -180,12 +185,19 @@ class _Heard:
     def renew(self, now: float, report: Report) -> None:
         """Another report has come."""
         if self.detector is not None:
-            if now - self.at >= SILENT_SECONDS:
+            if self.delayed or now - self.at >= SILENT_SECONDS:
                 # Nothing is learned from an outage: who stalls again and again would come to count as well.
                 self.detector.held_up(now)
             self.detector.heard(now)
             self.lasts = min(SILENT_SECONDS_MAX, max(SILENT_SECONDS, self.detector.suspected_at() - now))
-        self.at, self.report = now, report
+        self.at, self.report, self.delayed = now, report, False
+
+    def traffic(self, at: float) -> None:
+        """Keep the report valid if other bytes arrived at `at`, when the next one was overdue but it still counted."""
+        if (0.0 if self.delayed else OVERDUE_SECONDS) < at - self.at < self.lasts:
+            self.at, self.delayed = at, True
+            if self.detector is not None:
+                self.detector.held_up(at)
 
     def excuse(self, now: float, seconds: float) -> None:
         """Let so much of the silence not count."""
@@ -217,6 +229,14 @@ class Health:
         else:
             nodes[report.node] = _Heard(now, report, far=report.region != self._own[0])
             self._reports[report.region] = dict(sorted(nodes.items()))
+
+    def traffic(self, now: float, region: str, node: str, at: float) -> None:
+        """Note that bytes from a node last arrived at `at`: it is not silent, even if its reports wait behind them."""
+        self._notice_pause(now)
+        if (heard := self._reports.get(region, {}).get(node)) is not None:
+            heard.traffic(at)
+        elif (standing := self._standings.get(region)) is not None:
+            standing.traffic_at = max(standing.traffic_at, at)
 
     def sees(self, now: float) -> dict[str, Finding]:
         """How this node itself finds the other regions, for its report."""
@@ -411,11 +431,9 @@ class Health:
         """How this node finds a region by what its nodes tell; None: it has yet to hear of it."""
         reports = self.fresh(now, region)
         if not reports:
-            return (
-                Finding.DOWN
-                if region in self._reports or now - self._standings[region].first >= FIRST_SECONDS
-                else None
-            )
+            standing = self._standings[region]
+            silent = now - standing.first >= FIRST_SECONDS and now - standing.traffic_at >= SILENT_SECONDS
+            return Finding.DOWN if region in self._reports or silent else None
         for each in self._reports[region].values():
             if each.report.finding and now - each.at < ILL_SECONDS:
                 return max(Finding.PARTIAL, min(report.finding for report in reports))

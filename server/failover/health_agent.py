@@ -42,6 +42,7 @@ from everwrite.server.failover.listeners import AddressBook
 from everwrite.server.peers.request_kinds import HEALTH
 from everwrite.server.quorum.remote import Outcome
 from everwrite.server.util.failure_detector import SILENT_SECONDS
+from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
     from everwrite.server.failover.manual_failover import Failing
@@ -102,6 +103,10 @@ class Evidence(Protocol):
         """The nodes of its region that it isn't connected with."""
         ...
 
+    def traffic(self) -> Mapping[tuple[str, str], float]:
+        """When bytes last arrived from each connected peer, by region and node."""
+        ...
+
     def commit(self) -> None:
         """Make durable what was written, on any thread. Raises EverwriteError."""
         ...
@@ -150,7 +155,9 @@ class DiskProbe:
                 os.fsync(file.fileno())
             self._error = ""
         except OSError as error:
-            self._error = error.strerror or str(error)
+            # A shortage of descriptors says nothing about the disk.
+            if not out_of_descriptors(error):
+                self._error = error.strerror or str(error)
 
     def finding(self) -> tuple[Finding, str]:
         """How the disk is, and why it isn't well."""
@@ -235,6 +242,8 @@ class HealthAgent:
     def look(self) -> None:
         """Note how all are now, and ask others how they are."""
         now, regions = trio.current_time(), self._regions()
+        for (region, node), at in self._evidence.traffic().items():
+            self.health.traffic(now, region, node, at)
         self._lacks = self._evidence.lacks()
         level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
         self._comparing = self._evidence.comparing(awaited=self.health.is_awaited(now), level=level)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import trio
 
 import everwrite
 from everwrite.server.failover.catch_up import Agreement, Arrears
+from everwrite.server.peers.peer import Peer
 from everwrite.server.peers.receiver import Receiver
 from everwrite.server.placement.ring import quorum_of
 from everwrite.server.replicator.replication import Replicator
 
-__all__ = ["LocalEvidence"]
+__all__ = ["LocalEvidence", "arrivals"]
 
 
 class LocalEvidence:
@@ -107,10 +108,24 @@ class LocalEvidence:
         near = ring is not None and len(ring.data_nodes()) > 1 and any(peer.sender is not None for peer in peers)
         return not near and any(peer.dialling is not None or peer.redial_at is not None for peer in peers)
 
+    def traffic(self) -> dict[tuple[str, str], float]:
+        """When bytes last arrived from each connected peer, by region and node."""
+        return arrivals(self._replicator.peers)
+
     def away(self) -> tuple[str, ...]:
         """The nodes of the region that aren't connected with this one."""
         membership = self._replicator.membership
         return () if membership.ring is None else tuple(sorted(membership.ring.nodes.keys() - membership.heard()))
+
+
+def arrivals(peers: Iterable[Peer]) -> dict[tuple[str, str], float]:
+    """Return when bytes last arrived from each of the peers that is connected, by region and node."""
+    found = {}
+    for peer in peers:
+        sessions = [link.session for link in (peer.receiver, peer.sender) if link is not None]
+        if peer.node is not None and (times := [each.read_at for each in sessions if each.hello is not None]):
+            found[peer.region, peer.node] = max(times)
+    return found
 
 
 def _silence(receiver: Receiver, now: float) -> float:

@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from everwrite.errors import ProtocolError
-from everwrite.server.peers.messages import Message
+from everwrite.server.peers.messages import Fragment, Message
 
-__all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "encode"]
+__all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "Reassembler", "encode"]
 
 # A batch of the greatest size (160 MiB) that can't be compressed, and what surrounds it.
 FRAME_BYTES_MAX: Final = 161 << 20
@@ -126,3 +126,22 @@ class FrameDecoder:
         self._buffer.clear()
         self._start = 0
         raise error
+
+
+class Reassembler:
+    """Joins the fragments of one direction of a connection into messages; it holds at most one frame per lane."""
+
+    def __init__(self) -> None:
+        self._lanes: dict[int, FrameDecoder] = {}
+
+    def add(self, fragment: Fragment) -> Message | None:
+        """Return the message that `fragment` completes, if any. Raises what `FrameDecoder.next_message` raises."""
+        if (lane := self._lanes.get(fragment.lane)) is None:
+            lane = self._lanes[fragment.lane] = FrameDecoder(FRAME_BYTES_MAX)
+        lane.feed(fragment.data)
+        message = lane.next_message()
+        if message is not None and lane.buffered:
+            raise ProtocolError(f"a fragment goes on for {lane.buffered} bytes after the end of its frame")
+        if isinstance(message, Fragment):
+            raise ProtocolError("a fragmented frame holds another fragment")
+        return message

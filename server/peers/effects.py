@@ -18,6 +18,7 @@ __all__ = [
     "Answered",
     "CachesChanged",
     "Close",
+    "Delivered",
     "Dial",
     "Effect",
     "Fail",
@@ -46,7 +47,7 @@ class Dial(msgspec.Struct, frozen=True):
 class SendFrame(msgspec.Struct, frozen=True):
     """Send these bytes on the connection, after what was sent before.
 
-    `urgent`: ahead of whole frames that wait, but never of the connection's first one, the hello. Urgent frames of one
+    `urgent`: ahead of bulk data that waits, but never of the connection's first one, the hello. Urgent frames of one
     `series` keep their order; where that has long ones, others get ahead of them.
     """
 
@@ -54,6 +55,13 @@ class SendFrame(msgspec.Struct, frozen=True):
     data: bytes
     urgent: bool = False
     series: int | None = None
+
+
+class Delivered(msgspec.Struct, frozen=True):
+    """Call `Outbox.delivered`: the peer has read bulk data up to `position`. 0: its hello accepts fragments."""
+
+    connection: int
+    position: int
 
 
 class Close(msgspec.Struct, frozen=True):
@@ -193,6 +201,7 @@ class Fail(msgspec.Struct, frozen=True):
 Effect = (
     Dial
     | SendFrame
+    | Delivered
     | Close
     | SetTimer
     | Persist

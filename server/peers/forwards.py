@@ -25,14 +25,15 @@ from everwrite.server.peers.effects import (
 from everwrite.server.peers.messages import Forward, Forwarded, Goodbye, Message
 from everwrite.server.peers.peer import Peer, PeerTable, called
 from everwrite.server.peers.receiver import Receiver
-from everwrite.server.peers.request_kinds import ACROSS, KINDS, answers
+from everwrite.server.peers.request_kinds import ACROSS, COMMANDS, KINDS, answers
 from everwrite.server.peers.sender import Sender
 
 __all__ = ["Forwards"]
 
 # A piece of an answer; a frame may have far more, but heartbeats wait behind it.
 PIECE_BYTES: Final = 256 << 10
-# The series of all requests; an answer's is the number of what it answers.
+# The series of forwarded commands, which keep their order. Every other request has a series of its own below this one,
+# and an answer's is the number of its request.
 REQUESTS: Final = -1
 
 Link = Receiver | Sender
@@ -67,7 +68,8 @@ class Forwards:
         session = link.session
         self.sent += 1
         self._under_way.setdefault(session.connection, set()).add(forward.number)
-        return [SendFrame(session.connection, session.encode(forward), urgent=True, series=REQUESTS)]
+        series = REQUESTS if forward.kind == COMMANDS else REQUESTS - 1 - forward.number
+        return [SendFrame(session.connection, session.encode(forward), urgent=True, series=series)]
 
     def _link_to(self, peer: Peer) -> Link | None:
         """The connection for requests to a peer; of another region, perhaps the one that the peer has dialled."""

@@ -382,9 +382,9 @@ class Membership:
         self.adopt(now, ring)
 
     def send(self, link: Link, frames: Iterable[bytes]) -> None:
-        """Send frames on a link, in order with its stream."""
+        """Send frames on a link, in order with its stream. A receiver has no stream: its frames are control traffic."""
         for frame in frames:
-            self._emit(SendFrame(link.session.connection, frame))
+            self._emit(SendFrame(link.session.connection, frame, urgent=isinstance(link, Receiver)))
 
     # -- within -----------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ import msgspec
 __all__ = [
     "CALM",
     "HEAVY",
+    "LANES",
     "PROTOCOL_VERSION",
     "Ack",
     "Answer",
@@ -23,12 +24,15 @@ __all__ = [
     "Changed",
     "Forward",
     "Forwarded",
+    "Fragment",
     "Goodbye",
     "Heartbeat",
     "Hello",
     "KeyState",
     "Message",
+    "Probe",
     "Pull",
+    "Receipt",
     "Reconcile",
     "Reconciling",
     "Relayed",
@@ -45,6 +49,8 @@ __all__ = [
 ]
 
 PROTOCOL_VERSION: Final = 1
+# Fragmented frames that may be incomplete at once, in one direction of a connection.
+LANES: Final = 4
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -67,7 +73,8 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     configured, itself among them, sorted. `partitions` are those of which the speaker wants the changes, a bitmap
     (least significant bit first; empty: all), `ring` the ring of its region (see ring.py; empty: it knows none).
     `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
-    that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py).
+    that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py). `fragments`: the speaker
+    accepts `Fragment` and `Probe`.
     """
 
     protocol: Unsigned
@@ -84,6 +91,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     ring: bytes = b""
     route: Route = Route.DIRECT
     requests: bytes = b""
+    fragments: bool = False
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -287,6 +295,25 @@ class Taken(msgspec.Struct, array_like=True, frozen=True, tag=24):
     size: Unsigned
 
 
+class Fragment(msgspec.Struct, array_like=True, frozen=True, tag=25):
+    """The next bytes of a long frame, its length included. Other messages may come between the fragments of a lane."""
+
+    lane: Annotated[int, msgspec.Meta(ge=0, lt=LANES)]
+    data: bytes
+
+
+class Probe(msgspec.Struct, array_like=True, frozen=True, tag=26):
+    """Asks for a `Receipt` with the same `position`, at once; see send_window.py."""
+
+    position: Unsigned
+
+
+class Receipt(msgspec.Struct, array_like=True, frozen=True, tag=27):
+    """The answer to a `Probe`: everything before it has been read."""
+
+    position: Unsigned
+
+
 Message = (
     Hello
     | Batch
@@ -312,10 +339,13 @@ Message = (
     | Reroute
     | Relayed
     | Taken
+    | Fragment
+    | Probe
+    | Receipt
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what
 # follows is taken with the quorums of the new ring.
 HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile, Reconciling)
 # What makes no link begin or end. Where one of the last two tells something new, `Gateways` notices that itself.
-CALM: Final = (Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Heartbeat, RingNews)
+CALM: Final = (Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Probe, Receipt, Heartbeat, RingNews)

@@ -25,12 +25,15 @@ from everwrite.server.peers.messages import (
     Changed,
     Forward,
     Forwarded,
+    Fragment,
     Goodbye,
     Heartbeat,
     Hello,
     KeyState,
     Message,
+    Probe,
     Pull,
+    Receipt,
     Reconcile,
     Reconciling,
     Relayed,
@@ -101,7 +104,7 @@ class Local(enum.Enum):
 Event = type[Message] | Local
 
 # What doesn't belong to the stream and may come at any time after the hello, by who sends it.
-_FROM_BOTH: Final = (RingNews, RingState, RingVote, Reroute, Forward, Forwarded)
+_FROM_BOTH: Final = (RingNews, RingState, RingVote, Reroute, Forward, Forwarded, Probe, Receipt)
 
 
 def _from_sender(state: State) -> dict[Event, State]:
@@ -303,6 +306,7 @@ class Session:
         self.hello: Hello | None = None
         self.opened_at = now
         self.heard_at = now  # the last sign of life
+        self.read_at = now  # the last bytes; a stopped process gives signs of life while its socket buffer fills
         self.failure: FailureDetector | None = None  # that of a receiver
         self.heartbeat_at = now
         self.bytes_received = 0
@@ -310,6 +314,7 @@ class Session:
         # The regions to which the other end can pass changes on, by its heartbeats.
         self.reaches: frozenset[str] = frozenset()
         self._decoder = codec.FrameDecoder()
+        self._reassembler = codec.Reassembler()
 
     @property
     def who(self) -> str:
@@ -325,7 +330,7 @@ class Session:
         """Take received bytes. False: they are just the beginning of a message, from which nothing follows."""
         if goes_on := self._decoder.buffered > 0:
             self.held_up(now)  # by a long message
-        self.heard_at = now
+        self.heard_at = self.read_at = now
         self.bytes_received += len(data)
         self._decoder.feed(data)
         return goes_on or self._decoder.ready
@@ -343,13 +348,22 @@ class Session:
         """
         try:
             message = self._decoder.next_message()
+            while isinstance(message, Fragment) and self.hello is not None:
+                self._note_traffic()
+                message = self._reassembler.add(message) or self._decoder.next_message()
         except codec.OversizedError as error:
             raise PeerError(f"{self.who} sent an oversized frame: {error}", cause="oversized") from None
         except ProtocolError as error:
             raise PeerError(f"{self.who} sent garbage: {error}", cause="garbage") from None
         if message is not None:
             self.step(type(message))
+            if not isinstance(message, Heartbeat):
+                self._note_traffic()
         return message
+
+    def _note_traffic(self) -> None:
+        if self.failure is not None:
+            self.failure.traffic(self.heard_at)
 
     def accept_hello(self, hello: Hello) -> None:
         """The hello was checked: full-sized frames are welcome from here on."""
@@ -383,7 +397,7 @@ class Session:
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = Hello(
             PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
-            dict(applied), software, *ring, route, ANSWERED,
+            dict(applied), software, *ring, route, ANSWERED, fragments=True,
         )  # fmt: skip
         return self.encode(hello)
 

@@ -177,9 +177,10 @@ class Sender:
         """Whether `next_held` has something to answer."""
         return bool(self._half_answered)
 
-    def next_held(self) -> list[bytes]:
-        """Answer another piece of a question; the frames to send."""
-        return self._answer(self._half_answered.popleft())
+    def next_held(self) -> tuple[int, list[bytes]]:
+        """Answer another piece of a question; return its number and the frames to send."""
+        ask = self._half_answered.popleft()
+        return ask.number, self._answer(ask)
 
     def write_noticed(self, now: float) -> bool:
         """The log has grown. Returns True when there is something to send right now."""

@@ -1,28 +1,21 @@
-"""One TLS connection with a peer and what waits to be sent on it.
+"""One TLS connection with a peer: moves the frames of its `Outbox` to the socket.
 
-Invariants:
-- The first frame, the hello, leaves first; the frames of one series, and those that aren't urgent, keep their order.
-- Short urgent frames wait for no more than what has begun to leave.
-- A connection ends by slowness only when the peer takes nothing at all for SEND_SECONDS.
+Invariant: a connection ends by slowness only when the peer takes nothing at all for SEND_SECONDS.
 """
 
 from __future__ import annotations
 
 import ssl
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 import trio
 
-from everwrite.server.peers.effects import SendFrame
+from everwrite.server.peers.outbox import Outbox
 from everwrite.server.util.tls_socket import TlsSocket
 
 __all__ = ["CLOSE_SECONDS", "CONNECTION_ERRORS", "PeerConnection"]
 
-WRITE_BYTES: Final = 256 << 10
-OUTBOX_BYTES_MAX: Final = 8 << 20
-SHORT_BYTES: Final = 16 << 10
 SEND_SECONDS: Final = 10.0
 LOOK_SECONDS: Final = 0.25  # how often to look whether a slow peer takes anything
 CLOSE_SECONDS: Final = 2.0
@@ -37,79 +30,29 @@ class PeerConnection:
     def __init__(self, number: int, tls: TlsSocket, on_taken: Callable[[], object]) -> None:
         self.number = number
         self.tls = tls
-        self.outbox_bytes = 0
+        self.outbox = Outbox()
         self.resume = False
         self.waits = False  # for the peer to send something
         self.scope = trio.CancelScope()
         self._on_taken = on_taken
-        self._urgent: deque[bytes] = deque()
-        # What takes turns: long series, and under None all that isn't urgent. None of them is empty.
-        self._queues: dict[int | None, deque[bytes]] = {}
-        self._begun = memoryview(b"")  # what is left of frames that are partly sent
-        self._greeted = False  # the hello is on its way
         self._closing = False
         self._changed = trio.Event()
         self._drained = trio.Event()
         self._failure: Exception | None = None  # of sending
 
-    def send(self, frame: SendFrame) -> None:
-        """Queue a frame; `pump` sends it."""
-        data, series = frame.data, frame.series
-        if not frame.urgent or not self._greeted:
-            self._queues.setdefault(None, deque()).append(data)
-        elif series is not None and (series in self._queues or len(data) > SHORT_BYTES):
-            self._queues.setdefault(series, deque()).append(data)
-        else:
-            self._urgent.append(data)
-        self.outbox_bytes += len(data)
-
     def pump(self) -> None:
-        """Send what the socket takes now; `write` is woken for the rest."""
+        """Send what the outbox releases and the socket takes now; `write` is woken for the rest."""
         try:
-            while not self.tls.waiting and (self._begun or self._urgent or self._queues):
-                if not self._begun:
-                    self._begun = self._take()
-                piece, self._begun = self._begun[:WRITE_BYTES], self._begun[WRITE_BYTES:]
+            while self.outbox.size and not self.tls.waiting and (piece := self.outbox.take(trio.current_time())):
                 self.tls.write(piece)
-                self.outbox_bytes -= len(piece)
         except CONNECTION_ERRORS as error:
             self._failure = error
         if self._failure is not None or self.tls.waiting:
             self._changed.set()
 
-    def _take(self) -> memoryview:
-        """Take out the next frames to send: WRITE_BYTES of them, or one."""
-        pieces: list[bytes] = []
-        size = 0
-        while self._urgent or self._queues:
-            series = None if self._urgent else next(iter(self._queues))
-            waiting = self._urgent or self._queues[series]
-            if pieces and size + len(waiting[0]) > WRITE_BYTES:
-                break
-            pieces.append(waiting.popleft())
-            size += len(pieces[-1])
-            if waiting is not self._urgent and (not waiting or not self._closing):
-                del self._queues[series]
-                if waiting:
-                    self._queues[series] = waiting  # behind the others
-        self._greeted = True
-        return memoryview(pieces[0] if len(pieces) == 1 else b"".join(pieces))
-
-    @property
-    def full(self) -> bool:
-        """Whether more than OUTBOX_BYTES_MAX waits besides the longest frame or series.
-
-        That one doesn't count: the peer's heartbeats and questions are to be heard while a large value goes to it.
-        """
-        if self.outbox_bytes <= OUTBOX_BYTES_MAX:
-            return False
-        sizes = [len(self._begun), *map(len, self._queues.get(None, ()))]
-        sizes += [sum(map(len, frames)) for series, frames in self._queues.items() if series is not None]
-        return self.outbox_bytes - max(sizes) > OUTBOX_BYTES_MAX
-
     async def room(self) -> None:
-        """Wait while it is `full`."""
-        while self.full:
+        """Wait while the outbox is full."""
+        while self.outbox.full:
             self._drained = trio.Event()
             await self._drained.wait()
 
@@ -147,7 +90,6 @@ class PeerConnection:
     def close(self) -> None:
         """Close once all that waits is sent, or after CLOSE_SECONDS."""
         self._closing = True
-        if (last := self._queues.pop(None, None)) is not None:
-            self._queues[None] = last  # it ends with the goodbye
+        self.outbox.close()
         self._changed.set()
         self.scope.deadline = min(self.scope.deadline, trio.current_time() + CLOSE_SECONDS)

@@ -22,7 +22,7 @@ from everwrite.server.peers.causes import cause_of
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.cursor_waits import RegionWaits
 from everwrite.server.peers.dialler import Dialler
-from everwrite.server.peers.effects import Close, Effect, Fail, Log, Persist, Resume, SendFrame, SetTimer
+from everwrite.server.peers.effects import Close, Delivered, Effect, Fail, Log, Persist, Resume, SendFrame, SetTimer
 from everwrite.server.peers.expulsions import consequences
 from everwrite.server.peers.forwards import Forwards
 from everwrite.server.peers.membership import Membership, RingSetup
@@ -35,6 +35,8 @@ from everwrite.server.peers.messages import (
     Goodbye,
     Hello,
     Message,
+    Probe,
+    Receipt,
     Reroute,
     Resync,
     Want,
@@ -308,7 +310,7 @@ class Replicator:
         connection = session.connection
         while connection in self._links:
             if link.has_held:
-                ok = self._guard(now, link, lambda: self._send(link, link.next_held(), urgent=isinstance(link, Sender)))
+                ok = self._guard(now, link, self._send_held, link)
                 heavy = True
             else:
                 if (message := self._guard(now, link, session.next_message)) is None:
@@ -319,6 +321,11 @@ class Replicator:
                 self._effects.append(Resume(connection))
             if heavy or not ok or not (session.buffered or link.has_held):
                 return
+
+    def _send_held(self, link: Receiver | Sender) -> bool:
+        if isinstance(link, Sender):
+            return self._send_answer(link, *link.next_held())
+        return self._send(link, link.next_held())
 
     def _handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         self._stirred |= not isinstance(message, CALM)
@@ -334,6 +341,10 @@ class Replicator:
                 peer.retry_soon = message.cause == "stopping"
             self._effects += [Close(link.session.connection, text), *consequences(message)]
             self._drop(now, link)
+        elif isinstance(message, Probe):
+            self._send(link, [link.session.encode(Receipt(message.position))], urgent=True)
+        elif isinstance(message, Receipt):
+            self._emit(Delivered(link.session.connection, message.position))
         elif not isinstance(message, Ack) and any(handle(now, link, message) for handle in self.handlers):
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
@@ -344,7 +355,10 @@ class Replicator:
             self._send(link, link.handle(message))
         else:
             acked_before = link.acked.get(self._store.origin, 0)
-            self._send(link, link.handle(now, message), urgent=isinstance(message, Ask))
+            if isinstance(message, Ask):
+                self._send_answer(link, message.number, link.handle(now, message))
+            else:
+                self._send(link, link.handle(now, message))
             if isinstance(message, (Want, Reroute)) and not self._arrange_link(now, link):
                 return False
             if link.acked.get(self._store.origin, 0) != acked_before:
@@ -360,6 +374,8 @@ class Replicator:
         members = self.membership.configured_members()
         check_greeting(hello, session, self._own_log, self.identity, members, self.settings.max_clock_drift_ms)
         session.accept_hello(hello)
+        if hello.fragments:
+            self._emit(Delivered(session.connection, 0))
         if isinstance(link, Sender):
             peer = self.peers.settle(session.identity)
             if peer.sender is not None:
@@ -415,8 +431,14 @@ class Replicator:
         return self._near_settings if identity.region == self.identity.region else self.settings
 
     def _send(self, link: Receiver | Sender, frames: list[bytes], *, urgent: bool = False) -> bool:
+        # Acknowledgements and the receiver's other requests must not wait behind a reconciliation's data.
+        urgent = urgent or isinstance(link, Receiver)
         for frame in frames:
             self._effects.append(SendFrame(link.session.connection, frame, urgent))
+        return True
+
+    def _send_answer(self, link: Sender, number: int, frames: list[bytes]) -> bool:
+        self._effects += [SendFrame(link.session.connection, frame, urgent=True, series=number) for frame in frames]
         return True
 
     def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
@@ -551,7 +573,7 @@ class Replicator:
         self._part(now, link, cause, message)
 
     def _part(self, now: float, link: Receiver | Sender, cause: str, message: str) -> None:
-        self._send(link, [link.session.encode(Goodbye(cause, message[:1000]))])
+        self._emit(SendFrame(link.session.connection, link.session.encode(Goodbye(cause, message[:1000]))))
         self._effects.append(Close(link.session.connection, message))
         self._drop(now, link)
 

@@ -25,6 +25,7 @@ from everwrite.server.peers.effects import (
     Answered,
     CachesChanged,
     Close,
+    Delivered,
     Dial,
     Effect,
     Fail,
@@ -47,6 +48,7 @@ from everwrite.server.placement import driver
 from everwrite.server.placement.plan import Change
 from everwrite.server.replicator.connection import CLOSE_SECONDS, CONNECTION_ERRORS, PeerConnection
 from everwrite.server.replicator.replication import Replicator
+from everwrite.server.util.accepting import serve
 from everwrite.server.util.addresses import split_address
 from everwrite.server.util.tls_socket import TlsSocket
 
@@ -137,7 +139,7 @@ class Transport:
             self.perform(self.replicator.start(trio.current_time()))
             nursery.start_soon(self._run_timer)
             if listeners:
-                nursery.start_soon(partial(trio.serve_listeners, self._accept, list(listeners)))
+                nursery.start_soon(serve, self._accept, listeners)
             task_status.started()
 
     def local_write(self) -> None:
@@ -237,7 +239,7 @@ class Transport:
         """Counters of the shell: handshakes, refused clients, bytes that wait."""
         return {
             "handshakes": self._handshakes,
-            "outbox_bytes": sum(connection.outbox_bytes for connection in self._connections.values()),
+            "outbox_bytes": sum(connection.outbox.size for connection in self._connections.values()),
             "tls_failures": self._counters["tls_failures"],
             "handshakes_refused": self._counters["handshakes_refused"],
             "internal_errors": self._counters["internal_errors"],
@@ -276,7 +278,11 @@ class Transport:
         match effect:
             case SendFrame(number):
                 if (connection := self._connections.get(number)) is not None:
-                    connection.send(effect)
+                    connection.outbox.put(effect)
+                    self._to_pump[number] = connection
+            case Delivered(number, position):
+                if (connection := self._connections.get(number)) is not None:
+                    connection.outbox.delivered(trio.current_time(), position)
                     self._to_pump[number] = connection
             case SetTimer(at):
                 self._timer_at = at
@@ -476,7 +482,7 @@ class Transport:
 
     async def _resume(self, connection: PeerConnection) -> None:
         # While its outbox is full the rest waits for what comes next from the peer.
-        if connection.resume and not connection.full and self._connections.get(connection.number) is connection:
+        if connection.resume and not connection.outbox.full and self._connections.get(connection.number) is connection:
             connection.resume = False
             self.perform(self.replicator.resume(trio.current_time(), connection.number))
 

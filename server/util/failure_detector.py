@@ -31,6 +31,7 @@ class FailureDetector:
         self, now: float, interval: float, *, threshold: float, deviation_min: float, assumed: int = 1
     ) -> None:
         self._last = now
+        self._traffic_at = now
         self._held_up = False
         self._intervals = deque((interval,) * assumed, WINDOW)
         self._sum, self._squares = interval * len(self._intervals), interval**2 * len(self._intervals)
@@ -59,14 +60,21 @@ class FailureDetector:
         self._last, self._held_up = now, True
         self._suspected_at = self._threshold_at()
 
+    def traffic(self, now: float) -> None:
+        """Another message has come: the silence begins anew, and a heartbeat that is overdue was queued behind it."""
+        self._traffic_at = now
+        self._held_up |= now >= self._last + self._mean + self._deviations * self._deviation
+        self._suspected_at = self._threshold_at()
+
     def excuse(self, now: float, seconds: float) -> None:
         """Let so much of the silence not count: nobody listened."""
         self._last = min(now, self._last + seconds)
+        self._traffic_at = min(now, self._traffic_at + seconds)
         self._suspected_at = self._threshold_at()
 
     def phi(self, now: float) -> float:
         """How sure it is that the peer has failed: -log10 of the probability that its heartbeat is still to come."""
-        deviations = (now - self._last - self._mean) / self._deviation
+        deviations = (now - max(self._last, self._traffic_at) - self._mean) / self._deviation
         probability = math.erfc(deviations / math.sqrt(2.0)) / 2.0
         return -math.log10(probability) if probability > 0.0 else PHI_MAX
 
@@ -75,4 +83,4 @@ class FailureDetector:
         return self._suspected_at  # asked for at the end of each event
 
     def _threshold_at(self) -> float:
-        return self._last + self._mean + self._deviations * self._deviation
+        return max(self._last, self._traffic_at) + self._mean + self._deviations * self._deviation

@@ -42,6 +42,7 @@ class Cluster:
         self.cuts: set[frozenset[str]] = set()
         self.mute: set[tuple[str, str]] = set()  # nothing gets from the first region to the second
         self.stopped: dict[Place, float] = {}  # nodes that stand still, and until when
+        self.congested: dict[str, float] = {}  # regions whose reports wait behind a large value, and until when
         self.clocks: dict[Place, int] = dict.fromkeys(self.places, 0)  # by how many minutes they are ahead
         self.loss = 0.0
         self.changes: list[tuple[Place, float, Transition]] = []
@@ -124,7 +125,10 @@ class Cluster:
         self.check(own, str(place), [place])
         for other in self.places:
             if other != place and self.passes(place, other) and self.random.random() >= self.loss:
-                health.heard(self.now, self.report(other))
+                if other[0] != place[0] and self.congested.get(other[0], 0.0) > self.now:
+                    health.traffic(self.now, *other, self.now)
+                else:
+                    health.heard(self.now, self.report(other))
         if self.joined(self.regions[0], place[0]):
             unheard = health.unheard(self.now)
             regions = [

@@ -1,4 +1,4 @@
-"""Connections between nodes: streams of bytes with latency, cuts and breaks.
+"""Connections between nodes: streams of bytes with latency, bandwidth, cuts and breaks.
 
 What TCP promises holds: bytes of a connection arrive in order and once, in any division, or the
 connection ends. A cut link delivers nothing; what was sent waits, and arrives when it heals, unless
@@ -8,12 +8,16 @@ an end has given up.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from tests.simulation.world import World
 
 if TYPE_CHECKING:
     from tests.simulation.node import Node
+
+# On a link of limited bandwidth bytes arrive in pieces of this size.
+PACKET_BYTES = 32 << 10
 
 
 class End:
@@ -24,6 +28,7 @@ class End:
         self.life = node.life
         self.number = -1
         self.arrives_at = 0.0
+        self.busy_until = 0.0  # when a link of limited bandwidth has carried all that was sent here
         # What is on the way to here, in order; `held` deliveries of it wait for the link to heal.
         self.coming: deque[bytes] = deque()
         self.held = 0
@@ -57,9 +62,18 @@ class Connection:
         end = self.other(sender)
         if not self.open:
             return
+        if (rate := self.network.rates.get(self.pair)) is None:
+            self._dispatch(end, data, self.world.now)
+            return
+        for start in range(0, len(data), PACKET_BYTES):
+            packet = data[start : start + PACKET_BYTES]
+            end.busy_until = max(end.busy_until, self.world.now) + len(packet) / rate
+            self._dispatch(end, packet, end.busy_until)
+
+    def _dispatch(self, end: End, data: bytes, leaves_at: float) -> None:
         # Never before what was sent earlier.
         jitter = self.world.random.random() * self.latency * 0.3
-        end.arrives_at = max(end.arrives_at, self.world.now + self.latency + jitter)
+        end.arrives_at = max(end.arrives_at, leaves_at + self.latency + jitter)
         end.coming.append(data)
         self.world.after(end.arrives_at - self.world.now, self._deliver, end)
 
@@ -119,6 +133,7 @@ class Network:
         self.latencies = latencies
         self.cuts: set[frozenset[Node]] = set()
         self.connections: dict[Connection, None] = {}  # a dictionary keeps the order
+        self.rates: dict[frozenset[Node], float] = {}
         self._latencies: dict[frozenset[Node], float] = {}
         self._slow: dict[frozenset[Node], float] = {}
 
@@ -141,6 +156,10 @@ class Network:
             self._slow[frozenset(pair)] = seconds
         for connection in self.between(*pair):
             connection.latency = self.latency(*pair)
+
+    def limit(self, pair: Iterable[Node], bytes_per_second: float) -> None:
+        """Limit each direction of a pair's connections; the excess waits in a buffer of any size."""
+        self.rates[frozenset(pair)] = bytes_per_second
 
     def cut(self, *pair: Node) -> None:
         self.cuts.add(frozenset(pair))

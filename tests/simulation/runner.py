@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from tests.simulation.bandwidth import BandwidthScenario
 from tests.simulation.clocks import ClockScenario
 from tests.simulation.direct import DirectScenario
 from tests.simulation.disks import EngineDisk, ModelDisk
@@ -19,6 +20,7 @@ from tests.simulation.sharded import ShardScenario
 MODES: Final = {
     "sessions": Scenario, "direct": DirectScenario, "quorum": QuorumScenario, "sharded": ShardScenario,
     "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario, "clocks": ClockScenario,
+    "bandwidth": BandwidthScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -43,6 +43,9 @@ class FakeEvidence:
     def comparing(self, *, awaited: bool, level: bool) -> bool:
         return False
 
+    def traffic(self) -> dict[tuple[str, str], float]:
+        return {}
+
     def away(self) -> tuple[str, ...]:
         return ()
 

@@ -22,12 +22,15 @@ from everwrite.server.peers.messages import (
     Changed,
     Forward,
     Forwarded,
+    Fragment,
     Goodbye,
     Heartbeat,
     Hello,
     KeyState,
     Message,
+    Probe,
     Pull,
+    Receipt,
     Reconcile,
     Reconciling,
     Relayed,
@@ -87,6 +90,7 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(Reconciling, number=UNSIGNED, payload=st.binary(max_size=1000)),
     st.builds(Reroute, number=UNSIGNED, route=st.sampled_from(Route)),
     st.builds(Taken, size=UNSIGNED),
+    st.builds(Fragment, lane=st.integers(0, 3), data=st.binary(max_size=100)),
     st.builds(Goodbye, cause=st.text("abc_", max_size=60), message=st.text(st.characters(codec="utf-8"), max_size=200)),
 )
 
@@ -216,6 +220,7 @@ EXAMPLES: list[Message] = [
         b"\x01\x02",
         Route.RELAYED,
         b"\xff\xff\x10",
+        fragments=True,
     ),
     Batch(1, 2, TIMESTAMP, b"\x01\x02\x03"),
     Ack(1, {ORIGIN: TIMESTAMP}),
@@ -240,6 +245,9 @@ EXAMPLES: list[Message] = [
     Reroute(3, Route.RELAYING),
     Relayed(0xA1B2C3D4, b"\x05\x00", 2, TIMESTAMP, b"\x01\x02\x03"),
     Taken(70_000),
+    Fragment(1, b"\x01\x02\x03"),
+    Probe(70_000),
+    Receipt(70_000),
 ]
 
 

@@ -9,7 +9,8 @@ import trio
 import trio.testing
 
 from everwrite.server.peers.effects import SendFrame
-from everwrite.server.replicator.connection import OUTBOX_BYTES_MAX, SEND_SECONDS, WRITE_BYTES, PeerConnection
+from everwrite.server.peers.outbox import OUTBOX_BYTES_MAX, WRITE_BYTES
+from everwrite.server.replicator.connection import SEND_SECONDS, PeerConnection
 from everwrite.server.util.tls_socket import TlsSocket
 
 STEP_SECONDS = 0.1
@@ -55,7 +56,7 @@ class Peer:
         self.signs += 1
 
     def send(self, data: bytes, *, urgent: bool = False, series: int | None = None) -> None:
-        self.connection.send(SendFrame(1, data, urgent, series))
+        self.connection.outbox.put(SendFrame(1, data, urgent, series))
 
     def next(self) -> bytes:
         """What leaves next, once the socket has taken what was written."""
@@ -65,7 +66,8 @@ class Peer:
         return b"".join(self.socket.written[before:])
 
 
-def test_short_messages_get_ahead_of_the_pieces_of_a_long_answer() -> None:
+@pytest.mark.trio
+async def test_short_messages_get_ahead_of_the_pieces_of_a_long_answer() -> None:
     peer = Peer()
     pieces = [bytes([number]) * LONG for number in range(3)]
     for piece in pieces:
@@ -76,10 +78,11 @@ def test_short_messages_get_ahead_of_the_pieces_of_a_long_answer() -> None:
     peer.send(b"another answer", urgent=True, series=8)
     assert peer.next() == b"heartbeatanother answer"
     assert [peer.next() for _ in range(3)] == [pieces[1], pieces[2], b"end"]
-    assert peer.connection.outbox_bytes == 0
+    assert peer.connection.outbox.size == 0
 
 
-def test_long_answers_and_the_log_take_turns() -> None:
+@pytest.mark.trio
+async def test_long_answers_and_the_log_take_turns() -> None:
     peer = Peer()
     for number in (1, 2):
         for series in (7, 8):
@@ -100,25 +103,27 @@ def test_the_goodbye_comes_last() -> None:
     trio.run(main)
 
 
-def test_nothing_gets_ahead_of_the_hello() -> None:
+@pytest.mark.trio
+async def test_nothing_gets_ahead_of_the_hello() -> None:
     socket = Socket()
     connection = PeerConnection(1, cast(TlsSocket, socket), lambda: None)
-    connection.send(SendFrame(1, b"hello"))
-    connection.send(SendFrame(1, b"heartbeat", urgent=True))
+    connection.outbox.put(SendFrame(1, b"hello"))
+    connection.outbox.put(SendFrame(1, b"heartbeat", urgent=True))
     connection.pump()
     assert socket.written == [b"helloheartbeat"]
 
 
+@pytest.mark.trio
 @pytest.mark.parametrize("series", [None, 7])
-def test_a_peer_is_heard_while_one_large_value_goes_to_it_and_not_while_two_do(series: int | None) -> None:
+async def test_a_peer_is_heard_while_one_large_value_goes_to_it_and_not_while_two_do(series: int | None) -> None:
     peer = Peer()
     size = 2 * OUTBOX_BYTES_MAX
     peer.send(bytes(size), urgent=series is not None, series=series)
-    assert not peer.connection.full
+    assert not peer.connection.outbox.full
     peer.next()
-    assert not peer.connection.full  # with a part of it begun
+    assert not peer.connection.outbox.full  # with a part of it begun
     peer.send(bytes(size))
-    assert peer.connection.full
+    assert peer.connection.outbox.full
 
 
 def lasts(rate: float) -> tuple[float, int]:
@@ -133,7 +138,7 @@ def lasts(rate: float) -> tuple[float, int]:
                 await peer.connection.write()
             except trio.TooSlowError:
                 return trio.current_time() - began, peer.signs
-        assert peer.connection.outbox_bytes == 0
+        assert peer.connection.outbox.size == 0
         return 1e6, peer.signs
 
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -71,3 +71,15 @@ def test_a_heartbeat_that_had_to_wait_says_nothing_about_the_others() -> None:
     watched.heard(now + 0.01)
     untouched, then = detector([0.2] * 50)
     assert watched.suspected_at() - now - 0.01 == pytest.approx(untouched.suspected_at() - then)
+
+
+def test_other_messages_end_the_silence_and_a_heartbeat_behind_them_is_no_sample() -> None:
+    watched, now = detector([0.2] * 20)
+    patience = watched.suspected_at() - now
+    for _ in range(50):
+        now += 0.5
+        assert now < watched.suspected_at()
+        watched.traffic(now)
+    assert watched.phi(now) < 1.0
+    watched.heard(now)
+    assert watched.suspected_at() - now == pytest.approx(patience)
