@@ -174,7 +174,7 @@ class Node:
             cache_ttl_ms=config.cache_ttl_ms,
             cache_unwell_factor=config.cache_unwell_factor,
         )
-        if config.join:  # until it is told a ring, or finds the one that it has stored
+        if config.join or self.replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.ring = LocalRing(store, self.replicator, self.transport)
         self.repairs = LocalRepairs(self.replicator, self.transport)
@@ -317,7 +317,7 @@ class Node:
         self.health.bootstrapping = sync.is_copying
         self.readiness = Readiness(
             self.clock.ready_reasons,
-            ReplicaCheck(self.coordination, lambda: membership.ring, Level.parse(config.consistency)),
+            ReplicaCheck(self.coordination, membership, Level.parse(config.consistency)),
             lambda: sync.reasons(trio.current_time()),
             self.health.disk_failures,
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from everwrite.errors import BackupError, CorruptionError, FormatError, StorageE
 from everwrite.fs.copying import checksum_file, copy_file
 from everwrite.fs.files import Files, PosixFiles
 from everwrite.integrity.inspection import check_table, place, table_name
+from everwrite.integrity.node_state import JOURNAL_DIRECTORIES, node_files
 from everwrite.integrity.report import Damage
 from everwrite.replica.identity import decode_identity, encode_identity
 from everwrite.replica.options import path_of
@@ -29,7 +30,7 @@ from everwrite.storage import manifest as manifests
 from everwrite.util.checksum import checksum
 from everwrite.wal.recovery import open_log
 
-__all__ = ["MARKER", "BackupInfo", "back_up", "decode_marker", "encode_marker", "restore"]
+__all__ = ["MARKER", "BackupInfo", "back_up", "copy_node_state", "decode_marker", "encode_marker", "restore"]
 
 MARKER = "BACKUP"
 _MAGIC = b"EWRTBKUP"
@@ -37,6 +38,7 @@ _VERSION = 1
 _HEADER = struct.Struct("<8sII")
 _PLACE = "backup"
 _FOLDERS = ("tables", "wal")
+_ALL_FOLDERS = (*_FOLDERS, *JOURNAL_DIRECTORIES)
 
 Progress = Callable[[int, int], object]
 
@@ -80,6 +82,9 @@ def decode_marker(data: bytes, path: str) -> BackupInfo:
             "use the release that wrote it, or a newer one"
         )
     moment_ms, origin, names = msgpack.unpackb(payload)
+    for name, _, _ in names:
+        if {"", ".."} & set(name.split("/")):
+            raise CorruptionError(f"{path}: lists the file {name!r}, which is outside the backup", path=path)
     return BackupInfo(moment_ms, origin, {name: (size, crc) for name, size, crc in names})
 
 
@@ -97,12 +102,18 @@ class _Meter:
             self.progress(self.done, self.total)
 
 
+def _is_leftover(files: Files, path: str, name: str) -> bool:
+    if name not in _ALL_FOLDERS:
+        return False
+    return all(_is_leftover(files, path, f"{name}/{each}") for each in files.listdir(place(path, name)))
+
+
 def _claim_target(files: Files, path: str) -> None:
     if isinstance(files, PosixFiles) and Path(path).exists() and not Path(path).is_dir():
         raise BackupError(f"{path}: is there already, and no folder; name a folder that isn't there")
     held = files.listdir(path) if files.exists(path) else []
     # Empty folders may be what an attempt that failed could not take back.
-    if any(name not in _FOLDERS or files.listdir(place(path, name)) for name in held):
+    if not all(_is_leftover(files, path, name) for name in held):
         raise BackupError(f"{path}: is there already, with something in it; name a folder that isn't there")
     for folder in _FOLDERS:
         files.mkdir(place(path, folder))
@@ -110,10 +121,10 @@ def _claim_target(files: Files, path: str) -> None:
 
 def _discard(files: Files, path: str) -> None:
     """Remove what an attempt left behind, as far as that works: the error that ended it is the one to report."""
-    for folder in (*(place(path, name) for name in _FOLDERS), path):
+    for folder in (*(place(path, name) for name in _ALL_FOLDERS), path):
         try:
             for name in files.listdir(folder):
-                if place(folder, name) not in (place(path, each) for each in _FOLDERS):
+                if place(folder, name) not in (place(path, each) for each in _ALL_FOLDERS):
                     files.remove(place(folder, name))
             if isinstance(files, PosixFiles):
                 Path(folder).rmdir()
@@ -122,8 +133,26 @@ def _discard(files: Files, path: str) -> None:
 
 
 def _sync(files: Files, path: str) -> None:
-    for folder in (*(place(path, name) for name in _FOLDERS), path):
-        files.sync_folder(folder)
+    for folder in (*(place(path, name) for name in _ALL_FOLDERS), path):
+        if files.exists(folder):
+            files.sync_folder(folder)
+
+
+def _make_folders(files: Files, path: str, names: Iterable[str]) -> None:
+    for folder in sorted({name.rpartition("/")[0] for name in names} - {"", *_FOLDERS}):
+        files.mkdir(place(path, folder))
+
+
+def copy_node_state(files: Files, source: str, target: str) -> dict[str, tuple[int, int]]:
+    """Copy and check the files that a node keeps beside its store. Returns the size and CRC-32C of each, by name."""
+    with node_files(files, source) as names:
+        _make_folders(files, target, names)
+        copied = {name: copy_file(files, place(source, name), place(target, name)) for name in names}
+    for name, expected in copied.items():
+        _check_copy(files, place(source, name), place(target, name), expected, _Meter(None))
+    if copied:
+        _sync(files, target)
+    return copied
 
 
 def _check_copy(files: Files, source: str, target: str, expected: tuple[int, int], meter: _Meter) -> None:
@@ -186,6 +215,7 @@ def _write_backup(files: Files, frozen: FrozenStore, target: str, meter: _Meter)
         *(f"wal/{each}" for each in files.listdir(place(target, "wal"))),
     ):
         written[name] = checksum_file(files, place(target, name))
+    written |= copy_node_state(files, frozen.path, target)
     info = BackupInfo(frozen.wall_ms(), frozen.origin, written)
     _sync(files, target)
     files.replace_file(place(target, MARKER), encode_marker(info))
@@ -237,6 +267,7 @@ def restore(
     meter = _Meter(progress)
     meter.total = 2 * info.bytes
     try:
+        _make_folders(files, target, info.files)
         # IDENTITY last: before it is there, nothing takes the folder for a store.
         for name in sorted(info.files, key=lambda name: (name == "IDENTITY", name)):
             found = copy_file(files, place(source, name), place(target, name), meter)

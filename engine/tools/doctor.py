@@ -26,6 +26,7 @@ from everwrite.crdt.batch import CLAIM, decode_batch
 from everwrite.errors import BackupError, ConfigError, CorruptionError, FormatError
 from everwrite.fs.copying import copy_file
 from everwrite.fs.files import PosixFiles
+from everwrite.integrity.backup import copy_node_state
 from everwrite.integrity.inspection import Meter, check_file, check_log, check_table, fault_of, table_name
 from everwrite.integrity.report import Damage, Report
 from everwrite.integrity.salvage import Absences, SalvageStore, whole_frames, write_table
@@ -265,7 +266,9 @@ def salvage(path: str | os.PathLike[str], to: str | os.PathLike[str]) -> tuple[R
         target.mkdir(parents=True)
         scratch = target / "salvage.tmp"
         try:
-            return patient.report, _Rescue(patient, scratch, target).result
+            result = _Rescue(patient, scratch, target).result
+            copy_node_state(files, str(folder), str(target))
+            return patient.report, result
         except BaseException:
             shutil.rmtree(target, ignore_errors=True)
             raise

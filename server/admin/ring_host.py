@@ -123,11 +123,13 @@ class LocalRegions:
         """
         expelled, stores = expelled_stores(self._store), self._stores()
         own = self._replicator.identity
-        there = {(peer.region, peer.node) for peer in self._replicator.peers if not peer.idle} | {own[1:]}
+        linked = [peer for peer in self._replicator.peers if peer.receiver is not None or peer.sender is not None]
+        there = {(peer.region, peer.node) for peer in linked} | {own[1:]}
         rings = self._replicator.membership.rings()
         named = {(region, node) for region, ring in rings.items() for node in ring.nodes}
         regions: dict[str, list[dict[str, Any]]] = {}
-        for place in sorted(named | stores.keys()):
+        # A ring says who is in its region now. Only an expelled region has none, and is shown by its stores.
+        for place in sorted(named | {place for place in stores if place[0] not in rings}):
             store = stores.get(place)
             state = "expelled" if store in expelled else "connected" if place in there else "away"
             node = {"node": place[1], "store": None if store is None else f"{store:012x}", "state": state}

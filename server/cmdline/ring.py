@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import time
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,6 +15,7 @@ from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option
 
 if TYPE_CHECKING:
+    from everwrite.server.placement.ring import RingNode
     from everwrite.server.placement.view import NodeBody
 
 __all__ = ["ring"]
@@ -74,6 +77,41 @@ def apply(address: str, output: str, wait: bool, **changes: tuple[str, ...]) -> 
     if wait:
         found = _wait(address, found)
     click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
+
+
+@ring.command()
+@click.argument("path", metavar="STORE", type=click.Path(path_type=Path))
+@click.option("--region", required=True, help="The node's region.")
+@click.option(
+    "--member", "members", multiple=True, required=True, metavar=f"{NODE}[,slot=NAME]", help="A node of the ring."
+)
+@click.option("--partitions", type=int, default=256, show_default=True, help="As in the nodes' settings.")
+@click.option("--replication-factor", type=int, default=3, show_default=True, help="As in the nodes' settings.")
+@click.option("--force", is_flag=True, help="Replace an existing ring, and do not check the new one against the data.")
+def recover(
+    path: Path, region: str, members: tuple[str, ...], partitions: int, replication_factor: int, force: bool
+) -> None:
+    """Rebuild the ring in the data directory STORE of a stopped node, when no node of the region has it.
+
+    Backups of release 0.1.0 lack the ring. Name every member as of the backup. A node that replaced another needs
+    slot=NAME with the name of the first node in that place. The other nodes get the ring from this one.
+    """
+    import everwrite
+    from everwrite.server.peers.ring_recovery import recover_ring
+
+    nodes = [_member(text) for text in members]
+    with everwrite.open(path, create=False) as store:
+        rebuilt = recover_ring(
+            store, path, region, nodes, partitions=partitions, replication_factor=replication_factor, force=force
+        )
+    click.echo(f"wrote ring {rebuilt.epoch} of region {region} with {', '.join(sorted(rebuilt.nodes))}: start the node")
+
+
+def _member(text: str) -> RingNode:
+    items = text.split(",")
+    slots = [item for item in items[1:] if item.startswith("slot=")]
+    node = _node(",".join(item for item in items if item not in slots), "--member").node()
+    return replace(node, slot=slots[-1].removeprefix("slot=")) if slots else node
 
 
 def _wait(address: str, found: Any) -> Any:

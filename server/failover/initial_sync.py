@@ -23,7 +23,7 @@ from everwrite.server.failover.health import Health
 from everwrite.server.peers.membership import Membership
 from everwrite.server.peers.protocol import State
 from everwrite.server.peers.replicated_store import ReplicatedStore
-from everwrite.server.peers.reports import origin_names
+from everwrite.server.peers.reports import has_run
 from everwrite.server.placement.file import RingStorage
 from everwrite.server.placement.plan import left_to_move
 from everwrite.server.placement.ring import Ring
@@ -57,7 +57,7 @@ class InitialSync:
         self._health = health
         self._storage = storage
         self._joins = joins
-        if any(origin >> 16 == store.store_id for origin in origin_names(store)):
+        if has_run(store):
             saved = storage.load()
             self._progress = _Progress(done=True) if saved is None else msgspec.msgpack.decode(saved, type=_Progress)
         else:
@@ -86,7 +86,9 @@ class InitialSync:
         return self._follow_regions(now)
 
     def is_copying(self, now: float) -> bool:
-        """Whether the node has lacked another region's data for long enough to steer clients away from its region."""
+        """Whether the node lacks its ring, or has lacked another region's data long enough to steer clients away."""
+        if self._membership.ring is None:
+            return True
         self.reasons(now)
         return self._behind_since is not None and now - self._behind_since >= GRACE_SECONDS
 

@@ -14,6 +14,7 @@ from everwrite.server.placement.ring import Ring
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
+    from everwrite.server.peers.membership import Membership
     from everwrite.server.quorum.coordinator import Coordination
 
 __all__ = ["Readiness", "ReplicaCheck"]
@@ -39,18 +40,23 @@ class Readiness:
 class ReplicaCheck:
     """Checks that the node can read every partition at `level`, its default consistency level."""
 
-    def __init__(self, coordination: Coordination, ring: Callable[[], Ring | None], level: Level) -> None:
+    def __init__(self, coordination: Coordination, membership: Membership, level: Level) -> None:
         self._coordination = coordination
-        self._ring = ring
+        self._membership = membership
         self._level = level
         self._counted: Ring | None = None
         self._read_sets = Counter[frozenset[str]]()
 
     def __call__(self) -> Iterator[str]:
         """The reasons why it cannot."""
-        ring, region = self._ring(), self._coordination.region
+        ring, region = self._membership.ring, self._coordination.region
         if ring is None:
             yield "the node has not received the ring of its region yet"
+            if lost := self._membership.lost:
+                yield (
+                    f"its data was placed by ring {lost.epoch}, but the ring file is missing: start a node "
+                    "of the region that has it, or run `everwrite ring recover`"
+                )
             return
         if region.recovering:
             yield "the node is catching up with its region"

@@ -24,6 +24,7 @@ from everwrite.server.peers.messages import Hello, Message, RingNews, RingState,
 from everwrite.server.peers.peer import Peer, PeerTable
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.receiver import Receiver
+from everwrite.server.peers.ring_recovery import RingTraces
 from everwrite.server.peers.sender import Sender
 from everwrite.server.placement.driver import MOVES_AT_ONCE, Driver, Request
 from everwrite.server.placement.file import RingStorage, decode_rings, encode_rings
@@ -56,7 +57,8 @@ class NodeState:
 @dataclass(frozen=True, slots=True)
 class RingSetup:
     """How a node comes by its ring: `storage` has it from an earlier run; else `initial`, or, when that is None, what
-    another node tells. `partitions` is the number of them in the whole cluster, `moves_at_once` how many may move."""
+    another node tells. `partitions` is the number of them in the whole cluster, `moves_at_once` how many may move.
+    `lost`: what the store shows of the ring that it used, if that was not the first one and its file is missing."""
 
     initial: Ring | None
     partitions: int = PARTITIONS
@@ -64,6 +66,7 @@ class RingSetup:
     votes: RingStorage | None = None
     database: Database | None = None
     moves_at_once: int = MOVES_AT_ONCE
+    lost: RingTraces | None = None
 
     @classmethod
     def whole(cls, identity: Identity, peers: PeerTable) -> RingSetup:
@@ -94,6 +97,7 @@ class Membership:
         self._partitions = setup.partitions
         self._storage = setup.storage
         self._initial = setup.initial
+        self.lost: Final = setup.lost
         self.peers: Final = peers
         self._links = links
         self._emit = emit
@@ -412,6 +416,13 @@ class Membership:
                 return
             self.left_out.remove(ring.region)
         known = self.ring_of(ring.region)
+        first = known is None and (ring.region, ring.epoch) == (self.identity.region, 1)
+        if first and self.lost is not None and not self.lost.confirm(ring):
+            raise PeerError(
+                f"{link.session.who} uses the first ring of region {ring.region}, but this node's data was placed by "
+                f"ring {self.lost.epoch}: start a node that has the ring, or run `everwrite ring recover`",
+                cause="region_mismatch",
+            )
         if known is not None and known.epoch == ring.epoch and known.digest() != ring.digest():
             raise PeerError(
                 f"{link.session.who} goes by another ring {ring.epoch} of region {ring.region} than this node: "

@@ -20,7 +20,7 @@ from everwrite.server.peers.system_entries import OriginEntry, ReportEntry
 if TYPE_CHECKING:
     from everwrite.server.peers.protocol import Identity
 
-__all__ = ["Reporter", "announce_origin", "origin_names"]
+__all__ = ["Reporter", "announce_origin", "has_run", "origin_names"]
 
 
 def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
@@ -41,6 +41,11 @@ def origin_names(store: ReplicatedStore) -> dict[int, tuple[str, str]]:
         except ValueError:
             continue  # of a later release: the origin stays unnamed
     return names
+
+
+def has_run(store: ReplicatedStore) -> bool:
+    """Whether a node has run on this store. A restored or copied directory is a new store, on which none has."""
+    return any(origin >> 16 == store.store_id for origin in origin_names(store))
 
 
 class Reporter:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import logging
+
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.peers.membership import RingSetup
-from everwrite.server.placement.file import RingFile
-from everwrite.server.placement.ring import RingNode, initial_ring
+from everwrite.server.peers.reports import has_run
+from everwrite.server.peers.ring_recovery import RingTraces, ring_traces
+from everwrite.server.placement.file import RingFile, decode_rings, encode_rings
+from everwrite.server.placement.ring import Ring, RingNode, initial_ring
 
 __all__ = ["ring_setup"]
+
+logger = logging.getLogger("everwrite.node")
 
 
 def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
@@ -18,8 +24,42 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     `store` is what can be reconciled with other nodes. Raises `ConfigError` when no ring can be made of them.
     """
     kept = RingFile(config.data, "ring"), RingFile(config.data, "ring-votes")
-    if config.join:
-        return RingSetup(None, config.partitions, *kept, store, config.moves_at_once)
+    ring = None if config.join else _configured_ring(config)
+    lost = None if store is None else _check_ring_file(config.region, store, ring, *kept)
+    return RingSetup(None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost)
+
+
+def _check_ring_file(
+    region: str, store: Database, configured: Ring | None, file: RingFile, votes: RingFile
+) -> RingTraces | None:
+    """Prepare a directory that has no ring of `region`. Returns the traces of the ring that it has lost, if any."""
+    saved = file.load()
+    others = {ring.region for ring in decode_rings(saved)} if saved is not None else set()
+    if region in others:
+        return None
+    # A node that has been running without the file is judged by its own entries, not those of its predecessors.
+    traces = ring_traces(store, region, [store.store_id] if has_run(store) and saved is None else None)
+    if traces.epoch > 1 and not (configured is not None and traces.confirm(configured)):
+        logger.error(
+            "%s is missing, but the data was placed by ring %d (members: %s). The node serves nothing until a node of "
+            "its region sends the ring; if none has it, run `everwrite ring recover` [event=ring_lost]",
+            file.path, traces.epoch, ", ".join(sorted(traces.nodes)) or "unknown",
+        )  # fmt: skip
+        if saved is None:
+            file.save(encode_rings(()))  # keeps the finding across restarts
+        return traces
+    if saved is not None and configured is not None and (traces.epoch > 1 or not has_run(store)):
+        if others and not traces.epoch:
+            logger.warning(
+                "this directory comes from a node of another region, and has only the partitions of that node; it now "
+                "starts region %s [event=region_renamed]", region,
+            )  # fmt: skip
+        votes.path.unlink(missing_ok=True)
+        file.path.unlink()
+    return None
+
+
+def _configured_ring(config: NodeConfig) -> Ring:
     nodes = [RingNode(config.node, own_address(config), config.weight, config.rack, config.roles)]
     nodes += [
         RingNode(peer.node, peer.address, peer.weight, peer.rack, peer.roles)
@@ -27,10 +67,9 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
         if peer.region == config.region and peer.node is not None
     ]
     try:
-        ring = initial_ring(config.region, nodes, config.partitions, config.replication_factor)
+        return initial_ring(config.region, nodes, config.partitions, config.replication_factor)
     except ValueError as error:
         raise ConfigError(f"the nodes of region {config.region} make no ring: {error}") from None
-    return RingSetup(ring, config.partitions, *kept, store, config.moves_at_once)
 
 
 def own_address(config: NodeConfig) -> str:

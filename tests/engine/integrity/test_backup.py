@@ -12,7 +12,8 @@ import pytest
 
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.integrity.backup import MARKER, decode_marker
+from everwrite.integrity.backup import MARKER, BackupInfo, decode_marker, encode_marker
+from everwrite.tools.doctor import salvage
 from everwrite.util.checksum import checksum
 from tests.support import eventually
 
@@ -328,3 +329,45 @@ def test_a_marker_is_checked_in_every_byte(tmp_path: Path) -> None:
     (tmp_path / "backup" / MARKER).write_bytes(newer + struct.pack("<I", checksum(b"what", checksum(newer))) + b"what")
     with pytest.raises(everwrite.FormatError, match="version 2"):
         everwrite.restore(tmp_path / "backup", tmp_path / "restored")
+
+
+def node_directory(path: Path) -> dict[str, bytes]:
+    """Make a store with the files of a node beside it. Returns these, apart from the conflict journal."""
+    everwrite.open(path, "os").close()
+    with everwrite.open(path / "conflicts", "os") as journal:
+        journal[b"loser"] = b"value"
+    state = {name: name.encode() for name in ("ring", "ring-votes", "config-votes", "missed", "bootstrap")}
+    for name, data in state.items():
+        (path / name).write_bytes(data)
+    return state
+
+
+def test_backup_and_salvage_keep_the_state_of_a_node(tmp_path: Path) -> None:
+    state = node_directory(tmp_path / "db")
+    with everwrite.open(tmp_path / "db", "os") as db:
+        db.backup(tmp_path / "backup")
+    everwrite.restore(tmp_path / "backup", tmp_path / "restored")
+    salvage(tmp_path / "db", tmp_path / "salvaged")
+    for copy in (tmp_path / "restored", tmp_path / "salvaged"):
+        assert {name: (copy / name).read_bytes() for name in state} == state
+        with everwrite.open(copy / "conflicts", "os", create=False) as journal:
+            assert dict(journal) == {b"loser": b"value"}
+
+    (tmp_path / "backup" / "ring").write_bytes(b"gnir")
+    with pytest.raises(everwrite.CorruptionError, match="ring: isn't what was backed up"):
+        everwrite.restore(tmp_path / "backup", tmp_path / "refused")
+    assert not (tmp_path / "refused").exists()
+
+
+def test_a_journal_in_use_is_left_out_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    node_directory(tmp_path / "db")
+    with everwrite.open(tmp_path / "db", "os") as db, everwrite.open(tmp_path / "db" / "conflicts", "os"):
+        names = db.backup(tmp_path / "backup").files
+    assert ("ring" in names, "conflicts/IDENTITY" in names) == (True, False)
+    assert "the conflict journal is not copied" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["../ring", "/ring"])
+def test_a_marker_may_not_name_files_outside_the_backup(name: str) -> None:
+    with pytest.raises(everwrite.CorruptionError, match="outside the backup"):
+        decode_marker(encode_marker(BackupInfo(0, 1, {name: (0, 0)})), "BACKUP")

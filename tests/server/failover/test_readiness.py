@@ -36,7 +36,8 @@ def replica_reasons(ring: Ring | None, alive: str, level: Level, *, recovering: 
 
     region = RegionChanged(tuple("abcd"), tuple(name in alive for name in "abcd"), (0,) * 4, recovering)
     coordination: Any = SimpleNamespace(region=region, across=SimpleNamespace(admit=admit))
-    return Readiness(ReplicaCheck(coordination, lambda: ring, level)).reasons()
+    membership: Any = SimpleNamespace(ring=ring, lost=None)
+    return Readiness(ReplicaCheck(coordination, membership, level)).reasons()
 
 
 @pytest.mark.parametrize(

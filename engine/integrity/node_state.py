@@ -1,0 +1,51 @@
+"""The files that a node keeps in its data directory beside the store. Backups and salvage copy them unparsed.
+
+A new file of the server must be added here; tests/cluster/test_restore.py checks the list against real nodes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from everwrite.errors import LockedError
+from everwrite.fs.files import Files
+from everwrite.integrity.inspection import place
+
+__all__ = ["JOURNAL_DIRECTORIES", "node_files"]
+
+logger = logging.getLogger("everwrite.backup")
+
+# Each is replaced atomically, so a copy is never torn.
+_FILES: Final = ("bootstrap", "config-votes", "missed", "ring", "ring-votes")
+# The conflict journal is a store of its own.
+_JOURNAL: Final = "conflicts"
+JOURNAL_DIRECTORIES: Final = (f"{_JOURNAL}/tables", f"{_JOURNAL}/wal", _JOURNAL)
+
+
+@contextmanager
+def node_files(files: Files, path: str) -> Iterator[list[str]]:
+    """Yield the names, relative to the data directory `path`, of the node's files; none for an embedded store.
+
+    The conflict journal stays locked during the block. If it is in use it cannot be copied consistently, and is left
+    out with a warning. Raises StorageError.
+    """
+    names = [name for name in _FILES if files.exists(place(path, name))]
+    lock = None
+    if files.exists(place(path, _JOURNAL, "IDENTITY")):
+        try:
+            lock = files.lock(place(path, _JOURNAL, "LOCK"))
+        except LockedError as error:
+            logger.warning("the conflict journal is not copied: %s [event=journal_not_copied]", error)
+    try:
+        if lock is not None:
+            names.append(f"{_JOURNAL}/IDENTITY")
+            for directory in JOURNAL_DIRECTORIES[:-1]:
+                if files.exists(place(path, directory)):
+                    names += [f"{directory}/{name}" for name in files.listdir(place(path, directory))]
+        yield names
+    finally:
+        if lock is not None:
+            lock.release()
