@@ -10,6 +10,7 @@ Invariant: after the store has failed, nothing is served any more: the process e
 from __future__ import annotations
 
 import logging
+import math
 import os
 import random
 import signal
@@ -595,13 +596,26 @@ class Node:
     async def _drain(self) -> None:
         assert self._nursery is not None
         self.frontend.drain()
-        self.http.drain()
-        await self._clients_gone(DRAIN_CLIENTS_SECONDS)
+        self._nursery.start_soon(self._drain_http)
+        with trio.move_on_after(DRAIN_HTTP_SECONDS):
+            await self._clients_gone(DRAIN_CLIENTS_SECONDS)
+            await self._http_requests_done()
         # Ends the waits for acknowledgement, too: their clients get what was reached.
         await self.transport.stop(DRAIN_PEERS_SECONDS)
-        await self._clients_gone(0.5)
+        with trio.move_on_after(0.5):
+            await self._clients_gone(math.inf)
+            await self._http_requests_done()
         logger.info("drained [event=drained]")
         self._nursery.cancel_scope.cancel()
+
+    async def _drain_http(self) -> None:
+        # A load balancer that gets no answer to /readyz cuts the Redis commands under way.
+        await self._clients_gone(math.inf)
+        self.http.drain()
+
+    async def _http_requests_done(self) -> None:
+        while self.http.places.busy or not (self.frontend.connected_clients or self.http.stopped):  # noqa: ASYNC110
+            await trio.sleep(0.01)
 
     async def _clients_gone(self, seconds: float) -> None:
         with trio.move_on_after(seconds):

@@ -75,7 +75,9 @@ _HTTP_SERVERS: Final = """\
     timeout server 120s
     balance leastconn"""
 _READY: Final = """\
-    option httpchk GET /readyz
+    # A node that is stopping answers 404: it gets no new clients, and is not marked down.
+    option httpchk GET /readyz?draining=404
+    http-check disable-on-404
     http-check expect rstring '"ready": ?true.*"recovering": ?false'"""
 
 
@@ -106,7 +108,10 @@ def haproxy_config(region: str, epoch: int, servers: Sequence[Server], *, resp: 
             line = f"    server {server.name} {shown_place(place)}" + (connections if mode == "http" else "")
             fallback.append(f"{line} check")
             weight = max(1, round(WEIGHT_MAX * server.weight / heaviest))
-            line += f" weight {weight} check port {server.http[1]} on-marked-down shutdown-sessions"
+            line += f" weight {weight} check port {server.http[1]}"
+            # Redis clients would stay on a failed node for good. HTTP is balanced per request, so nothing is cut.
+            if mode == "tcp":
+                line += " on-marked-down shutdown-sessions"
             if server.agent_check is not None:
                 host, port = server.agent_check
                 # HAProxy asks the server's own address by itself, and refuses a file with a name here that is gone.

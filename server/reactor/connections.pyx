@@ -277,10 +277,10 @@ cdef class Connections:
         list_push(&self.dead, c)
 
     cdef void drop_idle(self) noexcept nogil:
-        """While draining: close the connections that have nothing in flight."""
+        """While draining: close the connections that have nothing in flight, not even part of a command."""
         cdef Connection* c = self.first
         while c != NULL:
-            if not must_wait(c) and not c.ready and output_waiting(c) == 0:
+            if not must_wait(c) and not c.ready and output_waiting(c) == 0 and c.input.size == 0:
                 self.drop(c)
             c = c.next
 

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 import trio
 
-__all__ = ["AT_ONCE", "accept", "serve"]
+__all__ = ["AT_ONCE", "accept", "backlog", "serve"]
 
 logger = logging.getLogger("everwrite.server")
 
@@ -44,12 +44,18 @@ async def accept(listener: trio.abc.Listener[_Stream]) -> list[_Stream | trio.So
                 logger.warning("accept failed, and is retried: %s [event=accept_failed]", error)
                 logged = True
             await trio.sleep(RETRY_SECONDS)
+    return [*streams, *backlog(listener, AT_ONCE - 1)]
+
+
+def backlog(listener: trio.abc.Listener[_Stream], count_max: int) -> list[trio.SocketStream]:
+    """Accept up to `count_max` connections that are waiting already, without blocking."""
+    streams: list[trio.SocketStream] = []
     if isinstance(listener, trio.SocketListener):
         # Not a duplicate: the first connection may have taken the last descriptor.
         listening = socket.socket(fileno=listener.socket.fileno())
         try:
             listening.setblocking(False)
-            while len(streams) < AT_ONCE:
+            while len(streams) < count_max:
                 try:
                     taken = listening.accept()[0]
                 except OSError:

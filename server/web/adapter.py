@@ -32,7 +32,7 @@ from urllib.parse import unquote_to_bytes
 import h11
 import trio
 
-from everwrite.server.util.accepting import accept
+from everwrite.server.util.accepting import accept, backlog
 from everwrite.server.web.connection_slots import Place, Places, Standing
 from everwrite.server.web.limits import Limits, Refused
 from everwrite.server.web.lobby import Lobby
@@ -51,6 +51,8 @@ GONE_KEY = "everwrite.gone"
 READ_BYTES = 64 * 1024
 READS_AHEAD_MAX = 4
 SOCKETS_WAIT_SECONDS = 0.01
+# During a drain, a connection that was opened or used this recently may have a request on its way.
+DRAIN_GRACE_SECONDS = 0.1
 WRITE_PIECE_BYTES = 256 * 1024
 
 
@@ -95,6 +97,7 @@ class HttpServer:
         self.places = Places(self.limits.connections_max)
         self.lobby = Lobby()
         self.draining = trio.Event()
+        self.stopped = False  # `serve` has returned after a drain
         self._statistics = HttpStatistics()
 
     def statistics(self) -> HttpStatistics:
@@ -107,7 +110,7 @@ class HttpServer:
         After `drain_seconds` what is still open is closed.
         """
         self.draining.set()
-        self.places.end_waits()
+        self.places.end_waits(DRAIN_GRACE_SECONDS)
 
     async def serve(
         self,
@@ -125,15 +128,22 @@ class HttpServer:
                 await self.draining.wait()
                 acceptors.cancel_scope.cancel()
             connections.cancel_scope.deadline = trio.current_time() + self.limits.drain_seconds
+        self.stopped = True
 
     async def _accept(self, listener: trio.abc.Listener[trio.abc.Stream], connections: trio.Nursery) -> None:
         async with listener:
-            while True:
-                if self._statistics.connections >= self.limits.sockets_max:
-                    await trio.sleep(SOCKETS_WAIT_SECONDS)
-                    continue
-                for stream in await accept(listener):
-                    connections.start_soon(self.handle, stream)
+            try:
+                while True:
+                    if self._statistics.connections >= self.limits.sockets_max:
+                        await trio.sleep(SOCKETS_WAIT_SECONDS)
+                        continue
+                    for stream in await accept(listener):
+                        connections.start_soon(self.handle, stream)
+            finally:
+                if self.draining.is_set():
+                    # Closing the listener would reset these, and their clients may have sent a request.
+                    for late in backlog(listener, self.limits.sockets_max - self._statistics.connections):
+                        connections.start_soon(self.handle, late)
 
     async def handle(self, stream: trio.abc.Stream) -> None:
         """Serve one connection to its end and close it. Never raises an Exception."""
@@ -292,8 +302,9 @@ class _Connection:
 
     async def _wait_for_bytes(self) -> bool:
         """Wait for a request that isn't refused, and give the parser what came of it; False at the end."""
-        while not self.server.draining.is_set() and self.place.standing is not Standing.CLOSED:
-            with trio.move_on_after(self.limits.keep_alive_seconds) as scope:
+        while self.place.standing is not Standing.CLOSED:
+            seconds = DRAIN_GRACE_SECONDS if self.server.draining.is_set() else self.limits.keep_alive_seconds
+            with trio.move_on_after(seconds) as scope:
                 self.place.waiting = scope
                 try:
                     data, refusal = await self._first_bytes(scope)
@@ -343,7 +354,7 @@ class _Connection:
             self.server.places.rest(self.place)
             self.server.lobby.refused_at = now = trio.current_time()
             # To move a deadline each time would be a good part of what a refusal costs.
-            if scope.deadline - now < 0.9 * self.limits.keep_alive_seconds:
+            if scope.deadline - now < 0.9 * self.limits.keep_alive_seconds and not self.server.draining.is_set():
                 scope.deadline = now + self.limits.keep_alive_seconds
             return False
 

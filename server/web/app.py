@@ -169,6 +169,8 @@ class HttpNode(metrics.MeasuredNode, Protocol):
     def journal(self) -> HttpJournal: ...
     @property
     def resolvers(self) -> HttpResolvers: ...
+    @property
+    def state(self) -> str: ...
     def ready_reasons(self) -> list[str]:
         """Why the node can't serve now; empty when it can."""
         ...
@@ -245,9 +247,12 @@ class _Routes:
     async def livez(self, _request: Request) -> Response:
         return json_response({"live": True})
 
-    async def readyz(self, _request: Request) -> Response:
+    async def readyz(self, request: Request) -> Response:
         reasons = self.node.ready_reasons()
         shown = {"ready": not reasons, "reasons": reasons, "recovering": self.node.coordination.recovering}
+        # HAProxy takes a 404 to mean: send no new clients, but leave the present ones alone.
+        if self.node.state == "draining" and request.query_params.get("draining") == "404":
+            return json_response(shown, 404)
         return json_response(shown, 503 if reasons else 200)
 
     async def metrics(self, _request: Request) -> Response:

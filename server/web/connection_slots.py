@@ -58,6 +58,11 @@ class Places:
         self._poller = select.poll()
         self._descriptors: dict[int, Place] = {}
 
+    @property
+    def busy(self) -> bool:
+        """Whether a request is under way."""
+        return any(self._by[each] for each in (Standing.BUSY, Standing.LEFT, Standing.FAVOURED))
+
     def enter(self, place: Place) -> bool:
         """Take in a connection that is new, or was closed and has a request all the same; False: there is no room."""
         if place.descriptor is not None and place.descriptor not in self._descriptors:
@@ -109,12 +114,12 @@ class Places:
         place.refused = False
         return True
 
-    def end_waits(self) -> None:
-        """Close the connections that wait for a request."""
+    def end_waits(self, grace_seconds: float) -> None:
+        """Close the connections that wait for a request, each once it has been idle for `grace_seconds`."""
         for standing in (Standing.IDLE, Standing.EXTRA):
             for place in self._by[standing]:
                 if place.waiting is not None:
-                    place.waiting.cancel()
+                    place.waiting.deadline = place.since + grace_seconds
 
     def _make_room(self) -> bool:
         """Whether one more connection may be served, if need be in place of another one."""

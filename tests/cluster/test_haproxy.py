@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster.processes import HOST, Region, client, everwrite, program
+from tests.cluster.processes import DRAIN_SECONDS, HOST, Region, client, everwrite, program, running_node
 from tests.support import eventually, free_port
+from tests.support.serving import Peer, request
 
 
 @contextmanager
@@ -40,8 +41,8 @@ def balanced(folder: Path, configuration: str) -> Iterator[Path]:
         running.wait()
 
 
-def servers(control: Path) -> dict[str, tuple[str, int]]:
-    """The status and the weight of each server for Redis clients."""
+def servers(control: Path, backend: str = "everwrite-redis-fit") -> dict[str, tuple[str, int]]:
+    """The status and the weight of each server of a backend."""
     with socket.socket(socket.AF_UNIX) as asked:
         asked.connect(str(control))
         asked.sendall(b"show stat\n")
@@ -50,7 +51,7 @@ def servers(control: Path) -> dict[str, tuple[str, int]]:
     return {
         row["svname"]: (row["status"], int(row["weight"]))
         for row in rows
-        if row["pxname"] == "everwrite-redis-fit" and row["type"] == "2"
+        if row["pxname"] == backend and row["type"] == "2"
     }
 
 
@@ -128,6 +129,37 @@ def test_clients_are_served_while_a_node_is_emptied_and_stopped(tmp_path: Path) 
         assert (first.background.process.returncode, written > 0) == (0, True)
         eventually(lambda: servers(control)[first.name][0].startswith("DOWN"), what="it is known as gone")
         assert through_http(web, "GET", "http") == (200, b"value")
+
+
+@pytest.mark.slow
+def test_requests_under_way_are_finished_when_a_node_stops(tmp_path: Path) -> None:
+    resp, web = free_port(), free_port()
+    with running_node(tmp_path) as node:
+        words = [f"--node={HOST}:{node.http_port}", f"--resp={resp}", f"--http={web}"]
+        # Quicker checks, so that HAProxy's reaction fits well into the time that the node allows.
+        configuration = everwrite("config", "haproxy", *words, cwd=tmp_path).stdout.replace("inter 1s", "inter 50ms")
+        with balanced(tmp_path, configuration) as control:
+
+            def wait_for(state: str, backend: str) -> None:
+                eventually(lambda: servers(control, backend)["local-0"][0] == state, what=f"{backend} is {state}")
+
+            wait_for("UP", "everwrite-redis-fit")
+            wait_for("UP", "everwrite-http-fit")
+            with Peer(resp) as command, socket.create_connection((HOST, web), timeout=60) as upload:
+                upload.sendall(
+                    b"PUT /v1/keys/k HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n"
+                )
+                assert upload.recv(1024).startswith(b"HTTP/1.1 100")
+                command.send(request("PING") + request("SET", "key", "value")[:-4])
+                assert command.reply() == b"+PONG\r\n"
+                node.background.process.send_signal(signal.SIGTERM)
+                wait_for("NOLB", "everwrite-redis-fit")
+                command.send(b"ue\r\n")
+                assert command.reply() == b"+OK\r\n"
+                wait_for("DOWN", "everwrite-http-fit")
+                upload.sendall(b"ab")
+                assert upload.recv(1024).startswith(b"HTTP/1.1 204")
+        assert node.background.process.wait(DRAIN_SECONDS) == 0
 
 
 @pytest.mark.soak

@@ -438,6 +438,7 @@ class FakeNode:
         self.configuration.followers.append(lambda _settings: self.policies.refresh())
         self.journal = no_journal(open_store(2))
         self.resolvers = FakeResolvers(self)
+        self.state = "ready"
         self.reasons: list[str] = []
         self.peers = [fake_peer()]
         self.written = 0

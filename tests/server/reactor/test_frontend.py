@@ -432,6 +432,18 @@ def test_draining_answers_what_was_received(host: Serving) -> None:
         assert waiting.reply() == b":0\r\n"
 
 
+def test_draining_waits_for_the_rest_of_a_command(host: Serving) -> None:
+    command = request("SET", "key", "value")
+    with host.connect() as sending, host.connect():
+        run(host, lambda: host.frontend.connected_clients == 2)
+        sending.send(command[:-4])
+        host.frontend.drain()
+        run(host, lambda: host.frontend.connected_clients < 2)
+        sending.send(command[-4:])
+        run(host, lambda: host.frontend.connected_clients == 0)
+        assert sending.reply() == b"+OK\r\n"
+
+
 def test_closing_is_final_and_idempotent(host: Serving) -> None:
     with host.connect() as peer:
         run(host, lambda: host.frontend.connected_clients == 1)

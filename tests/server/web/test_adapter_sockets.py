@@ -327,6 +327,17 @@ async def test_drain_finishes_requests_and_closes_idle_connections() -> None:
 
 
 @pytest.mark.trio
+async def test_drain_serves_connections_that_wait_in_the_backlog() -> None:
+    with trio.fail_after(30):
+        async with running(echo) as (server, port):
+            # Blocking calls: the server gets no turn to accept before the drain.
+            with socket.create_connection(("127.0.0.1", port)) as late:
+                late.sendall(GET)
+                server.drain()
+                assert (await trio.to_thread.run_sync(late.recv, 12)) == b"HTTP/1.1 200"
+
+
+@pytest.mark.trio
 async def test_drain_gives_up_requests_that_never_end(autojump_clock: trio.testing.MockClock) -> None:
     async def app(_scope: Any, _receive: Any, _send: Any) -> None:
         await trio.sleep_forever()

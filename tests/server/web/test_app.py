@@ -275,7 +275,9 @@ def test_health() -> None:
     node.coordination.recovering = True
     node.reasons = ["the log can't be written"]
     shown = {"ready": False, "reasons": ["the log can't be written"], "recovering": True}
-    assert call(node, "GET", "/readyz") == (503, shown)
+    assert call(node, "GET", "/readyz") == call(node, "GET", "/readyz?draining=404") == (503, shown)
+    node.state = "draining"
+    assert [call(node, "GET", target)[0] for target in ("/readyz", "/readyz?draining=404")] == [503, 404]
     assert call(node, "GET", "/livez") == (200, {"live": True})
 
 
