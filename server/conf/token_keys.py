@@ -17,6 +17,7 @@ import trio
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
 from everwrite.errors import ConfigError
 from everwrite.server.util.file_changes import LOOK_SECONDS, signature_of
+from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
     from everwrite.server.conf.node_config import NodeConfig
@@ -113,6 +114,8 @@ class SessionTokens:
             self._keys = read_token_keys(self._path, self._cluster)
         except ConfigError as error:
             logger.error("token keys: the old ones stay in use: %s [event=token_keys_refused]", error)
+            if out_of_descriptors(error.__cause__ or error):
+                self._looked = ()  # the file may be good: read it again
             return
         names = [UNSIGNED if key is None else key.name.hex() for key in self._keys]
         logger.info(

@@ -14,6 +14,7 @@ import trio
 from everwrite.server.failover.health import Finding, State
 from everwrite.server.placement.ring import Ring
 from everwrite.server.placement.steering import ramp
+from everwrite.server.util.accepting import serve
 
 __all__ = ["AgentCheck", "CheckedNode", "line"]
 
@@ -134,7 +135,7 @@ class AgentCheck:
 
     async def run(self, listeners: Sequence[trio.SocketListener]) -> None:
         """Serve until cancelled."""
-        await trio.serve_listeners(self._serve, list(listeners))
+        await serve(self._serve, listeners)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         if self._askers >= ASKERS_MAX:

@@ -23,6 +23,7 @@ import trio
 from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.dns.message import Network
 from everwrite.server.dns.zone import ADDRESSES, Zone
+from everwrite.server.util import accepting
 
 __all__ = ["RemoteBackend", "listen_unix", "serve_unix"]
 
@@ -180,7 +181,7 @@ async def serve_unix(listener: trio.SocketListener, answer: Callable[[bytes], by
 
     path = listener.socket.getsockname()
     try:
-        await trio.serve_listeners(serve, [listener])
+        await accepting.serve(serve, [listener])
     finally:
         _remove(path)
 

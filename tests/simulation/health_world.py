@@ -189,6 +189,7 @@ class Cluster:
         """Have nothing fail any more."""
         self.cuts.clear()
         self.mute.clear()
+        self.congested.clear()
         self.stopped.clear()
         self.stood = self.now
         self.loss = 0.0
@@ -223,7 +224,7 @@ def disturb(cluster: Cluster, random: Random) -> None:
     """Have one thing fail, or be well again."""
     one, other = random.sample(cluster.regions, 2)
     harmed = random.choice(cluster.places)
-    match random.randrange(11):
+    match random.randrange(12):
         case 0 if len({place[0] for place in cluster.dead} | {harmed[0]}) * 2 < len(cluster.regions):
             cluster.kill(harmed[0])
         case 1:
@@ -244,5 +245,7 @@ def disturb(cluster: Cluster, random: Random) -> None:
             for place in cluster.places:
                 if place[0] == harmed[0]:
                     cluster.clocks[place] = cluster.clocks[harmed]
+        case 10:
+            cluster.congested[one] = cluster.now + random.choice((1.0, 4.0))
         case _:
             cluster.lags[harmed] = random.choice((0.0, 100.0))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import base64
+import errno
 import logging
 import random
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -141,6 +143,16 @@ def test_keys_are_replaced_without_a_token_that_is_refused(tmp_path: Path) -> No
             signed_with.add(token)
             assert node(taker).decode(token) == {1: 2}
     assert len(signed_with) == 3
+
+
+def test_a_file_that_could_not_be_opened_for_lack_of_descriptors_is_read_again(tmp_path: Path) -> None:
+    path = add_token_key(tmp_path)
+    tokens = SessionTokens(NodeConfig(cluster="shop", token_keys=path))
+    path.write_text("ab" * 32)
+    with mock.patch.object(Path, "open", side_effect=OSError(errno.EMFILE, "Too many open files")):
+        tokens.look()
+    tokens.look()
+    assert tokens.encode({1: 2}) == encode_token({1: 2}, TokenKey.of(b"\xab" * 32, "shop"))
 
 
 def test_a_running_node_takes_the_file_when_it_has_changed_and_is_good(

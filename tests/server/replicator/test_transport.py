@@ -22,6 +22,7 @@ from everwrite.server.peers.codec import HELLO_BYTES_MAX
 from everwrite.server.peers.effects import Effect, Resume
 from everwrite.server.peers.peer import PeerAddress
 from everwrite.server.peers.protocol import Identity
+from everwrite.server.peers.send_window import WINDOW_BYTES_FIRST
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.replicator import transport
 from everwrite.server.replicator.replication import Replicator
@@ -154,6 +155,22 @@ def test_values_of_many_megabytes_pass(authority: Path) -> None:
                 us.set(b"big%d" % number, bytes([number]) * (5 << 20))
             await eventually_async(lambda: eu.store.visible() == us.store.visible(), what="converged")
             await eventually_async(us.replicator.drained)
+
+    run(main)
+
+
+def test_a_large_value_travels_in_fragments_and_waits_for_receipts(authority: Path) -> None:
+    async def main() -> None:
+        us, eu = pair(authority)
+        async with running(us, eu):
+            await connected(us, eu)
+            value = random.Random(1).randbytes(2 << 20)
+            us.set(b"big", value)
+            us.transport.perform(us.replicator.timer(trio.current_time() + SETTINGS.flush_interval))
+            assert len(value) - us.transport.statistics()["outbox_bytes"] in range(
+                WINDOW_BYTES_FIRST - 1000, WINDOW_BYTES_FIRST + 1000
+            )
+            await eventually_async(lambda: eu.store.get(b"big") == value)
 
     run(main)
 
