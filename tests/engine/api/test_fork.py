@@ -7,9 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 import everwrite
+from tests.support import eventually
 from tests.support.forking import forked, open_files
 
 
@@ -103,7 +105,7 @@ if os.fork() == 0:
 assert os.wait()[1] == 0
 db[b"l"] = b"later"
 if os.fork() == 0:
-    print("forked", flush=True)
+    print(os.getpid(), flush=True)
     sys.stdin.read()
 else:
     os.kill(os.getpid(), signal.SIGKILL)
@@ -113,7 +115,15 @@ else:
 def test_a_child_that_exits_or_outlives_its_parent_leaves_the_store_usable(tmp_path):
     command = [sys.executable, "-c", PROGRAM, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
-        assert parent.stdout.readline() == b"forked\n"
+        orphan = psutil.Process(int(parent.stdout.readline()))
         assert parent.wait(60) == -9
         with everwrite.open(tmp_path) as db:
             assert dict(db) == {b"k": b"parent", b"l": b"later"}
+
+    def has_exited():
+        try:
+            return orphan.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    eventually(has_exited)
