@@ -66,9 +66,8 @@ class ClockWatch:
         """Take what a message says about clocks. Call it before the message is checked for clock drift."""
         if isinstance(message, Hello | Heartbeat):
             monotonic_ms = self._clock.read()[2]
-            system_ms = message.now_ms
+            system_ms = message.system_ms or message.now_ms
             if isinstance(message, Heartbeat):
-                system_ms = message.system_ms or system_ms
                 self._verdicts[peer] = False, monotonic_ms
             self._readings[peer] = _Reading(system_ms - monotonic_ms, monotonic_ms)
         elif isinstance(message, Goodbye) and message.cause == "clock_drift":
@@ -78,7 +77,7 @@ class ClockWatch:
         self.check()
 
     def unconfirmed_ms(self) -> int:
-        """For heartbeats: the system clock while a step is held back, else 0. Peers that stepped too confirm by it."""
+        """What peers are told: the system clock while a step is held back, else 0. Those that stepped too need it."""
         now_ms, system_ms, _ = self._clock.read()
         return max(0, system_ms) if system_ms != now_ms else 0
 

@@ -74,7 +74,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     (least significant bit first; empty: all), `ring` the ring of its region (see ring.py; empty: it knows none).
     `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
     that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py). `fragments`: the speaker
-    accepts `Fragment` and `Probe`.
+    accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`.
     """
 
     protocol: Unsigned
@@ -92,6 +92,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     route: Route = Route.DIRECT
     requests: bytes = b""
     fragments: bool = False
+    system_ms: Unsigned = 0
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):

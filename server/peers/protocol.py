@@ -393,11 +393,12 @@ class Session:
         software: str,
         ring: tuple[tuple[str, ...], bytes, bytes],
         route: Route = Route.DIRECT,
+        system_ms: int = 0,
     ) -> bytes:
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = Hello(
             PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
-            dict(applied), software, *ring, route, ANSWERED, fragments=True,
+            dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms,
         )  # fmt: skip
         return self.encode(hello)
 

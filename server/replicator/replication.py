@@ -446,8 +446,10 @@ class Replicator:
         self._send(link, [self._heartbeat_frame(link)], urgent=True)
 
     def _heartbeat_frame(self, link: Receiver | Sender) -> bytes:
-        system_ms = self._clock.unconfirmed_ms() if self._clock is not None else 0
-        return link.heartbeat(self.region.complete, self._gateways.reaches(link), system_ms)
+        return link.heartbeat(self.region.complete, self._gateways.reaches(link), self._unconfirmed_ms())
+
+    def _unconfirmed_ms(self) -> int:
+        return self._clock.unconfirmed_ms() if self._clock is not None else 0
 
     def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
         store, session = self._store, link.session
@@ -456,7 +458,10 @@ class Replicator:
         applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
         if not applied[store.origin]:
             del applied[store.origin]
-        frame = session.greeting(self.identity, store, applied, self._software, self.membership.greeting(), link.route)
+        ring = self.membership.greeting()
+        frame = session.greeting(
+            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms()
+        )
         self._send(link, [frame])
         return applied
 

@@ -6,7 +6,7 @@ import pytest
 
 from everwrite.replica.store import clock_of
 from everwrite.server.peers.clock_watch import EVIDENCE_MS, ClockWatch
-from everwrite.server.peers.messages import Goodbye, Heartbeat
+from everwrite.server.peers.messages import Goodbye, Heartbeat, Hello
 from everwrite.server.peers.protocol import Identity
 from tests.support.stores import open_store
 
@@ -72,6 +72,14 @@ def test_a_step_of_the_whole_cluster_is_followed() -> None:
     node.heartbeat("b1", held_step_ms=STEP_MS)
     assert node.store.now_ms() == NOW_MS + 1000 + STEP_MS
     assert node.watch.unconfirmed_ms() == 0
+
+
+def test_nodes_that_refuse_each_other_confirm_a_step_by_their_hellos() -> None:
+    node = Watched()
+    node.at(0, STEP_MS)
+    hello = Hello(1, "test", "b", "b1", 2, 2 << 16, NOW_MS - 60_000, {}, system_ms=NOW_MS + STEP_MS)
+    node.watch.heard(Identity("test", "b", "b1"), hello)
+    assert node.store.now_ms() == NOW_MS + STEP_MS
 
 
 def test_old_readings_and_unrelated_times_confirm_nothing() -> None:
