@@ -33,7 +33,8 @@ from tests.support import eventually
 
 RELEASE = "f15238b"
 ROOT = Path(__file__).resolve().parents[2]
-TRANSIENT_ERRORS = (*NOT_APPLIED, "WRITETIMEOUT", "BEHIND")
+# The last one is what the release answers to a session's command while it drains.
+TRANSIENT_ERRORS = (*NOT_APPLIED, "WRITETIMEOUT", "BEHIND", "the node's memory for requests is used up")
 TIMEOUT_SECONDS = 180.0  # Only bounds a hang.
 BACKOFF_SECONDS = 0.01
 
