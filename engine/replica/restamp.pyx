@@ -303,7 +303,10 @@ cdef class Restamper:
 cdef uint64_t _newest_in(const Head* head) noexcept nogil:
     cdef uint64_t newest = head.lost.timestamp if head.has_lost else 0
     cdef size_t i
-    # The dots of the register and the expiry lie inside the context.
+    if head.has_register:
+        newest = max(newest, head.dot.timestamp)
+    if head.has_expiry:
+        newest = max(newest, head.expiry_dot.timestamp)
     for i in range(head.size):
         newest = max(newest, head.rows[i].context, head.rows[i].seen, head.rows[i].counter, head.rows[i].floor)
     for i in range(<size_t>head.collection_count):

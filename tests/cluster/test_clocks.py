@@ -44,6 +44,11 @@ def info(node: Node, name: str) -> object:
         return client.info("replication")[name]  # type: ignore[index]
 
 
+def state_of(region: str, seen_from: Node) -> object:
+    regions = json.loads(http_get(seen_from.http_port, "/v1/health")[1])["regions"]
+    return next((each["state"] for each in regions if each["region"] == region), None)
+
+
 def assert_refuses_writes(node: Node) -> None:
     with node.client() as client:
         for command in (("SET", "key", "1"), ("INCR", "visits"), ("SADD", "tags", "a"), ("DEL", "future")):
@@ -104,6 +109,7 @@ def test_a_step_is_followed_only_when_the_peer_confirms_it(tmp_path: Path, monke
             client.set("during", "1")
             eventually(lambda: get(west, "during") == b"1", seconds=READY_SECONDS)
             assert get(east, "session") == get(west, "session") == b"1"
+            eventually(lambda: state_of("east", west) == "degraded", seconds=READY_SECONDS)
 
             west_clock.set(clock_ms=HOURS_MS)
             eventually(lambda: get(east, "session") is get(west, "session") is None, seconds=READY_SECONDS)
