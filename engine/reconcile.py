@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from everwrite.api.expiry import repair_all
 from everwrite.api.reconcile_messages import (
     Ask,
     Digests,
@@ -571,14 +572,23 @@ def sync(a: Database, b: Database) -> Reconciled:
     # Once a store has taken a resync, its log serves nobody who lacks what was there before: streams come first.
     for sender, receiver in sorted(pairs, key=lambda pair: not covers(pair[1].applied, pair[0].horizon)):
         _stream(sender, receiver)
+    _repair_expiry(a, b)
     asking, answering = Initiator(a), Responder(b)
     message: bytes | None = asking.start()
     while message is not None:
         message = asking.receive(answering.receive(message))
+    _repair_expiry(a, b)
     for sender, receiver in pairs:
         if sender.report():
             _stream(sender, receiver)
     return asking.result
+
+
+def _repair_expiry(a: Database, b: Database) -> None:
+    """Exchange the repairs of expiry conflicts; one side's repair can call for one on the other."""
+    while repaired := [pair for pair in ((a, b), (b, a)) if repair_all(pair[0])]:
+        for sender, receiver in repaired:
+            _stream(sender, receiver)
 
 
 def _stream(sender: Database, receiver: Database) -> None:

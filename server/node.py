@@ -545,10 +545,7 @@ class Node:
                 continue
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             with suppress(ReadOnlyError):
-                while (seen := self.store.reap_expired(REAP_KEYS_MAX)) > 0:
-                    self.transport.local_write()
-                    if seen < REAP_KEYS_MAX:
-                        break
+                while self.transport.expire(REAP_KEYS_MAX) >= REAP_KEYS_MAX:
                     await trio.lowlevel.checkpoint()
 
     async def _run_clock_watch(self) -> None:

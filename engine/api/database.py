@@ -28,11 +28,12 @@ from collections.abc import (
     Sequence,
     ValuesView,
 )
+from contextlib import suppress
 from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
-from everwrite.api import garbage_collection
+from everwrite.api import expiry, garbage_collection
 from everwrite.api.ordered_views import BoundedCounter, SequenceView, SortedSet
 from everwrite.api.register_views import Flag, HyperLogLog, MaxRegister, MinRegister, MultiRegister
 from everwrite.bindings import access, contents, explain, siblings
@@ -41,7 +42,15 @@ from everwrite.bindings.write_batch import WriteBatch
 from everwrite.crdt.clock import merge
 from everwrite.crdt.stability import Stability
 from everwrite.crdt.version_vector import VersionVector
-from everwrite.errors import LogCutError, NotAnIntegerError, OverflowError, ProtocolError, shown_key
+from everwrite.errors import (
+    ClosedError,
+    LogCutError,
+    NotAnIntegerError,
+    OverflowError,
+    ProtocolError,
+    ReadOnlyError,
+    shown_key,
+)
 from everwrite.fs.files import Files
 from everwrite.replica import read_repair
 from everwrite.replica.store import Store
@@ -394,6 +403,7 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         when the log was cut (`log_keep_bytes`). Raises ValueError when `since` is no version vector.
         """
         since = merge(since)
+        expiry.repair_all(self)
         self.commit_log()
         while True:
             try:
@@ -633,8 +643,10 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         gets a resync instead of the log, and what it still has of what was collected is dropped there. An older write
         of its own may show then where a newer delete, which it hadn't seen, would have won.
 
+        It first removes the expired keys that every member has reported as expired.
+
         Without `wait` it goes by what is on the device already, and the horizon isn't when this returns. If there is a
-        version vector `upto`, the horizon isn't raised beyond that.
+        version vector `upto`, the horizon isn't raised beyond that. With either, expired keys are left alone.
 
         Returns what is stable, and what keeps it from being more. The horizon never goes back.
 
@@ -647,6 +659,9 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         >>> db.compact()
         >>> db.close()
         """
+        if wait and upto is None:
+            with suppress(ReadOnlyError):
+                expiry.reap_stable(self, members)
         return garbage_collection.collect(self, members, wait, upto)
 
     @property
@@ -661,10 +676,21 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
     def compact(self, *, keep_log: bool = False) -> None:
         """Merge all tables into one, without what is overwritten or removed, and cut the log to what recovery needs.
 
+        A store that knows of no other replica removes its expired keys first; others do so in `collect`.
         With `keep_log` the log stays as long as `log_keep_bytes` says, for other stores to catch up from.
         Writing goes on meanwhile. Raises StorageError; the store is then as it was.
         """
+        with suppress(ReadOnlyError):
+            expiry.reap_if_alone(self)
         self.compact_all(keep_log)
+
+    def reclaim(self) -> bool:
+        """One step of the compaction thread: expired keys, then table files. Returns whether there is more to do."""
+        more = False
+        # Expired keys stay hidden until the disk has space; `close` may overtake this thread.
+        with suppress(ReadOnlyError, ClosedError):
+            more = expiry.tend(self)
+        return super().reclaim() or more
 
 
 _MEMTABLE_BYTES = default_bytes(64 << 20, 16)

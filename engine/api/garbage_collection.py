@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import partial
 
+from everwrite.api.expiry import expired_since
 from everwrite.bindings import access
 from everwrite.crdt.stability import (
     InStreamReport,
@@ -21,14 +22,20 @@ __all__ = ["collect", "write_report"]
 
 
 def write_report(store: Store, *, changed: bool) -> bool:
-    """Log the store's durable applied vector, and return True, if user keys `changed` or it has a new origin."""
+    """Log the store's durable applied vector, and return True, if there is news.
+
+    That is when user keys `changed` or expired, or the vector has a new origin.
+    """
+    # Read first: the report must follow every update made before this time.
+    clock_ms = store.wall_ms()
     held = store.durable_vector_now()
     written = store.system_write(report_name(store.store_id))
     before = None if written is None else decode_report(written[2])
     # Not for reports alone: two idle stores would answer each other for ever.
-    if before is not None and not changed and held.keys() <= before.keys():
+    same = before is not None and not changed and held.keys() <= before.keys()
+    if same and written is not None and not expired_since(store, written[2]):
         return False
-    access.system_set(store, report_name(store.store_id), encode_report(held))
+    access.system_set(store, report_name(store.store_id), encode_report(held, clock_ms))
     return True
 
 

@@ -56,9 +56,10 @@ def report_name(store_id: int) -> bytes:
     return b"report/%012x" % store_id
 
 
-def encode_report(applied: Mapping[int, int]) -> bytes:
-    """The value of a report."""
-    packed: bytes = msgpack.packb({"applied": dict(sorted(applied.items()))})
+def encode_report(applied: Mapping[int, int], clock_ms: int = 0) -> bytes:
+    """The value of a report. `clock_ms`: the writer's wall clock (see expiry_bound.py); 0 leaves it out."""
+    clock = {"clock_ms": clock_ms} if clock_ms else {}
+    packed: bytes = msgpack.packb({"applied": dict(sorted(applied.items())), **clock})
     return packed
 
 

@@ -409,13 +409,11 @@ cdef class _Census:
         for i in range(1, 9):
             deadline = (deadline << 8) | key.data[i]
         name = slice_of(key.data + 9, key.size - 9)
-        self.indexed_deadlines += 1
         status = self.store.keyspace.load(SPACE_USER, name)
-        if status == 0 or (
-            status == 1
-            and (not head_kind(&self.store.keyspace.head) or head_deadline(&self.store.keyspace.head) != deadline)
-        ):
+        if status == 0 or (status == 1 and head_deadline(&self.store.keyspace.head) != deadline):
             self.blame(name, Fault.STRAY_DEADLINE)
+        # An empty key need not be indexed.
+        self.indexed_deadlines += status != 1 or head_kind(&self.store.keyspace.head) != 0
         return status if status < 0 else Status.OK
 
     cdef int check_entry(self) noexcept nogil:

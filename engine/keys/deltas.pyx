@@ -3,15 +3,15 @@
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, change_parse, put_change,
-    put_clear, put_deadline_over, put_dot, put_expiry, put_floor_list, put_floors, put_register,
+    ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, change_parse,
+    put_change, put_clear, put_deadline_over, put_dot, put_expiry, put_floor_list, put_floors, put_register,
 )
 from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
 from everwrite.crdt.digest cimport digest_key, leaf_of
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     KINDS_WITH_ROWS, Kind, Row, element_decode, head_context, head_deadline, head_live_kinds, head_string_live,
-    row_live,
+    row_live, rows_find,
 )
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.elements cimport cover_elements
@@ -21,6 +21,7 @@ from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
 )
+from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 cdef enum:
@@ -150,6 +151,26 @@ cdef int put_resets(Keyspace keys) noexcept nogil:
     return status if status < 0 else _put_clears(keys, mask)
 
 
+cdef int _put_lifetime_floor(Keyspace keys) noexcept nogil:
+    """Record in the state that the expired key's lifetime has ended: a floor at the update that set its TTL.
+
+    The floor resets no increment that the removal does not. expiry_conflicts.pyx reads it.
+    """
+    cdef Dot ttl = keys.head.expiry_dot
+    cdef const Row* row = rows_find(keys.head.rows, keys.head.size, ttl.origin)
+    cdef int64_t total = 0
+    if row != NULL:
+        if max(row.counter, row.floor) >= ttl.timestamp:
+            return Status.OK
+        total = row.total if row_live(row) else row.floor_total
+    return (
+        put_u8(&keys.delta, PART_FLOORS)
+        | put_varint(&keys.delta, 1)
+        | put_dot(&keys.delta, ttl)
+        | put_u64(&keys.delta, <uint64_t>total)
+    )
+
+
 cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     """Remove what was observed of the other kinds, or, past the deadline, of every kind.
 
@@ -165,6 +186,8 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
     if over:
         # Before the removals, so that who has given the key a newer deadline knows what they are for.
         status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
+        if keys.expired:
+            status |= _put_lifetime_floor(keys)
     if keep != Kind.KIND_STRING and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(
@@ -202,12 +225,27 @@ cdef int put_element(
     return failed
 
 
+cdef bint _takes_updates(Keyspace keys) noexcept nogil:
+    """Whether the loaded key can be updated in place: anything but a string that is not an integer."""
+    cdef int64_t number
+    return (
+        not keys.head.has_register
+        or keys.head.tombstone
+        or head_live_kinds(&keys.head) != 0
+        or parse_integer(keys.head.value, &number)
+    )
+
+
 cdef int put_tombstone(Keyspace keys) noexcept nogil:
+    # Concurrent updates survive a delete, and must still expire.
+    cdef int64_t deadline = head_deadline(&keys.head) if _takes_updates(keys) else 0
     cdef int status = delta_begin(keys)
     if status == Status.OK:
         status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
     if status == Status.OK:
         status = put_resets(keys)
+    if status == Status.OK and deadline:
+        status = put_expiry(&keys.delta, deadline)
     if status == Status.OK:
         status = delta_end(keys)
     return status if status < 0 else 1

@@ -1,9 +1,21 @@
 """The removal of expired keys."""
 
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.clock cimport Vector
 from everwrite.keys.keyspace cimport Keyspace
 
 
-# Remove keys that are past their deadline, until these and their elements are `limit` or more. Returns how many
-# keys were looked at, or removed with their elements if that is more.
-cdef int op_reap(Keyspace keys, int limit) noexcept nogil
+cdef struct ReapBound:
+    # Which expired keys no other replica can still update or extend; see crdt/expiry_bound.py.
+    int64_t before_ms      # the latest expiry time to remove
+    const Vector* seen     # must cover the update that set the TTL; NULL: there is no other replica
+
+
+# Remove expired keys until they and their elements number `limit` or more. Without a `bound` all expired keys qualify.
+# With `defer_foreign`, a key whose TTL another store set is left to that store for a minute.
+# Returns the work done; less than `limit` means that nothing else can be removed now.
+cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil
 cdef bint reap_due(Keyspace keys) noexcept nogil
+# The earliest expiry time after `after_ms`; 0 when there is none, or a negative error.
+cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil

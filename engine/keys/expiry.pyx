@@ -2,6 +2,7 @@
 
 from libc.stdint cimport INT64_MAX, int64_t
 
+from everwrite.crdt.clock cimport vector_covers
 from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals
 from everwrite.keys.keyspace cimport Keyspace
@@ -11,7 +12,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
-# After a deadline the region that set it removes the key; the others step in when that hasn't happened for so long.
+# The store that set a TTL removes the key; the others step in when that hasn't happened for so long.
 cdef enum Reaping:
     FOREIGN_GRACE_MS = 60000
     FOREIGN_LOOKS = 16           # keys passed over for each that may be removed
@@ -21,26 +22,47 @@ cdef bint reap_due(Keyspace keys) noexcept nogil:
     return keys.next_deadline <= keys.clock.now_ms()
 
 
-cdef int _expire_now(Keyspace keys) noexcept nogil:
-    """Remove the loaded, expired key: what was observed of it, and its deadline."""
+cdef int64_t _indexed_expiry(Slice stored) noexcept nogil:
+    """The expiry time of an entry of the expiry index; 0 for any other entry."""
+    cdef int64_t deadline = 0
+    cdef int i
+    if stored.size < 9 or stored.data[0] != SPACE_EXPIRY:
+        return 0
+    for i in range(1, 9):
+        deadline = (deadline << 8) | stored.data[i]
+    return deadline
+
+
+cdef bint _is_stable(Keyspace keys, const ReapBound* bound) noexcept nogil:
+    """Whether every replica knew the loaded key's TTL when it reported, and this store has their updates of the key."""
+    return keys.background() == &keys.horizon and (
+        bound.seen == NULL or vector_covers(bound.seen, keys.head.expiry_dot.origin, keys.head.expiry_dot.timestamp)
+    )
+
+
+cdef int _remove(Keyspace keys, bint stable) noexcept nogil:
+    """Remove the loaded, expired key: what was observed of it, and its TTL."""
     cdef int status = delta_begin(keys)
+    # A stable removal is concurrent with nothing, so it needs no end-of-lifetime floor.
+    keys.expired = not stable
     if status == Status.OK:
         status = put_removals(keys, Kind.KIND_NONE)
     return status if status < 0 else delta_end(keys)
 
 
-cdef int op_reap(Keyspace keys, int limit) noexcept nogil:
+cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil:
     cdef LsmIterator* it
     cdef Buffer due
     cdef Slice stored
     cdef int64_t deadline
     cdef int64_t now = keys.clock.now_ms()
+    cdef int64_t before = now if bound == NULL else min(now, bound.before_ms)
     cdef int64_t next_look = INT64_MAX
     cdef int64_t first_left = INT64_MAX
     cdef int looked = 0
     cdef int removed = 0
     cdef int status
-    cdef size_t i
+    cdef int i
     if keys.errors.failed:
         return Status.ERR_FAILED
     it = keys.lsm.iterator()
@@ -53,12 +75,10 @@ cdef int op_reap(Keyspace keys, int limit) noexcept nogil:
         status = keys.lsm.seek(it, buffer_slice(&due))
     while status > 0:
         stored = keys.lsm.key(it)
-        if stored.size < 9 or stored.data[0] != SPACE_EXPIRY:
+        deadline = _indexed_expiry(stored)
+        if deadline == 0:
             break
-        deadline = 0
-        for i in range(1, 9):
-            deadline = (deadline << 8) | stored.data[i]
-        if deadline > now or removed >= limit:
+        if deadline > before or removed >= limit:
             next_look = min(next_look, deadline)
             first_left = min(first_left, deadline)
             break
@@ -72,21 +92,26 @@ cdef int op_reap(Keyspace keys, int limit) noexcept nogil:
         status = put_bytes(&due, stored.data, stored.size)
         if status == 0:
             status = keys.begin(slice_of(due.data + 9, due.size - 9))
-        if status >= 0 and (not keys.expired or head_deadline(&keys.head) != deadline):
+        if status < 0:
+            break
+        if head_deadline(&keys.head) != deadline:
             status = keys.lsm.remove(buffer_slice(&due))
             removed += 1
-        elif status >= 0:
-            if (
-                keys.head.expiry_dot.origin >> 16 == keys.own_origin >> 16
-                or deadline + FOREIGN_GRACE_MS <= now
-            ):
-                removed += 1
-                for i in range(<size_t>keys.head.collection_count):
-                    removed += <int>min(keys.head.collections[i].count, 1 << 20)
-                status = _expire_now(keys)
-            else:
-                next_look = min(next_look, deadline + FOREIGN_GRACE_MS)
-                first_left = min(first_left, deadline)
+        elif (
+            defer_foreign
+            and keys.head.expiry_dot.origin >> 16 != keys.own_origin >> 16
+            and now - deadline < <int64_t>FOREIGN_GRACE_MS
+        ):
+            next_look = min(next_look, deadline + <int64_t>FOREIGN_GRACE_MS)
+            first_left = min(first_left, deadline)
+        elif not keys.expired or (bound != NULL and not _is_stable(keys, bound)):
+            next_look = min(next_look, deadline)
+            first_left = min(first_left, deadline)
+        else:
+            removed += 1
+            for i in range(keys.head.collection_count):
+                removed += <int>min(keys.head.collections[i].count, 1 << 20)
+            status = _remove(keys, bound != NULL)
         if status >= 0:
             status = keys.lsm.next(it)
     keys.lsm.iterator_free(it)
@@ -95,4 +120,25 @@ cdef int op_reap(Keyspace keys, int limit) noexcept nogil:
         return status
     keys.next_deadline = next_look
     keys.first_deadline = first_left
-    return max(looked, removed)
+    # Keys that wait for the bound are looked at again on every call, so they must not count as work.
+    return max(looked, removed) if bound == NULL else removed
+
+
+cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil:
+    cdef LsmIterator* it
+    cdef Buffer start
+    cdef int64_t found
+    if keys.errors.failed:
+        return Status.ERR_FAILED
+    it = keys.lsm.iterator()
+    if it == NULL:
+        return Status.ERR_MEMORY
+    buffer_init(&start)
+    found = put_expiry_key(&start, max(keys.first_deadline, after_ms + 1), empty_slice())
+    if found == 0:
+        found = keys.lsm.seek(it, buffer_slice(&start))
+    if found > 0:
+        found = _indexed_expiry(keys.lsm.key(it))
+    keys.lsm.iterator_free(it)
+    buffer_free(&start)
+    return found

@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.change cimport put_expiry
-from everwrite.crdt.state cimport head_deadline
+from everwrite.crdt.state cimport head_deadline, head_kind
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_tombstone
 from everwrite.keys.fast_path cimport delete_quick
 from everwrite.keys.keyspace cimport Keyspace
@@ -26,6 +26,9 @@ cdef int op_delete(Keyspace keys, Slice key) noexcept nogil:
 
 cdef int _delete(Keyspace keys, Slice key) noexcept nogil:
     cdef int status = keys.begin(key)
+    if status == 0 and keys.expired and head_kind(&keys.head):
+        # Another replica may have extended the TTL, which would bring the key back.
+        return min(put_tombstone(keys), 0)
     return status if status <= 0 else put_tombstone(keys)
 
 

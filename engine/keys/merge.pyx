@@ -284,10 +284,9 @@ cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, Di
         keys.live_keys += 1
     elif kind_before and not kind:
         keys.live_keys -= 1
-    deadline = head_deadline(&keys.head) if kind else 0
-    if not kind_before:
-        deadline_before = 0
-    if deadline != deadline_before:
+    deadline = head_deadline(&keys.head)
+    # Empty keys are indexed, too, so that their TTL is removed in the end. Release 0.1.0 left them out.
+    if deadline != deadline_before or (deadline and kind and not kind_before):
         return index_expiry(keys, deadline_before, deadline)
     return Status.OK
 

@@ -119,7 +119,7 @@ cdef int op_sibling_write(
             if not keys.includes(seen.dots[i].origin, seen.dots[i].timestamp):
                 return fault_key(Status.ERR_GUARD, key)
     status = delta_begin(keys)
-    if status == Status.OK and (seen == NULL or keys.expired or _covers_string(keys, seen)):
+    if status == Status.OK and (seen == NULL or keys.absent or _covers_string(keys, seen)):
         status = put_removals(keys, Kind.KIND_MULTI)
     if status == Status.OK:
         status = keys.load_element(Kind.KIND_MULTI, empty_slice())

@@ -63,7 +63,7 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
     if status <= 0:
         return status
     kind = head_kind(&keys.head)
-    deadline = head_deadline(&keys.head) if kind else 0
+    deadline = head_deadline(&keys.head)
     place = digest_key(buffer_slice(&keys.key))
     if deadline:
         status = index_expiry(keys, deadline, 0)

@@ -7,6 +7,7 @@ and frames of the log raise it where they stand, so that every update is joined 
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.expiry_conflicts cimport ExpiryConflicts
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport Buffer, Slice
 
@@ -22,6 +23,7 @@ cdef class Settling:
 
 cdef class Settler:
     cdef Keyspace keys
+    cdef ExpiryConflicts expiry_conflicts
     cdef dict settlings                 # by the number of the resync
     cdef bint noting                    # the keys that others change are noted, since something is being settled
     cdef Buffer noted                   # these, since the last portion: varint length + entry key, repeated

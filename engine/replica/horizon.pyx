@@ -16,7 +16,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.keys.change_log cimport FRAME_HORIZON, FRAME_STATE
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.merge cimport apply_change
+from everwrite.replica.expiry_conflicts cimport ExpiryConflicts
 from everwrite.replica.frames cimport log_vector
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
@@ -72,6 +72,7 @@ cdef class Settler:
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
+        self.expiry_conflicts = ExpiryConflicts(keys)
         self.settlings = {}
         buffer_init(&self.noted)
 
@@ -79,7 +80,7 @@ cdef class Settler:
         buffer_free(&self.noted)
 
     cdef int apply(self, Slice body) noexcept nogil:
-        cdef int status = apply_change(self.keys, body)
+        cdef int status = self.expiry_conflicts.apply(body)
         if self.noting and status >= 0 and self.keys.key.data[0] == SPACE_USER:
             if self.noted.size >= Tuning.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.keys.key)) != 0:
                 # Nobody goes on with what was being settled, or there is no memory: it would have to begin anew.

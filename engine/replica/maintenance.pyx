@@ -37,7 +37,7 @@ cdef class Maintenance:
         self.thread = new_worker(store, "maintain", self.wake, 0.1)
         # Apart, so that a long compaction doesn't hold up the flush that writers may be waiting for.
         self.compaction_wake = Alarm()
-        self.compaction_thread = new_worker(store, "merge_tables", self.compaction_wake, 1.0)
+        self.compaction_thread = new_worker(store, "reclaim", self.compaction_wake, 1.0)
         # Apart from both, so that writers find the next segment of the log ready, whatever else goes on.
         self.log_thread = start_tending(store, self.keys.log.wal)
         self.compaction_thread.start()

@@ -10,9 +10,10 @@ from libc.stdint cimport int64_t, uint64_t
 import logging
 import os
 import weakref
+from contextlib import suppress
 from functools import partial
 
-from everwrite.crdt.clock cimport vector_dict
+from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load
 from everwrite.crdt.digest cimport leaves_bytes, leaves_root
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.partitions cimport PartitionSet
@@ -20,7 +21,7 @@ from everwrite.crdt.state cimport SPACE_SYSTEM
 from everwrite.keys.bounded_counters cimport BoundedCounters
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, ErrorState
-from everwrite.keys.expiry cimport op_reap, reap_due
+from everwrite.keys.expiry cimport ReapBound, op_next_expiry, op_reap, reap_due
 from everwrite.keys.hyperloglog cimport Sketches
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.sequences cimport Sequences
@@ -43,7 +44,7 @@ from everwrite.wal.reader cimport WalReader
 
 from everwrite.crdt.clock import covers
 from everwrite.crdt.selection import select_changes
-from everwrite.errors import ClosedError, LogCutError, StorageError
+from everwrite.errors import ClosedError, EverwriteError, LogCutError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
 from everwrite.replica.options import choice_of, number_of, path_of
@@ -175,6 +176,10 @@ cdef class Store:
         cdef bint served
         if self.errors.closed:
             return
+        # Queued repairs live in memory only. A store that can't write them is still closed.
+        with suppress(EverwriteError):
+            while self.repair_expiry(wait=False):
+                pass
         self.errors.closed = True
         with nogil:
             # From here on no other thread gets past the lock to what is taken apart below.
@@ -304,17 +309,71 @@ cdef class Store:
         """
         self.committer.checked_commit(0)
 
-    def reap_expired(self, int limit=1000):
-        """Remove keys that are past their deadline, until these and their elements are `limit`. Less than that is
-        returned when there are no more for now."""
+    # ---- expiry ----
+
+    def reap_expired(self, int limit=1000, *, bound=None, bint defer_foreign=True):
+        """Remove expired keys, about `limit` keys and elements at a time. Returns less than `limit` when done.
+
+        `bound`: an `ExpiryBound`, to remove only keys that no other replica can still extend; None removes without
+        waiting. `defer_foreign`: leave a key whose TTL another store set to that store for a minute.
+        """
+        cdef ReapBound native
+        cdef ReapBound* wanted = NULL
+        cdef Vector seen
         cdef int status = 0
-        if self.errors.closed or not reap_due(self.keyspace):
+        if self.errors.closed or (defer_foreign and not reap_due(self.keyspace)):
             return 0
+        vector_init(&seen)
+        try:
+            if bound is not None:
+                wanted = &native
+                native.before_ms = bound.before_ms
+                native.seen = NULL
+                if bound.seen is not None:
+                    vector_load(&seen, bound.seen)
+                    native.seen = &seen
+            with nogil:
+                self.lock()
+                status = op_reap(self.keyspace, limit, wanted, defer_foreign)
+                self.unlock()
+        finally:
+            vector_free(&seen)
+        return self.committer.checked_commit(status)
+
+    @property
+    def reap_due(self):
+        """Whether `reap_expired` may have work: a cheap check that can be true in vain."""
+        return not self.errors.closed and reap_due(self.keyspace)
+
+    def next_expiry_ms(self, int64_t after_ms):
+        """The earliest expiry time after `after_ms` (Unix milliseconds) of any key not removed yet, or None."""
+        cdef int64_t found
         with nogil:
             self.lock()
-            status = op_reap(self.keyspace, limit)
+            found = op_next_expiry(self.keyspace, after_ms)
             self.unlock()
-        return self.committer.checked_commit(status)
+        if found < 0:
+            self._check(<int>found)
+        return found or None
+
+    @property
+    def expiry_conflicts(self):
+        """The `ExpiryConflicts` that wait for `repair_expiry`."""
+        return self.receiver.settler.expiry_conflicts
+
+    def repair_expiry(self, int limit=1000, *, bint wait=True):
+        """Repair keys whose lifetime another replica ended concurrently with this store's updates.
+
+        Returns the number of updates made, less than `limit` when done. With `wait`, a repair is put off while the
+        other replica's backlog is still arriving.
+        """
+        if self.errors.closed or not self.expiry_conflicts:
+            return 0
+        return self.committer.checked_commit(self.receiver.settler.expiry_conflicts.repair(wait, limit))
+
+    def reclaim(self):
+        """One step of the compaction thread. Returns whether there is more to do."""
+        return self.merge_tables()
 
     # ---- what it holds ----
 
@@ -424,6 +483,11 @@ cdef class Store:
     def set_time(self, int64_t ms):
         """Use `ms` (Unix milliseconds) as the wall clock from now on; 0: the system's. For simulations."""
         self.clock.manual_ms = ms
+
+    @property
+    def simulates_time(self):
+        """Whether `set_time` or `now_ms` has replaced the system's clock."""
+        return self.clock.manual_ms != 0
 
     def wall_ms(self):
         """The wall clock that this store goes by, Unix milliseconds."""

@@ -51,15 +51,20 @@ def has_run(store: ReplicatedStore) -> bool:
 class Reporter:
     """Decides when to write the report.
 
-    A report follows changes to user keys and rings only: one that followed reports would make two idle nodes
-    answer each other for ever. A node whose earlier incarnations may have lost a tail stays silent
-    until every configured peer has said how far it holds them and that much is back and durable;
-    before that, its vector would let others collect what it has yet to relearn.
+    A report follows changes to user keys and rings, and `report_clock`: one that followed any report would make two
+    idle nodes answer each other for ever.
+
+    A node whose earlier incarnations may have lost a tail stays silent until every configured peer has said how far it
+    holds them and that much is back and durable; before that, its vector would let others collect what it has yet to
+    relearn.
     """
 
     def __init__(self, store: ReplicatedStore, interval: float, rings: Callable[[], dict[str, int]]) -> None:
         self.recovered = False
         self.paused = False  # what the vector claims isn't all here yet: see replicator/bootstrap.py
+        self.clock_ms = 0  # the wall clock in the newest report
+        self.wanted_ms = 0  # the clock that this node asks the others to report
+        self._clock_owed = False
         self._store = store
         self._interval = interval
         self._next_at = float("-inf")
@@ -77,13 +82,18 @@ class Reporter:
             if origin >> 16 == store.store_id and origin != store.origin
         }
 
+    def report_clock(self, wanted_ms: int | None = None) -> None:
+        """Have the next report written even if nothing has changed; with `wanted_ms` it asks the others for theirs."""
+        self._clock_owed = True
+        if wanted_ms is not None:
+            self.wanted_ms = wanted_ms
+
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: not before something changes."""
         if not self.recovered or self.paused:
             return None
-        if self._owed is None and self._store.user_changes == self._seen_changes and self._rings() == self._told_rings:
-            return None
-        return self._next_at
+        owed = self._owed is not None or self._clock_owed or self._store.user_changes != self._seen_changes
+        return self._next_at if owed or self._rings() != self._told_rings else None
 
     def check_recovered(self, told: Iterable[Mapping[int, int] | None]) -> None:
         """Look whether reports may begin. `told`: `held_of_ours` of every configured peer, None from one not heard."""
@@ -108,10 +118,13 @@ class Reporter:
         durable = dict(store.durable_applied)
         name = report_name(store.store_id)
         old = store.system_get(name)
-        report = ReportEntry(durable, self._rings())
-        written = old is None or msgspec.msgpack.decode(old, type=ReportEntry) != report
+        unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}
+        report = ReportEntry(durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms)
+        before = None if old is None else msgspec.msgpack.decode(old, type=ReportEntry)
+        written = before is None or self._clock_owed or (before.applied, before.rings) != (durable, report.rings)
         if written:
             store.system_set(name, msgspec.msgpack.encode(report))
+            self.clock_ms, self._clock_owed = report.clock_ms, False
         self._told_rings = report.rings
         # Only now: on a full disk the report is still owed.
         if self._owed is not None and all(durable.get(origin, 0) >= ts for origin, ts in self._owed.items()):

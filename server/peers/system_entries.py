@@ -15,10 +15,16 @@ class OriginEntry(msgspec.Struct):
 
 
 class ReportEntry(msgspec.Struct):
-    """How far a store has come, durably, and by which rings (region: epoch) it says so, for garbage collection."""
+    """How far a store has come, durably, and by which rings (region: epoch) it says so, for garbage collection.
+
+    The other fields are for the removal of expired keys: see `everwrite.crdt.expiry_bound.ClockReport`.
+    """
 
     applied: dict[int, int]
     rings: dict[str, int] = {}
+    unsynced: dict[int, int] = {}
+    clock_ms: int = 0
+    wanted_ms: int = 0
 
 
 class Expelled(msgspec.Struct, frozen=True):

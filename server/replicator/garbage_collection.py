@@ -75,6 +75,13 @@ class Collection:
             self._epochs_of = rings, {region: ring.epoch for region, ring in rings.items()}
         return self._epochs_of[1]
 
+    def other_members(self) -> set[int] | None:
+        """The store ids of the other nodes that hold keys; None unless all have reported by the current rings."""
+        epochs = self.epochs()
+        stores = list(self._members().values())
+        counted = {store for store in stores if store is not None and self._counts(store, epochs)}
+        return counted - {self._store.store_id} if epochs and len(counted) == len(stores) else None
+
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: never."""
         return self._next_at if self._membership.database is not None else None

@@ -53,6 +53,7 @@ from everwrite.server.placement.driver import Request
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.region_paths import MESH, Topology
 from everwrite.server.replicator.bootstrap import Filling
+from everwrite.server.replicator.expiry import Expiry
 from everwrite.server.replicator.garbage_collection import Collection
 from everwrite.server.replicator.gateways import STANDBY, Gateways
 from everwrite.server.replicator.invalidation import Watching
@@ -93,6 +94,7 @@ class Replicator:
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
         self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
+        self._expiry = Expiry(self._reporter, self._collection.other_members, self.settings.report_interval / 4)
         self.forwards = Forwards(identity.region, self.peers, self._links, self._emit)
         self.watching = Watching(self.membership, self.peers, self._links, self._emit)
         self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
@@ -205,6 +207,22 @@ class Replicator:
             return []
         return self._finish(now, stirred=False)
 
+    def expire(self, now: float, limit: int) -> tuple[int, list[Effect]]:
+        """Remove about `limit` expired keys and repair expiry conflicts; call it several times a second.
+
+        Returns the work done, less than `limit` when there is no more for now, and effects. Raises ReadOnlyError when
+        the disk is full.
+        """
+        database = self.membership.database
+        if database is None or self._failed or self._stopping:
+            return 0, []
+        report_at = self._reporter.due_at()
+        done = self._expiry.step(now, database, limit)
+        effects = self.local_write(now) if done else []
+        if self._reporter.due_at() != report_at:
+            effects += self._finish(now, stirred=False)
+        return done, effects
+
     def persisted(self, now: float) -> list[Effect]:
         """The commit that a `Persist` asked for has succeeded."""
         if self._committing is not None:
@@ -295,6 +313,7 @@ class Replicator:
             **self.region.statistics(),
             **self.filling.statistics(),
             **self._collection.statistics(),
+            **self._expiry.statistics(),
             **self._relays.statistics(),
             "peers": len(self.peers),
             "connections": len(self._links),

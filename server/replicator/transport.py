@@ -150,6 +150,15 @@ class Transport:
         else:
             self._on_applied()
 
+    def expire(self, limit: int) -> int:
+        """Remove about `limit` expired keys; see `Replicator.expire`."""
+        done, effects = self.replicator.expire(trio.current_time(), limit)
+        if effects:
+            self.perform(effects)
+        elif done:
+            self._on_applied()
+        return done
+
     def wait(self, timestamp: int, count: int, seconds: float | None) -> int:
         """Start to wait until `count` other regions hold this node's updates up to `timestamp`; the token.
 

@@ -199,6 +199,7 @@ _SCALE: Final[Mapping[str, float]] = {
     "collection_behind_ms": 1e-3,
     "clock_ahead_ms": 1e-3,
     "clock_step_ms": 1e-3,
+    "expiry_delay_ms": 1e-3,
 }
 
 # What `Frontend.statistics()` calls a figure.
@@ -339,6 +340,8 @@ REPLICATION: Final[Mapping[str, Family]] = {
     "collections": _counter("collections", "Times that the horizon, behind which deletes are forgotten, was raised."),
     "collection_lacking": _gauge("collection_lacking", "Nodes that keep it where it is: none of their reports counts."),
     "collection_behind_ms": _gauge("collection_behind_seconds", "How far the report of the slowest node is behind."),
+    "expiry_delay_ms": _gauge("expiry_delay_seconds", "How long the oldest expired key has waited for its removal."),
+    "expiry_repairs": _counter("expiry_repairs", "Updates that repaired a key which another replica saw expire."),
     "recovering": _gauge("region_recovering", "1 while this node may lack what it has once acknowledged, else 0."),
     "asks": _counter("region_asks", "Questions to replicas, each for the keys of many requests."),
     "asks_failed": _counter("region_asks_failed", "Questions that too few replicas answered in time."),

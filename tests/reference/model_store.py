@@ -45,6 +45,7 @@ from tests.reference.vocabulary import (
     covers,
     int64_bytes,
     int64_of,
+    integer_of,
 )
 
 ALL_KINDS = frozenset(Kind)
@@ -207,11 +208,30 @@ class ModelStore(OrderedOperations):
         """Whether the key's life is over although something is left of it: parts, or a deadline."""
         return self.visible(state) is None and self.deadline_of(state) != 0
 
+    def expired(self, state: KeyState) -> bool:
+        return 0 < self.deadline_of(state) <= self.wall_ms
+
+    def end_lifetime(self, state: KeyState) -> dict[str, Any]:
+        """Remove everything; of an expired key, also put a floor at the update that set its TTL."""
+        change = self.removals(state, ALL_KINDS)
+        ttl = state.deadline[0]
+        row = state.counter.rows.get(ttl.origin, Row())
+        if self.expired(state) and max(row.total[0], row.floor[0]) < ttl.timestamp:
+            change["floors"][ttl.origin] = ttl.timestamp, (row.total if row.alive else row.floor)[1]
+        return {**change, "deadline_over": ttl}
+
+    def delete(self, key: bytes) -> None:
+        """The TTL stays, for concurrent updates, unless the value is text that can't be incremented."""
+        state = self.state(key)
+        text = state.register[1]
+        plain = text is not None and integer_of(text) is None and self.alive(state).keys() == {Kind.STRING}
+        self.write_register(key, None, None if plain else self.deadline_of(state) or None)
+
     def prepare(self, key: bytes, kind: Kind) -> dict[str, Any]:
         """What a write of the kind removes: the key's old life, or what else it holds."""
         state = self.state(key)
         if self.over(state):
-            return {**self.removals(state, ALL_KINDS), "deadline_ms": 0}
+            return {**self.end_lifetime(state), "deadline_ms": 0}
         return self.removals(state, ALL_KINDS - {kind})
 
     def write_register(self, key: bytes, value: bytes | None, deadline_ms: int | None = None) -> None:
@@ -225,8 +245,8 @@ class ModelStore(OrderedOperations):
         reaped = []
         for key in keys:
             state = self.state(USER + key)
-            if self.alive(state) and self.visible(state) is None:
-                self.emit(USER + key, deadline_over=state.deadline[0], **self.removals(state, ALL_KINDS))
+            if self.expired(state):
+                self.emit(USER + key, **self.end_lifetime(state))
                 reaped.append((key, self.last_timestamp))
         self.commit()
         return reaped
@@ -252,8 +272,8 @@ class ModelStore(OrderedOperations):
         return None
 
     def do_delete(self, request: Request, exists: bool) -> Reply:
-        if exists:
-            self.write_register(request.key, None)
+        if self.alive(self.state(request.key)):
+            self.delete(request.key)
         return int(exists)
 
     def next_total(self, shown: int | None, row: Row, amount: int, exists: bool) -> tuple[int, int, bool] | Refusal:
@@ -277,9 +297,9 @@ class ModelStore(OrderedOperations):
         return outcome[0]
 
     def do_expire(self, request: Request, exists: bool) -> Reply:
-        if exists and request.deadline_ms <= self.wall_ms:
-            self.write_register(request.key, None)
-        elif exists:
+        if request.deadline_ms <= self.wall_ms:
+            return self.do_delete(request, exists)
+        if exists:
             self.emit(request.key, deadline_ms=request.deadline_ms)
         return int(exists)
 

@@ -82,6 +82,7 @@ class Effect:
     amount: int = 0
     deadline_ms: int | None = None
     deadline_over: Dot = UNSTAMPED  # the update whose deadline was reached
+    expired: Dot = UNSTAMPED  # the same, when the change also takes all of that origin's earlier increments
     clears: frozenset[Kind] = frozenset()
     dot: Dot = UNSTAMPED
     observed: frozenset[Dot] = frozenset()
@@ -344,11 +345,14 @@ def plan(request: Request, effects: Sequence[Effect], now_ms: int, origin: int) 
     wanted = KIND_OF.get(request.verb)
     if wanted is not None and visible not in (None, wanted) and request.verb is not Verb.SET:
         return Refusal.WRONG_TYPE, None
+    if request.verb is Verb.DELETE or (request.verb is Verb.EXPIRE and request.deadline_ms <= now_ms):
+        return plan_delete(request, seen, now_ms, origin)
     if visible is None and seen.deadline_ms:
         # Expired, or emptied while a deadline stood: the old life of the key ends when a new one begins.
         reply, draft = PLANNERS[request.verb](request, view([]), now_ms, origin)
         if draft is not None and not draft.writes_register:
-            draft = replace(draft, clears=ALL_KINDS, deadline_ms=0)
+            expired = seen.deadline if seen.deadline_ms <= now_ms else UNSTAMPED
+            draft = replace(draft, clears=ALL_KINDS, deadline_ms=0, expired=expired)
         return reply, draft
     reply, draft = PLANNERS[request.verb](request, seen, now_ms, origin)
     if draft is not None and wanted is not None and not draft.writes_register:
@@ -359,9 +363,9 @@ def plan(request: Request, effects: Sequence[Effect], now_ms: int, origin: int) 
 def plan_reap(key: bytes, effects: Sequence[Effect], now_ms: int) -> Effect | None:
     """What removing an expired key issues; None: there is nothing to remove."""
     seen = view(effects, so_far=True)
-    if not seen.newest or seen.visible(now_ms) is not None:
+    if not 0 < seen.deadline_ms <= now_ms:
         return None
-    return Effect(key, Action.REAP, clears=ALL_KINDS, deadline_over=seen.deadline)
+    return Effect(key, Action.REAP, clears=ALL_KINDS, deadline_over=seen.deadline, expired=seen.deadline)
 
 
 def stamp(draft: Effect, dot: Dot, effects: Sequence[Effect]) -> Effect:
@@ -374,6 +378,13 @@ def stamp(draft: Effect, dot: Dot, effects: Sequence[Effect]) -> Effect:
         draft = replace(draft, names=tuple(between(*draft.gap, dot.origin, dot.timestamp, len(draft.values))))
     observed = frozenset(effect.dot for effect in effects)
     takes = taken(draft, seen, effects) | restarted(draft, dot.origin, seen, effects)
+    takes |= {
+        (Kind.STRING, b"", effect.dot)
+        for effect in effects
+        if effect.action is Action.INCREMENT
+        and effect.dot.origin == draft.expired.origin
+        and effect.dot < draft.expired
+    }
     return replace(draft, dot=dot, observed=observed, takes=takes, ends=ends)
 
 
@@ -405,9 +416,15 @@ def plan_set(request: Request, seen: View, now_ms: int, origin: int) -> tuple[Re
 
 
 def plan_delete(request: Request, seen: View, now_ms: int, origin: int) -> tuple[Reply, Effect | None]:
-    if seen.visible(now_ms) is None:
+    """An expired key is deleted, too. The TTL stays for concurrent updates, which plain text can't have."""
+    if not seen.newest:
         return 0, None
-    return 1, Effect(request.key, Action.DELETE, clears=ALL_KINDS)
+    text = seen.string.text
+    plain = text is not None and integer_of(text) is None and seen.newest.keys() == {Kind.STRING}
+    effect = Effect(
+        request.key, Action.DELETE, clears=ALL_KINDS, deadline_ms=None if plain else seen.deadline_ms or None
+    )
+    return int(seen.visible(now_ms) is not None), effect
 
 
 def plan_increment(request: Request, seen: View, now_ms: int, origin: int) -> tuple[Reply, Effect | None]:
@@ -421,8 +438,6 @@ def plan_increment(request: Request, seen: View, now_ms: int, origin: int) -> tu
 def plan_expire(request: Request, seen: View, now_ms: int, origin: int) -> tuple[Reply, Effect | None]:
     if seen.visible(now_ms) is None:
         return 0, None
-    if request.deadline_ms <= now_ms:
-        return 1, Effect(request.key, Action.DELETE, clears=ALL_KINDS)
     return 1, Effect(request.key, Action.EXPIRE, deadline_ms=request.deadline_ms)
 
 
@@ -550,7 +565,6 @@ def plan_item_change(request: Request, seen: View, now_ms: int, origin: int) -> 
 PLANNERS = {
     Verb.GET: plan_get,
     Verb.SET: plan_set,
-    Verb.DELETE: plan_delete,
     Verb.INCREMENT: plan_increment,
     Verb.EXPIRE: plan_expire,
     Verb.PERSIST: plan_persist,

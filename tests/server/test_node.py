@@ -165,7 +165,7 @@ def test_on_a_full_disk_expired_keys_wait_for_space(tmp_path: Path) -> None:
         async with serving(config(tmp_path)) as [node]:
             reap, refusals = node.store.reap_expired, 0
 
-            def refuse(limit: int) -> int:
+            def refuse(limit: int, **options: object) -> int:
                 nonlocal refusals
                 refusals += 1
                 raise ReadOnlyError("the disk is full")

@@ -44,6 +44,8 @@ class EngineStore:
 
     def __init__(self, database: Database) -> None:
         self.database = database
+        # The oracle does not model repairs; tests/simulation/expiry.py checks their outcome.
+        database.expiry_conflicts.enabled = False
         # Looked up often, by the oracle and by replication.
         self.now_ms = database.wall_ms
         self.origin = database.origin

@@ -10,6 +10,7 @@ from tests.simulation.bandwidth import BandwidthScenario
 from tests.simulation.clocks import ClockScenario
 from tests.simulation.direct import DirectScenario
 from tests.simulation.disks import EngineDisk, ModelDisk
+from tests.simulation.expiry import ExpiryScenario
 from tests.simulation.policies import PoliciesScenario
 from tests.simulation.quorum import QuorumScenario
 from tests.simulation.regions import RegionsScenario
@@ -21,6 +22,7 @@ MODES: Final = {
     "sessions": Scenario, "direct": DirectScenario, "quorum": QuorumScenario, "sharded": ShardScenario,
     "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario, "clocks": ClockScenario,
     "bandwidth": BandwidthScenario,
+    "expiry": ExpiryScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -16,6 +16,7 @@ from everwrite.bindings import siblings
 from everwrite.bindings.siblings import resolve
 from everwrite.crdt.stability import Stability
 from everwrite.server.peers.replicated_store import ReplicatedStore
+from everwrite.server.replicator.expiry import Expiry
 from everwrite.server.replicator.region import Completeness
 from tests.reference.history import History, Pulled
 from tests.reference.model import Counter, newer_register
@@ -112,6 +113,20 @@ def test_siblings_are_the_writes_that_nobody_has_seen_whatever_the_policy() -> N
 @pytest.mark.soak
 def test_siblings_are_the_writes_that_nobody_has_seen_in_many_runs() -> None:
     run_seeds("policies", "engine", range(QUICK_POLICIES_SEEDS, POLICIES_SEEDS))
+
+
+@pytest.mark.slow
+def test_keys_expire_and_extensions_hold_in_every_region() -> None:
+    counts = run_seeds("expiry", "engine", range(sized(8, 300)))
+    for what in ("extensions", "reaped", "repairs", "windows", "writes to expired keys"):
+        assert counts[what], f"no run had any {what}"
+
+
+@pytest.mark.slow
+def test_the_simulator_finds_keys_that_are_removed_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Expiry, "step", lambda self, now, database, limit: database.reap_expired(limit))
+    with pytest.raises(SeedFailed, match=r"is lost|without a TTL"):
+        run_seeds("expiry", "engine", range(20))
 
 
 def see_all(store: Any, key: bytes, value: bytes, context: object) -> None:

@@ -442,7 +442,7 @@ def test_a_deadline_of_nothing_is_needed() -> None:
     one.expire(b"s", 100)
     one.set(b"s").remove(b"a")
     everybody_has_said(one, two)
-    assert entries(one) == entries(two) == 1
+    assert entries(one) == entries(two) == 2  # the head, and its entry in the expiry index
     one.set(b"s").add(b"b")
     by_changes(one, two)
     assert one.ttl(b"s") is two.ttl(b"s") is None
