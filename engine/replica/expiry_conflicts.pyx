@@ -1,123 +1,31 @@
-"""Finding and repairing expiry conflicts; see expiry_conflicts.pxd."""
+"""Finding expiry conflicts, and scheduling their repairs; see expiry_conflicts.pxd."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_WRITE, PART_DEADLINE_OVER, PART_HEAD, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, Part,
-    change_parse, part_next, put_deadline_over, put_expiry, put_floors, put_register,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, Change, Part, change_parse,
+    part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row, element_counts,
-    element_decode, element_live, head_context, head_deadline, head_decode, head_kind, row_live, rows_find,
-    show,
+    KIND_BOUNDED, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row, element_decode, head_context, head_deadline,
+    head_decode, head_kind, row_live, rows_find,
 )
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
-from everwrite.keys.elements cimport JOINED_KINDS, put_written
+from everwrite.keys.elements cimport JOINED_KINDS
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
-from everwrite.storage.lsm cimport pin_release
-from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport (
-    Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, reader_left, reader_of, slice_of,
+from everwrite.replica.expiry_repairs cimport (
+    Extension, Leftovers, LostTtl, Repair, checked, copied, entries_of, is_own, own_removals, removed_values,
 )
-from everwrite.util.decimals cimport parse_integer
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status
 
-from everwrite.errors import TooLargeError
+from everwrite.errors import ReadOnlyError, TooLargeError
 
 cdef enum:
-    CHANGE_BYTES = 1 << 20       # a larger repair is split into several changes
-    QUIET_MS = 1000              # an origin that has sent nothing for so long has no backlog
-
-
-cdef class _Repair:
-    cdef bytes key
-
-    cdef int run(self, Keyspace keys) except -1:
-        """Update the key, which is loaded; the number of changes made."""
-        raise NotImplementedError
-
-
-cdef class _Leftovers(_Repair):
-    """Removes this store's updates that belong to an ended lifetime."""
-
-    cdef list parts              # the encoded parts of each change
-
-    cdef int run(self, Keyspace keys) except -1:
-        for parts in self.parts:
-            _check(keys, keys.begin(bytes_slice(self.key)))
-            _check(keys, delta_begin(keys))
-            _check(keys, put_bytes(&keys.delta, <const uint8_t*><bytes>parts, len(parts)))
-            _check(keys, delta_end(keys))
-        return len(self.parts)
-
-
-cdef class _Extension(_Repair):
-    """Writes back the content and the TTL that a replica removed without knowing this store's extension."""
-
-    cdef int kind
-    cdef list content            # (name, value) of what was removed; a string has one, without a name
-    cdef int64_t deadline        # the extension's; 0: PERSIST
-    cdef Dot register            # the key's register and expiry dots right after the merge
-    cdef Dot expiry
-    cdef uint64_t writer         # the origin that ended the lifetime
-    cdef int64_t found_ms
-
-    cdef int run(self, Keyspace keys) except -1:
-        cdef int64_t deadline = head_deadline(&keys.head)
-        cdef int shown = head_kind(&keys.head)
-        cdef int made = 0
-        cdef bint replaced = keys.head.has_register and dot_compare(keys.head.dot, self.register) > 0
-        if replaced or keys.expired or 0 < self.deadline <= keys.clock.now_ms() or shown not in (0, self.kind):
-            return 0
-        if deadline == 0 and dot_compare(keys.head.expiry_dot, self.expiry) == 0:
-            deadline = self.deadline
-        if self.kind == KIND_STRING:
-            made = self._restore_string(keys, deadline)
-        elif self.kind != KIND_MULTI or not shown:
-            made = self._restore_elements(keys)
-        if _check(keys, keys.begin(bytes_slice(self.key))) and head_deadline(&keys.head) != deadline:
-            _check(keys, delta_begin(keys))
-            _check(keys, put_expiry(&keys.delta, deadline))
-            made += 1 + _check(keys, delta_end(keys))
-        return made
-
-    cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1:
-        cdef int64_t number
-        if not self.content or (keys.head.has_register and not keys.head.tombstone):
-            return 0
-        cdef Slice value = bytes_slice(self.content[0][1])
-        if not keys.absent and not parse_integer(value, &number):
-            return 0
-        # As the base of the counter: newer increments add to it, and two concurrent repairs do not add up.
-        _check(keys, delta_begin(keys))
-        _check(keys, put_register(&keys.delta, 0, keys.head.dot, value))
-        if deadline:
-            _check(keys, put_expiry(&keys.delta, deadline))
-        return 1 + _check(keys, delta_end(keys))
-
-    cdef int _restore_elements(self, Keyspace keys) except -1:
-        cdef bint joined = (1 << self.kind & JOINED_KINDS) != 0
-        cdef bint begun = False
-        cdef int made = 0
-        previous = None
-        for name, value in self.content:
-            # A change adds one write to an element.
-            if begun and (name == previous or keys.delta.size > CHANGE_BYTES):
-                made += 1 + _check(keys, delta_end(keys))
-                _check(keys, keys.begin(bytes_slice(self.key)))
-                begun = False
-            _check(keys, keys.load_element(self.kind, bytes_slice(name)))
-            if keys.element.size and not joined:
-                continue
-            if not begun:
-                _check(keys, delta_begin(keys))
-                begun = True
-            _check(keys, put_element(keys, self.kind, bytes_slice(name), ELEMENT_WRITE, bytes_slice(value), 0, False))
-            previous = name
-        return made + 1 + _check(keys, delta_end(keys)) if begun else made
+    QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
+    WATCHED_MAX = 10000          # bounds the memory of a store that never raises its horizon
 
 
 cdef class ExpiryConflicts:
@@ -127,6 +35,8 @@ cdef class ExpiryConflicts:
         self.keys = keys
         self.enabled = True
         self.pending = []
+        self.urgent = []
+        self.watched = {}
         self.progress = {}
 
     def __len__(self):
@@ -143,74 +53,162 @@ cdef class ExpiryConflicts:
             status = check_guards(self.keys, &change)
         if status != Status.OK:
             return status
-        if (
-            not self.keys.head.has_expiry
-            or not self.enabled
-            or not head_kind(&self.keys.head)
-            or _is_own(self.keys, change.dot.origin)
-        ):
+        if not self.keys.head.has_expiry or not self.enabled or is_own(self.keys, change.dot.origin):
             return merge_change(self.keys, &change)
         deadline = head_deadline(&self.keys.head)
         if deadline and deadline <= max(self.keys.clock.now_ms(), <int64_t>(change.dot.timestamp >> 16)):
             if _ends_expired(self.keys, &change, &ended):
                 status = merge_change(self.keys, &change)
                 return status if status < 0 or not head_kind(&self.keys.head) else self._queue_leftovers(ended)
-        elif _has_own_ttl(self.keys):
-            if change.flags & CHANGE_FULL_STATE:
-                if _state_missed_ttl(self.keys, &change, &ended):
-                    return self._merge_extended(&change, ended)
-            elif _ended_by(&change, &ended) and dot_compare(ended, self.keys.head.expiry_dot) < 0:
+        elif change.flags & CHANGE_FULL_STATE:
+            if _has_own_ttl(self.keys) and _state_missed_ttl(self.keys, &change, &ended):
                 return self._merge_extended(&change, ended)
-        return merge_change(self.keys, &change)
+        elif _ended_by(&change, &ended):
+            if self.watching or (_has_own_ttl(self.keys) and dot_compare(ended, self.keys.head.expiry_dot) < 0):
+                return self._merge_extended(&change, ended)
+        elif self.watching and self._forget_removed(&change) < 0:
+            return Status.ERR_FAILED
+        return self._merge_watching_deletes(&change)
+
+    cdef int _merge_watching_deletes(self, const Change* change) noexcept nogil:
+        """Merge a change; if it is a delete, updates that survive it must keep their TTL."""
+        cdef const Head* head = &self.keys.head
+        cdef Dot register = head.dot
+        cdef Dot ttl = head.expiry_dot
+        cdef int64_t deadline = head_deadline(head)
+        # A key may lack a TTL only because that has not arrived yet.
+        cdef bint known = deadline != 0 or _has_own_ttl(self.keys)
+        cdef int status = merge_change(self.keys, change)
+        if (
+            status < 0
+            or not known
+            or not head.tombstone
+            or dot_compare(head.dot, register) <= 0
+            or dot_compare(head.expiry_dot, head.dot) > 0
+            or head_deadline(head) == deadline
+            or not head_kind(head)
+        ):
+            return status
+        if deadline and deadline <= self.keys.clock.now_ms():
+            return self._queue_leftovers(ttl) if head_deadline(head) == 0 else status
+        return self._queue_lost_ttl(deadline)
 
     cdef int _merge_extended(self, const Change* change, Dot ended) noexcept with gil:
-        """Merge a change that ends a lifetime although this store has set a newer TTL.
+        """Merge a change that ends a lifetime, and keep what it removes if this store has extended that lifetime.
 
         `ended`: of a delta, the update that set the ended TTL; of a state, the floor that marks the end.
         """
         cdef Keyspace keys = self.keys
-        cdef _Extension repair
+        cdef Extension repair
         cdef bint state = change.flags & CHANGE_FULL_STATE
-        # If the lifetime has ended here, too, only the TTL is at stake.
-        cdef bint restores = state or not _has_ended(&keys.head, ended)
-        # The floor of an earlier lifetime looks new once it has been collected here. No content is as old as that.
-        cdef bint doubtful = state and vector_covers(&keys.horizon, ended.origin, ended.timestamp)
+        cdef bint restores = True
+        cdef int64_t deadline = head_deadline(&keys.head)
         cdef int status
         try:
-            repair = _Extension()
-            repair.key = _copy(keys.loaded_key())
-            repair.kind = head_kind(&keys.head)
-            repair.deadline = head_deadline(&keys.head)
-            repair.content = []
-            before = _entries(keys, repair.kind) if restores and repair.kind != KIND_BOUNDED else []
+            repair = self.watched.get(copied(keys.loaded_key()))
+            if repair is None or repair.is_replaced(keys) or not (state or dot_compare(ended, repair.ttl) < 0):
+                newer = state or dot_compare(ended, keys.head.expiry_dot) < 0
+                if not (newer and _has_own_ttl(keys) and head_kind(&keys.head)):
+                    return merge_change(keys, change)
+                repair = _new_extension(keys)
+                # If the lifetime has ended here, too, only the TTL is at stake.
+                restores = state or not _has_ended(&keys.head, ended)
+            before = entries_of(keys, repair.kind) if restores and repair.kind != KIND_BOUNDED else []
             status = merge_change(keys, change)
-            if status < 0 or (doubtful and repair.kind != KIND_STRING and not _began_by(keys, before, ended.timestamp)):
+            # The floor of an earlier lifetime can be new here, too, but no content is as old as that.
+            if status < 0 or (state and repair.kind != KIND_STRING and not _began_by(keys, before, ended.timestamp)):
                 return status
-            _check(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
-            for name, stored in before:
-                repair.content += _removed(keys, repair.kind, name, stored)
+            checked(keys, keys.load(SPACE_USER, bytes_slice(repair.key)))
             if repair.kind == KIND_MULTI and keys.keeps_siblings(keys.loaded_key()) and head_kind(&keys.head):
                 return status    # a SET, which replaces value and TTL
-            if repair.content or (not doubtful and head_deadline(&keys.head) != repair.deadline):
-                repair.register = keys.head.dot
-                repair.expiry = keys.head.expiry_dot
-                repair.writer = change.dot.origin or keys.head.expiry_dot.origin
-                repair.found_ms = keys.clock.now_ms()
-                self.pending.append(repair)
+            for name, stored in before:
+                for value in removed_values(keys, repair.kind, name, stored):
+                    repair.content.setdefault(name, []).append(value)
+            if state and not repair.content:
+                return status
+            if deadline or not repair.queued:
+                repair.deadline = deadline
+            repair.expiry = keys.head.expiry_dot
+            repair.register = keys.head.dot
+            if restores:
+                self._watch(repair)
+            if repair.content or head_deadline(&keys.head) != repair.deadline:
+                repair.writers[change.dot.origin or keys.head.expiry_dot.origin] = keys.clock.now_ms()
+                if not repair.queued:
+                    repair.queued = True
+                    self.pending.append(repair)
             return status
         except BaseException as error:
             # Native callers take no exception; the store keeps it.
             keys.errors.stop_writing(error)
             return Status.ERR_FAILED
 
+    cdef int _watch(self, object repair) except -1:
+        """Other replicas may end the same lifetime, until all have seen the extension."""
+        self.watched[(<Extension>repair).key] = repair
+        self.watching = True
+        if len(self.watched) > WATCHED_MAX:
+            del self.watched[next(iter(self.watched))]
+        return 0
+
+    cdef int _forget_removed(self, const Change* change) noexcept with gil:
+        """Do not write back elements that a delta removes or replaces on purpose."""
+        cdef Reader r = reader_of(change.parts)
+        cdef Part part
+        cdef Extension repair
+        try:
+            repair = self.watched.get(copied(self.keys.loaded_key()))
+            if repair is not None and not 1 << repair.kind & JOINED_KINDS:
+                while part_next(&r, &part) == 1:
+                    if part.tag == PART_ELEMENT and part.kind == repair.kind and not part.flags & ELEMENT_TOTAL:
+                        repair.content.pop(copied(part.name), None)
+            return Status.OK
+        except BaseException as error:
+            # As above.
+            self.keys.errors.stop_writing(error)
+            return Status.ERR_FAILED
+
+    cdef int _queue_lost_ttl(self, int64_t deadline) noexcept with gil:
+        cdef LostTtl repair
+        try:
+            repair = LostTtl()
+            repair.key = copied(self.keys.loaded_key())
+            repair.deadline = deadline
+            repair.deleted = self.keys.head.dot
+            checked(self.keys, self.keys.load(SPACE_USER, bytes_slice(repair.key)))
+            if own_removals(self.keys, repair.deleted):
+                self.urgent.append(repair)
+                self.has_urgent = True
+            return Status.OK
+        except BaseException as error:
+            # As above.
+            self.keys.errors.stop_writing(error)
+            return Status.ERR_FAILED
+
+    cdef int repair_urgent(self) noexcept with gil:
+        cdef Repair repair
+        urgent, self.urgent, self.has_urgent = self.urgent, [], False
+        try:
+            for repair in urgent:
+                try:
+                    checked(self.keys, self.keys.begin(bytes_slice(repair.key)))
+                    repair.run(self.keys)
+                except ReadOnlyError:
+                    self.pending.append(repair)
+            return Status.OK
+        except BaseException as error:
+            # As above.
+            self.keys.errors.stop_writing(error)
+            return Status.ERR_FAILED
+
     cdef int _queue_leftovers(self, Dot ended) noexcept with gil:
         """Queue the removal of what is left of this store's updates in the loaded key, whose lifetime has ended."""
-        cdef _Leftovers repair
+        cdef Leftovers repair
         try:
-            repair = _Leftovers()
-            repair.key = _copy(self.keys.loaded_key())
-            _check(self.keys, self.keys.load(SPACE_USER, bytes_slice(repair.key)))
-            repair.parts = _own_removals(self.keys, ended)
+            repair = Leftovers()
+            repair.key = copied(self.keys.loaded_key())
+            checked(self.keys, self.keys.load(SPACE_USER, bytes_slice(repair.key)))
+            repair.parts = own_removals(self.keys, ended)
             if repair.parts:
                 self.pending.append(repair)
             return Status.OK
@@ -221,21 +219,23 @@ cdef class ExpiryConflicts:
 
     cdef int repair(self, bint wait, int limit) except -1:
         cdef Keyspace keys = self.keys
-        cdef _Repair repair
+        cdef Repair repair
         cdef int made = 0
         cdef Py_ssize_t at = 0
+        if not self.pending and not self.watching:
+            return 0
+        waiting = []
         with nogil:
             keys.lock()
         try:
-            waiting = []
             while at < len(self.pending) and made < limit:
                 repair = self.pending[at]
-                if wait and type(repair) is _Extension and not self._caught_up(
-                    (<_Extension>repair).writer, (<_Extension>repair).found_ms
-                ):
+                if wait and type(repair) is Extension and not all([
+                    self._caught_up(origin, since_ms) for origin, since_ms in (<Extension>repair).writers.items()
+                ]):
                     waiting.append(repair)
                 else:
-                    _check(keys, keys.begin(bytes_slice(repair.key)))
+                    checked(keys, keys.begin(bytes_slice(repair.key)))
                     # Without a head the key's partition has moved away.
                     if keys.head.size:
                         try:
@@ -243,12 +243,23 @@ cdef class ExpiryConflicts:
                         except TooLargeError:
                             pass    # it can never be logged, and must not block the queue
                 at += 1
+            self._unwatch_stable()
         finally:
             self.pending[:at] = waiting
             if not self.pending:
                 self.progress.clear()
             keys.unlock()
         return made
+
+    cdef int _unwatch_stable(self) except -1:
+        cdef Extension oldest
+        while self.watched:
+            oldest = next(iter(self.watched.values()))
+            if oldest.queued or not vector_covers(&self.keys.horizon, oldest.ttl.origin, oldest.ttl.timestamp):
+                break
+            del self.watched[oldest.key]
+        self.watching = len(self.watched) != 0
+        return 0
 
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1:
         """Whether the updates that `origin` had made by `since_ms` have arrived, or it has stopped sending."""
@@ -261,26 +272,22 @@ cdef class ExpiryConflicts:
         return abs(now - self.progress[origin][1]) >= QUIET_MS
 
 
-cdef int _check(Keyspace keys, int status) except -1:
-    if status < 0:
-        keys.errors.check(status)
-    return status
-
-
-cdef bytes _copy(Slice data):
-    return data.data[: data.size] if data.size else b""
+cdef Extension _new_extension(Keyspace keys):
+    cdef Extension repair = Extension()
+    repair.key = copied(keys.loaded_key())
+    repair.kind = head_kind(&keys.head)
+    repair.ttl = keys.head.expiry_dot
+    repair.content = {}
+    repair.writers = {}
+    return repair
 
 
 # ---- detection ----
 
 
-cdef inline bint _is_own(Keyspace keys, uint64_t origin) noexcept nogil:
-    return origin >> 16 == keys.own_origin >> 16
-
-
 cdef bint _has_own_ttl(Keyspace keys) noexcept nogil:
     """Whether this store has made the loaded key's newest EXPIRE or PERSIST, and no SET has replaced it."""
-    return _is_own(keys, keys.head.expiry_dot.origin) and not (
+    return is_own(keys, keys.head.expiry_dot.origin) and not (
         keys.head.has_register and dot_compare(keys.head.expiry_dot, keys.head.dot) < 0
     )
 
@@ -355,7 +362,7 @@ cdef bint _began_by(Keyspace keys, list entries, uint64_t timestamp) except -1:
     cdef const Row* row
     cdef size_t i
     for _, stored in entries:
-        _check(keys, element_decode(&keys.their_element, bytes_slice(stored)))
+        checked(keys, element_decode(&keys.their_element, bytes_slice(stored)))
         if element.size and element.dots[0].dot.timestamp <= timestamp:
             return True
         for i in range(element.row_count):
@@ -363,137 +370,3 @@ cdef bint _began_by(Keyspace keys, list entries, uint64_t timestamp) except -1:
             if row_live(row) and row.counter <= timestamp:
                 return True
     return False
-
-
-# ---- what a merge has removed ----
-
-
-cdef list _entries(Keyspace keys, int kind):
-    """(name, stored bytes) of the loaded key's elements of one kind; for a string, of its head."""
-    cdef Walk walk
-    cdef Slice name
-    cdef Slice stored
-    if kind == KIND_STRING:
-        pin_release(&keys.element_pin)
-        _check(keys, keys.lsm.get(buffer_slice(&keys.key), &keys.element_pin, &stored))
-        return [(b"", _copy(stored))]
-    entries = []
-    try:
-        _check(keys, keys.walk_elements(kind, &walk))
-        while _check(keys, walk_next(&walk, keys.lsm, &name)):
-            entries.append((_copy(name), _copy(keys.lsm.value(walk.it))))
-    finally:
-        walk_free(&walk, keys.lsm)
-    return entries
-
-
-cdef bint _has_dot(const Element* element, Dot dot) noexcept nogil:
-    cdef size_t i
-    for i in range(element.size):
-        if dot_compare(element.dots[i].dot, dot) == 0:
-            return True
-    return False
-
-
-cdef void _keep_removed_amounts(Row* before, size_t size, const Row* after, size_t after_size) noexcept nogil:
-    """Reduce the counter rows `before` to the increments that the rows `after` no longer count."""
-    cdef const Row* now
-    cdef size_t i
-    for i in range(size):
-        now = rows_find(after, after_size, before[i].origin)
-        if now == NULL or now.counter == 0 or now.floor >= before[i].counter:
-            continue
-        if now.floor > before[i].floor:
-            before[i].total = now.floor_total
-        else:
-            before[i].counter = 0
-
-
-cdef list _removed(Keyspace keys, int kind, bytes name, bytes stored):
-    """(name, value) of what the loaded key has lost of an entry of `_entries`."""
-    cdef Head* head = &keys.theirs
-    cdef Element* element = &keys.their_element
-    cdef Slice value
-    cdef Reader r
-    cdef bint base
-    cdef size_t kept = 0
-    cdef size_t i
-    if kind == KIND_STRING:
-        _check(keys, head_decode(head, bytes_slice(stored)))
-        _keep_removed_amounts(head.rows, head.size, keys.head.rows, keys.head.size)
-        base = head.has_register and not head.tombstone and keys.head.tombstone
-        if not show(base, head.dot, head.value, head.rows, head.size, keys.text, &value):
-            return []
-        return [(name, _copy(value))]
-    _check(keys, element_decode(element, bytes_slice(stored)))
-    _check(keys, keys.load_element(kind, bytes_slice(name)))
-    _keep_removed_amounts(element.rows, element.row_count, keys.element.rows, keys.element.row_count)
-    for i in range(element.size):
-        if not _has_dot(&keys.element, element.dots[i].dot):
-            element.dots[kept] = element.dots[i]
-            kept += 1
-    element.size = kept
-    keys.encoded.size = 0
-    _check(keys, put_written(kind, bytes_slice(name), element, &keys.encoded))
-    removed = []
-    r = reader_of(buffer_slice(&keys.encoded))
-    while reader_left(&r):
-        get_slice(&r)
-        removed.append((name, _copy(get_slice(&r))))
-    return removed
-
-
-# ---- what is left of this store's updates ----
-
-
-cdef size_t _keep_own_rows(Keyspace keys, Row* rows, size_t size) noexcept nogil:
-    cdef size_t kept = 0
-    cdef size_t i
-    for i in range(size):
-        if _is_own(keys, rows[i].origin):
-            rows[kept] = rows[i]
-            kept += 1
-    return kept
-
-
-cdef list _own_removals(Keyspace keys, Dot ended):
-    """The parts of changes that remove this store's live updates from the loaded key; empty when there are none."""
-    cdef Head* head = &keys.head
-    cdef Element* element = &keys.element
-    cdef size_t start
-    cdef size_t kept
-    cdef size_t i
-    cdef int kind
-    cdef int number
-    changes = []
-    keys.delta.size = 0
-    # Tells a replica that has extended the TTL why this is removed.
-    _check(keys, put_deadline_over(&keys.delta, ended))
-    start = keys.delta.size
-    for number in range(head.collection_count):
-        kind = head.collections[number].kind
-        for name, stored in _entries(keys, kind) if head.collections[number].count else ():
-            # The amounts of a bounded counter go with its creation.
-            if not element_counts(kind, bytes_slice(name)):
-                continue
-            _check(keys, element_decode(element, bytes_slice(stored)))
-            kept = 0
-            for i in range(element.size):
-                if _is_own(keys, element.dots[i].dot.origin):
-                    element.dots[kept] = element.dots[i]
-                    kept += 1
-            element.size = kept
-            element.row_count = _keep_own_rows(keys, element.rows, element.row_count)
-            if element_live(element):
-                _check(keys, put_element(keys, kind, bytes_slice(name), 0, empty_slice(), 0, True))
-            if keys.delta.size > CHANGE_BYTES:
-                changes.append(_copy(buffer_slice(&keys.delta)))
-                keys.delta.size = start
-    if head.has_register and not head.tombstone and _is_own(keys, head.dot.origin):
-        _check(keys, put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, head.dot, empty_slice()))
-    # This spoils the loaded head, which the merge has already stored.
-    head.size = _keep_own_rows(keys, head.rows, head.size)
-    _check(keys, put_floors(&keys.delta, head.rows, head.size))
-    if keys.delta.size > start:
-        changes.append(_copy(buffer_slice(&keys.delta)))
-    return changes

@@ -214,4 +214,4 @@ cdef class Settler:
         if status >= 0:
             self.keys.log.drop_group()
             status = put_u8(&self.keys.log.group, FRAME_STATE) | self.keys.log.group_put(body)
-        return status if status < 0 else self.keys.log.append_group()
+        return status if status < 0 else self.expiry_conflicts.after_frame(self.keys.log.append_group())

@@ -437,7 +437,7 @@ cdef class Receiver:
                 # Half a group must be neither served nor logged.
                 self.keys.log.drop_group()
                 return self.keys.errors.fail(status)
-        return self.keys.log.batch_end()
+        return self.settler.expiry_conflicts.after_frame(self.keys.log.batch_end())
 
     cdef int join_states(self, const uint8_t* data, size_t size, list whole) except -1:
         """Join the states of a body, and those that its parts have completed. Needs the lock."""

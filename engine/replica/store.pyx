@@ -367,9 +367,8 @@ cdef class Store:
         Returns the number of updates made, less than `limit` when done. With `wait`, a repair is put off while the
         other replica's backlog is still arriving.
         """
-        if self.errors.closed or not self.expiry_conflicts:
-            return 0
-        return self.committer.checked_commit(self.receiver.settler.expiry_conflicts.repair(wait, limit))
+        made = 0 if self.errors.closed else self.receiver.settler.expiry_conflicts.repair(wait, limit)
+        return self.committer.checked_commit(made) if made else 0
 
     def reclaim(self):
         """One step of the compaction thread. Returns whether there is more to do."""

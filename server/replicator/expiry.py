@@ -16,6 +16,8 @@ from everwrite.server.peers.reports import Reporter
 
 __all__ = ["Expiry"]
 
+_REPAIR_REQUEST_MS = 1000
+
 
 class Expiry:
     """Removes expired keys and repairs expiry conflicts, and exchanges the reports that removal needs.
@@ -53,7 +55,7 @@ class Expiry:
             self._next_at = now + self._interval
             self._read_reports(database, due=due)
         removed = database.reap_expired(limit, bound=self._bound) if due and self._bound is not None else 0
-        self._exchange_reports(database.wall_ms(), waiting=removed < limit and database.reap_due, database=database)
+        self._exchange_reports(database, waiting=removed < limit and database.reap_due)
         return repairs + removed
 
     def _read_reports(self, database: Database, *, due: bool) -> None:
@@ -69,8 +71,11 @@ class Expiry:
         self._reports = [report for report in decoded if report is not None]
         self._bound = None if members is None else expiry_bound(database.origin, applied, database.wall_ms(), written)
 
-    def _exchange_reports(self, now_ms: int, *, waiting: bool, database: Database) -> None:
-        reporter = self._reporter
+    def _exchange_reports(self, database: Database, *, waiting: bool) -> None:
+        reporter, now_ms = self._reporter, database.wall_ms()
+        if database.expiry_conflicts and abs(now_ms - reporter.wanted_ms) >= _REPAIR_REQUEST_MS:
+            # The answer shows that the writer's backlog has arrived.
+            reporter.report_clock(wanted_ms=now_ms)
         # A clock that has been set back invalidates what was reported and asked.
         reported_ms = reporter.clock_ms if reporter.clock_ms <= now_ms else 0
         if any(reported_ms < report.wanted_ms <= now_ms for report in self._reports):

@@ -220,7 +220,7 @@ def test_a_repair_waits_for_the_backlog_and_keeps_newer_fields():
 
 
 def test_a_repair_is_made_when_the_writer_falls_silent_and_when_the_store_closes(tmp_path):
-    for number, finish in enumerate((lambda db: (db.repair_expiry(), at(21, db), db.repair_expiry()), lambda db: None)):
+    for number, finish in enumerate((lambda db: (db.repair_expiry(), at(30, db), db.repair_expiry()), lambda db: None)):
         path = tmp_path / str(number)
         (b,) = replicas(1)
         with everwrite.open(path, "os", background=False, now_ms=NOW_MS) as a:
@@ -233,7 +233,7 @@ def test_a_repair_is_made_when_the_writer_falls_silent_and_when_the_store_closes
             exchange_one_way(b, a)
             finish(a)
             assert len(a.expiry_conflicts) == number
-        with everwrite.open(path, background=False, now_ms=NOW_MS + 30_000) as a:
+        with everwrite.open(path, background=False, now_ms=NOW_MS + 40_000) as a:
             assert set(a.set(KEY)) == {b"old", b"new"}
 
 
@@ -256,6 +256,82 @@ def test_two_replicas_that_extend_a_counter_restore_it_once():
         assert extender.repair_expiry(wait=False) == 1
     exchange(a, b, c)
     assert [db.counter(KEY).value for db in (a, b, c)] == [101] * 3
+
+
+@pytest.mark.parametrize("kind", ["counter", "set"])
+@pytest.mark.parametrize("repairs_between", [False, True])
+def test_every_replica_that_ends_the_lifetime_is_repaired(kind, repairs_between):
+    update, read = TYPES[kind]
+    a, b, c = replicas(3)
+    update(a, 1)
+    a.expire(KEY, 10)
+    exchange(a, b, c)
+    update(c, 2)
+    exchange_one_way(c, a)
+    a.persist(KEY)
+    at(20, a, b, c)
+    update(b, 4)
+    update(c, 8)
+    for writer in (b, c):
+        exchange_one_way(writer, a)
+        if repairs_between:
+            a.repair_expiry(wait=False)
+    for _ in range(3):
+        exchange(a, b, c)
+    assert [read(db) for db in (a, b, c)] == [alone(update, read, 1, 2, 4, 8)] * 3
+
+
+def test_a_removal_that_arrives_before_the_repair_holds():
+    a, b, c = replicas(3)
+    a.set(KEY).add(b"stays", b"goes")
+    a.expire(KEY, 10)
+    exchange(a, b, c)
+    a.persist(KEY)
+    c.set(KEY).remove(b"goes")
+    at(20, a, b, c)
+    b.set(KEY).add(b"new")
+    exchange_one_way(b, a)
+    exchange_one_way(c, a)
+    a.repair_expiry(wait=False)
+    assert set(a.set(KEY)) == {b"stays", b"new"}
+
+
+@every_type
+@every_path
+@pytest.mark.parametrize("deleted_at", [6, 21], ids=["before expiry", "after expiry"])
+def test_a_delete_does_not_put_its_ttl_on_a_new_lifetime(update, read, meet, deleted_at):
+    a, b = with_ttl(update)
+    at(deleted_at - 1, a, b)
+    b.delete(KEY)
+    update(b, 2)
+    at(deleted_at, a, b)
+    a.delete(KEY)
+    at(3600, a, b)
+    update(b, 4)
+    meet(a, b)
+    assert read(a) == read(b) == alone(update, read, 2, 4)
+
+
+def test_a_write_after_such_a_delete_does_not_end_the_new_lifetime():
+    a, b = with_ttl(TYPES["set"][0])
+    at(20, a, b)
+    b.set(KEY).add(b"b")
+    at(21, a, b)
+    a.delete(KEY)
+    a.set(KEY).add(b"a")
+    everwrite.sync(a, b)
+    assert set(a.set(KEY)) == set(b.set(KEY)) == {b"a", b"b"}
+
+
+def test_a_counter_keeps_a_ttl_that_the_concurrent_delete_had_not_seen():
+    a, b = replicas()
+    a.counter(KEY).increment()
+    b.counter(KEY).increment()
+    b.expire(KEY, 10)
+    at(1, a, b)
+    a.delete(KEY)
+    everwrite.sync(a, b)
+    assert a.ttl(KEY) == b.ttl(KEY) == 9
 
 
 def test_a_large_collection_is_restored_in_several_changes():

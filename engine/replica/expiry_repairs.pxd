@@ -1,0 +1,61 @@
+"""The updates that repair expiry conflicts, and what they are built from. expiry_conflicts.pxd says when each is made.
+
+Thread safety: everything needs the lock and the GIL, and works on the loaded key.
+"""
+
+from libc.stdint cimport int64_t, uint64_t
+
+from everwrite.crdt.clock cimport Dot
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
+
+
+cdef class Repair:
+    cdef bytes key
+
+    # Update the key, which `begin` has loaded; the number of changes made.
+    cdef int run(self, Keyspace keys) except -1
+
+
+cdef class Leftovers(Repair):
+    cdef list parts              # the encoded parts of each change
+
+
+cdef class LostTtl(Repair):
+    cdef int64_t deadline        # 0: none
+    cdef Dot deleted
+
+
+cdef class Extension(Repair):
+    cdef int kind
+    cdef Dot ttl                 # the extension
+    cdef dict content            # by element name, the removed values; a string has the name b""
+    cdef int64_t deadline        # to set again if `expiry` is still the newest; 0: none
+    cdef Dot expiry
+    cdef Dot register            # a newer register write is a SET or DEL, which wins
+    cdef bint restored           # `register` is this repair's own write
+    cdef bint queued
+    cdef dict writers            # by origin that has ended the lifetime, when that arrived (Unix ms)
+
+    cdef bint is_replaced(self, Keyspace keys) noexcept
+    cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1
+    cdef int _restore_elements(self, Keyspace keys) except -1
+
+
+cdef list entries_of(Keyspace keys, int kind)
+cdef list removed_values(Keyspace keys, int kind, bytes name, bytes stored)
+cdef list own_removals(Keyspace keys, Dot ended)
+
+
+cdef inline bint is_own(Keyspace keys, uint64_t origin) noexcept nogil:
+    return origin >> 16 == keys.own_origin >> 16
+
+
+cdef inline int checked(Keyspace keys, int status) except -1:
+    if status < 0:
+        keys.errors.check(status)
+    return status
+
+
+cdef inline bytes copied(Slice data):
+    return data.data[: data.size] if data.size else b""

@@ -1,0 +1,262 @@
+"""The updates that repair expiry conflicts; see expiry_repairs.pxd."""
+
+from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t
+
+from everwrite.crdt.change cimport (
+    ELEMENT_WRITE, REGISTER_EXPIRED, REGISTER_TOMBSTONE, put_deadline_over, put_expiry, put_floors, put_register,
+)
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.state cimport (
+    KIND_MULTI, KIND_STRING, Element, Head, Row, element_counts, element_decode, element_live, head_deadline,
+    head_decode, head_kind, rows_find, show,
+)
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
+from everwrite.keys.elements cimport JOINED_KINDS, put_written
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.lsm cimport pin_release
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport (
+    Reader, Slice, buffer_slice, empty_slice, get_slice, put_bytes, reader_left, reader_of,
+)
+from everwrite.util.decimals cimport parse_integer
+
+cdef enum:
+    CHANGE_BYTES = 1 << 20       # a larger repair is split into several changes
+
+
+cdef class Repair:
+    """An update of one key that is owed after an expiry conflict."""
+
+    cdef int run(self, Keyspace keys) except -1:
+        raise NotImplementedError
+
+
+cdef class Leftovers(Repair):
+    """Removes this store's updates that belong to an ended lifetime."""
+
+    cdef int run(self, Keyspace keys) except -1:
+        for parts in self.parts:
+            checked(keys, keys.begin(bytes_slice(self.key)))
+            checked(keys, delta_begin(keys))
+            checked(keys, put_bytes(&keys.delta, <const uint8_t*><bytes>parts, len(parts)))
+            checked(keys, delta_end(keys))
+        return len(self.parts)
+
+
+cdef class LostTtl(Repair):
+    """Gives this store's updates that have survived a concurrent delete the TTL that they had before."""
+
+    cdef int run(self, Keyspace keys) except -1:
+        if dot_compare(keys.head.dot, self.deleted) > 0:
+            return 0
+        return _set_deadline(keys, self.deadline)
+
+
+cdef class Extension(Repair):
+    """Writes back the content and the TTL that replicas removed without knowing this store's extension."""
+
+    cdef bint is_replaced(self, Keyspace keys) noexcept:
+        return keys.head.has_register and dot_compare(keys.head.dot, self.register) > 0
+
+    cdef int run(self, Keyspace keys) except -1:
+        cdef int64_t deadline = head_deadline(&keys.head)
+        cdef int shown = head_kind(&keys.head)
+        cdef int made = 0
+        cdef bint over = keys.expired or 0 < self.deadline <= keys.clock.now_ms()
+        if not over and not self.is_replaced(keys) and shown in (0, self.kind):
+            if deadline == 0 and dot_compare(keys.head.expiry_dot, self.expiry) == 0:
+                deadline = self.deadline
+            if self.kind == KIND_STRING:
+                made = self._restore_string(keys, deadline)
+            elif self.kind != KIND_MULTI or not shown:
+                made = self._restore_elements(keys)
+            if checked(keys, keys.begin(bytes_slice(self.key))):
+                made += _set_deadline(keys, deadline)
+        self.content, self.writers, self.queued = {}, {}, False
+        return made
+
+    cdef int _restore_string(self, Keyspace keys, int64_t deadline) except -1:
+        cdef int64_t number
+        cdef bint written = keys.head.has_register and not keys.head.tombstone
+        if not self.content or (written and not self.restored):
+            return 0
+        values = self.content[b""] + ([copied(keys.head.value)] if written else [])
+        value = values[0]
+        if len(values) > 1 or not keys.absent:
+            for each in values:
+                if not parse_integer(bytes_slice(each), &number):
+                    return 0
+            value = b"%d" % max(INT64_MIN, min(sum(map(int, values)), INT64_MAX))
+        # As the base of the counter: newer increments add to it, and two concurrent repairs do not add up.
+        checked(keys, delta_begin(keys))
+        checked(keys, put_register(&keys.delta, 0, keys.head.dot, bytes_slice(value)))
+        if deadline:
+            checked(keys, put_expiry(&keys.delta, deadline))
+        checked(keys, delta_end(keys))
+        self.register, self.restored = keys.head.dot, True
+        return 1
+
+    cdef int _restore_elements(self, Keyspace keys) except -1:
+        cdef bint joined = (1 << self.kind & JOINED_KINDS) != 0
+        cdef bint begun = False
+        cdef int made = 0
+        previous = None
+        for name, value in [(name, value) for name, values in self.content.items() for value in values]:
+            # A change adds one write to an element.
+            if begun and (name == previous or keys.delta.size > CHANGE_BYTES):
+                made += 1 + checked(keys, delta_end(keys))
+                checked(keys, keys.begin(bytes_slice(self.key)))
+                begun = False
+            checked(keys, keys.load_element(self.kind, bytes_slice(name)))
+            if keys.element.size and not joined:
+                continue
+            if not begun:
+                checked(keys, delta_begin(keys))
+                begun = True
+            checked(keys, put_element(keys, self.kind, bytes_slice(name), ELEMENT_WRITE, bytes_slice(value), 0, False))
+            previous = name
+        return made + 1 + checked(keys, delta_end(keys)) if begun else made
+
+
+cdef int _set_deadline(Keyspace keys, int64_t deadline) except -1:
+    """Give the loaded key this expiry time (0: none); the number of changes that took."""
+    if head_deadline(&keys.head) == deadline:
+        return 0
+    checked(keys, delta_begin(keys))
+    checked(keys, put_expiry(&keys.delta, deadline))
+    return 1 + checked(keys, delta_end(keys))
+
+
+# ---- what a merge has removed ----
+
+
+cdef list entries_of(Keyspace keys, int kind):
+    """(name, stored bytes) of the loaded key's elements of one kind; for a string, of its head."""
+    cdef Walk walk
+    cdef Slice name
+    cdef Slice stored
+    if kind == KIND_STRING:
+        pin_release(&keys.element_pin)
+        checked(keys, keys.lsm.get(buffer_slice(&keys.key), &keys.element_pin, &stored))
+        return [(b"", copied(stored))]
+    entries = []
+    try:
+        checked(keys, keys.walk_elements(kind, &walk))
+        while checked(keys, walk_next(&walk, keys.lsm, &name)):
+            entries.append((copied(name), copied(keys.lsm.value(walk.it))))
+    finally:
+        walk_free(&walk, keys.lsm)
+    return entries
+
+
+cdef bint _has_dot(const Element* element, Dot dot) noexcept nogil:
+    cdef size_t i
+    for i in range(element.size):
+        if dot_compare(element.dots[i].dot, dot) == 0:
+            return True
+    return False
+
+
+cdef void _keep_removed_amounts(Row* before, size_t size, const Row* after, size_t after_size) noexcept nogil:
+    """Reduce the counter rows `before` to the increments that the rows `after` no longer count."""
+    cdef const Row* now
+    cdef size_t i
+    for i in range(size):
+        now = rows_find(after, after_size, before[i].origin)
+        if now == NULL or now.counter == 0 or now.floor >= before[i].counter:
+            continue
+        if now.floor > before[i].floor:
+            before[i].total = now.floor_total
+        else:
+            before[i].counter = 0
+
+
+cdef list removed_values(Keyspace keys, int kind, bytes name, bytes stored):
+    """The values that the loaded key has lost of an entry of `entries_of`."""
+    cdef Head* head = &keys.theirs
+    cdef Element* element = &keys.their_element
+    cdef Slice value
+    cdef Reader r
+    cdef bint base
+    cdef size_t kept = 0
+    cdef size_t i
+    if kind == KIND_STRING:
+        checked(keys, head_decode(head, bytes_slice(stored)))
+        _keep_removed_amounts(head.rows, head.size, keys.head.rows, keys.head.size)
+        base = head.has_register and not head.tombstone and keys.head.tombstone
+        if not show(base, head.dot, head.value, head.rows, head.size, keys.text, &value):
+            return []
+        return [copied(value)]
+    checked(keys, element_decode(element, bytes_slice(stored)))
+    checked(keys, keys.load_element(kind, bytes_slice(name)))
+    _keep_removed_amounts(element.rows, element.row_count, keys.element.rows, keys.element.row_count)
+    for i in range(element.size):
+        if not _has_dot(&keys.element, element.dots[i].dot):
+            element.dots[kept] = element.dots[i]
+            kept += 1
+    element.size = kept
+    keys.encoded.size = 0
+    checked(keys, put_written(kind, bytes_slice(name), element, &keys.encoded))
+    removed = []
+    r = reader_of(buffer_slice(&keys.encoded))
+    while reader_left(&r):
+        get_slice(&r)
+        removed.append(copied(get_slice(&r)))
+    return removed
+
+
+# ---- what is left of this store's updates ----
+
+
+cdef size_t _keep_own_rows(Keyspace keys, Row* rows, size_t size) noexcept nogil:
+    cdef size_t kept = 0
+    cdef size_t i
+    for i in range(size):
+        if is_own(keys, rows[i].origin):
+            rows[kept] = rows[i]
+            kept += 1
+    return kept
+
+
+cdef list own_removals(Keyspace keys, Dot ended):
+    """The parts of changes that remove this store's live updates from the loaded key; empty when there are none."""
+    cdef Head* head = &keys.head
+    cdef Element* element = &keys.element
+    cdef size_t start
+    cdef size_t kept
+    cdef size_t i
+    cdef int kind
+    cdef int number
+    changes = []
+    keys.delta.size = 0
+    # Tells a replica that has extended the TTL why this is removed.
+    checked(keys, put_deadline_over(&keys.delta, ended))
+    start = keys.delta.size
+    for number in range(head.collection_count):
+        kind = head.collections[number].kind
+        for name, stored in entries_of(keys, kind) if head.collections[number].count else ():
+            # The amounts of a bounded counter go with its creation.
+            if not element_counts(kind, bytes_slice(name)):
+                continue
+            checked(keys, element_decode(element, bytes_slice(stored)))
+            kept = 0
+            for i in range(element.size):
+                if is_own(keys, element.dots[i].dot.origin):
+                    element.dots[kept] = element.dots[i]
+                    kept += 1
+            element.size = kept
+            element.row_count = _keep_own_rows(keys, element.rows, element.row_count)
+            if element_live(element):
+                checked(keys, put_element(keys, kind, bytes_slice(name), 0, empty_slice(), 0, True))
+            if keys.delta.size > CHANGE_BYTES:
+                changes.append(copied(buffer_slice(&keys.delta)))
+                keys.delta.size = start
+    if head.has_register and not head.tombstone and is_own(keys, head.dot.origin):
+        checked(keys, put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, head.dot, empty_slice()))
+    # This spoils the loaded head, which the merge has already stored.
+    head.size = _keep_own_rows(keys, head.rows, head.size)
+    checked(keys, put_floors(&keys.delta, head.rows, head.size))
+    if keys.delta.size > start:
+        changes.append(copied(buffer_slice(&keys.delta)))
+    return changes
