@@ -29,6 +29,9 @@ cdef Lsm _view(Lsm lsm, PinnedVersions pinned):
     view.checkpoint = lsm.checkpoint
     view.manifest = lsm.manifest
     view.versions = pinned
+    view.compactions = lsm.compactions
+    view.dead_ranges.filter = lsm.dead_ranges.filter
+    view.dead_ranges.inherit(lsm.dead_ranges)
     return view
 
 

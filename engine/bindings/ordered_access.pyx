@@ -17,7 +17,7 @@ from everwrite.keys.sorted_sets cimport (
     op_sorted_set_add, op_sorted_set_increment, op_sorted_set_score,
 )
 from everwrite.replica.store cimport Store
-from everwrite.storage.lsm cimport LsmIterator
+from everwrite.storage.lsm cimport UNFILTERED, LsmIterator
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
 from everwrite.util.coding cimport (
     Buffer,
@@ -316,7 +316,9 @@ cdef int _next_bounded(Store store, LsmIterator* it, Buffer* edge) noexcept nogi
     `edge` names, 1 when it hasn't, 0 at the end, or an error."""
     cdef Slice stored, key
     cdef int kind
-    cdef int status = store.keyspace.lsm.seek(it, buffer_slice(edge))
+    cdef int status = store.keyspace.lsm.bound_to_prefix(it, slice_of(edge.data, 1), UNFILTERED)
+    if status == Status.OK:
+        status = store.keyspace.lsm.seek(it, buffer_slice(edge))
     if status <= 0:
         return status
     stored = store.keyspace.lsm.key(it)

@@ -2,7 +2,7 @@
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from cpython.ref cimport PyObject, Py_XDECREF
-from libc.stdint cimport int64_t, uint8_t, uint32_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
 cimport cython
@@ -173,10 +173,6 @@ cdef class Scan:
         """To the entry behind the one that was looked at last, or to the first one."""
         cdef Slice bound
         cdef int status
-        if self.it == NULL:
-            self.it = self.store.keyspace.lsm.iterator()
-            if self.it == NULL:
-                return Status.ERR_MEMORY
         if self.reverse:
             bound = buffer_slice(&self.resume if self.resume.size else &self.upper)
             status = self.store.keyspace.lsm.seek_for_prev(self.it, bound)
@@ -195,7 +191,8 @@ cdef class Scan:
         cdef size_t items = 0
         cdef size_t wanted = self.chunk_items
         cdef int64_t now_ms = self.store.clock.now_ms()
-        cdef int looks = 0
+        cdef uint64_t skipped_before = self.store.keyspace.lsm.dead_visited
+        cdef uint64_t looks = 0
         cdef int status
         cdef Slice key
         self.chunk.size = 0
@@ -205,7 +202,15 @@ cdef class Scan:
             wanted = self.left
         if wanted == 0:
             return 0
-        if self.it == NULL or not self.standing:
+        if self.it == NULL:
+            self.standing = False
+            self.it = self.store.keyspace.lsm.iterator()
+            if self.it == NULL:
+                return Status.ERR_MEMORY
+        status = self.store.keyspace.lsm.bound(self.it, buffer_slice(&self.lower), buffer_slice(&self.upper), now_ms)
+        if status < 0:
+            return status
+        if not self.standing:
             status = self.seek()
         elif self.reverse:
             status = self.store.keyspace.lsm.prev(self.it)
@@ -224,7 +229,11 @@ cdef class Scan:
                 return status
             items += status
             looks += 1
-            if items == wanted or looks == LOOKS or self.chunk.size >= CHUNK_BYTES:
+            if (
+                items == wanted
+                or looks + self.store.keyspace.lsm.dead_visited - skipped_before >= LOOKS
+                or self.chunk.size >= CHUNK_BYTES
+            ):
                 self.resume.size = 0
                 if put_bytes(&self.resume, key.data, key.size) != 0:
                     return Status.ERR_MEMORY

@@ -13,9 +13,10 @@ from everwrite.crdt.state cimport (
     element_clear, element_counts, element_decode, element_encode, element_key, element_live, head_collection,
     head_encode, head_find, head_row, show_element,
 )
+from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
-from everwrite.storage.lsm cimport LsmIterator, Pin, pin_init, pin_release
+from everwrite.storage.lsm cimport UNFILTERED, LsmIterator, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, reader_of,
@@ -84,6 +85,7 @@ cdef int kind_content(Keyspace keys, int kind, size_t limit, Buffer* into) noexc
     if kind == KIND_BOUNDED:
         return 1
     status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
     while status >= 0 and into.size <= limit:
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
@@ -273,6 +275,11 @@ cdef int _sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) n
         return Status.ERR_MEMORY
     buffer_init(&prefix)
     status = element_key(&prefix, keys.loaded_key(), kind, slice_of(NULL, 0))
+    if status == 0:
+        # A clear changes nothing in an element that is not live.
+        status = keys.lsm.bound_to_prefix(
+            it, buffer_slice(&prefix), live_elements_view(kind) if parts == NULL else UNFILTERED
+        )
     if parts != NULL:
         r = reader_of(parts[0])
         more_theirs = _next_of_kind(&r, kind, &part)

@@ -1,11 +1,13 @@
 """Iteration over elements and keys; see scans.pxd."""
 
+from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.state cimport (
     SPACE_USER, element_decode, element_free, element_init, element_key, element_live, entry_key, head_decode,
     head_expired, head_free, head_init, head_kind, show_element,
 )
+from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport walk_free, walk_init, walk_next
 from everwrite.util.coding cimport Slice, empty_slice
@@ -27,6 +29,7 @@ cdef int elements_open_from(Keyspace keys, Slice key, int kind, Slice start, Ele
         return Status.ERR_MEMORY
     element_init(&it[0].element)
     failed = walk_init(&it[0].walk, keys.lsm)
+    it[0].walk.now_ms = live_elements_view(kind)
     failed |= element_key(&it[0].walk.prefix, key, kind, empty_slice())
     failed |= element_key(&it[0].walk.edge, key, kind, start)
     if failed:
@@ -63,6 +66,7 @@ cdef Keys* keys_open(Keyspace keys, Slice start) noexcept nogil:
     head_init(&it.head)
     it.now = keys.clock.now_ms()
     failed = walk_init(&it.walk, keys.lsm)
+    it.walk.now_ms = it.now
     failed |= entry_key(&it.walk.prefix, SPACE_USER, empty_slice())
     failed |= entry_key(&it.walk.edge, SPACE_USER, start)
     if failed:
@@ -72,14 +76,16 @@ cdef Keys* keys_open(Keyspace keys, Slice start) noexcept nogil:
 
 
 cdef int keys_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil:
+    cdef uint64_t skipped_before
     cdef int status
     if keys.errors.failed:
         return Status.ERR_FAILED
     while True:
+        skipped_before = keys.lsm.dead_visited
         status = walk_next(&it.walk, keys.lsm, key)
         if status <= 0:
             return status
-        it.looked += 1
+        it.looked += max(keys.lsm.dead_visited - skipped_before, <uint64_t>1)
         if head_decode(&it.head, keys.lsm.value(it.walk.it)) < 0:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
         kind[0] = head_kind(&it.head)

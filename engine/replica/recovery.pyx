@@ -5,6 +5,7 @@ from libc.stdint cimport uint64_t
 import os
 
 from everwrite.crdt.clock cimport vector_dict
+from everwrite.crdt.visibility cimport Visibility
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, restore_checkpoint
 from everwrite.replica.frames cimport Pieces, pieces_free, pieces_init, replay_frame
@@ -40,6 +41,7 @@ cdef object recover(
         old = Identity(store_id, 0, False, 0, 0, 0, place, store_id)
         identity_file.write(old)
     keys.lsm = Lsm(files, os.path.join(path, "tables"), **tables)
+    keys.lsm.dead_ranges.filter = Visibility()
     checkpoint = flushed_checkpoint(keys)
     opened = open_log(
         files,

@@ -6,7 +6,7 @@ Thread safety: every method is serialised by the caller (the store's lock); lsm_
 threads beside them.
 """
 
-from libc.stdint cimport uint64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.storage.lsm_files cimport LsmFiles
 from everwrite.storage.memtable cimport Entry
@@ -20,6 +20,10 @@ cdef struct Pin:
 
 
 cdef struct LsmIterator      # opaque
+
+
+cdef enum:
+    UNFILTERED = -1          # in place of a time: only deletion markers are dead
 
 
 cdef void pin_init(Pin* pin) noexcept nogil
@@ -57,6 +61,12 @@ cdef class Lsm(LsmFiles):
     # until the next seek or next, its value() doesn't.
     cdef LsmIterator* iterator(self) noexcept nogil                     # NULL when out of memory
     cdef void iterator_free(self, LsmIterator* it) noexcept nogil
+    # Declare that only keys in [lower, upper) matter to the caller, which lets the iterator use and record dead ranges.
+    # All such keys must have the same first byte. A move may then end at the bounds, but may also return an entry
+    # beyond them. Unless `now_ms` is UNFILTERED, moves also skip what the map's filter hides at that time, except for
+    # one entry in some thousands, at which the caller can release its lock. The position is kept. OK or ERR_MEMORY.
+    cdef int bound(self, LsmIterator* it, Slice lower, Slice upper, int64_t now_ms) noexcept nogil
+    cdef int bound_to_prefix(self, LsmIterator* it, Slice prefix, int64_t now_ms) noexcept nogil
     # All of them: 1 standing on an entry, 0 there is none, negative error. A key given may be what key() returned.
     cdef int seek(self, LsmIterator* it, Slice key) noexcept nogil      # first entry >= key
     cdef int seek_for_prev(self, LsmIterator* it, Slice key) noexcept nogil     # last entry <= key
@@ -81,5 +91,3 @@ cdef class Lsm(LsmFiles):
     cdef void _note_tables(self, const Version* version) noexcept nogil
     cdef int _renew(self, LsmIterator* it) noexcept nogil
     cdef int _prepare(self, LsmIterator* it, Slice* key) noexcept nogil
-    cdef int _skip_removed(self, LsmIterator* it, int status) noexcept nogil
-    cdef int _skip_removed_back(self, LsmIterator* it, int status) noexcept nogil

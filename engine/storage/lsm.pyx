@@ -2,9 +2,10 @@
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 
+from everwrite.storage.dead_ranges cimport RUN_MIN, DeadRange, RangeTree
 from everwrite.storage.memtable cimport (
     Entry, Memtable, entry_removed, entry_value, memtable_find, memtable_prefetch_entry, memtable_prefetch_slot,
     memtable_put, memtable_put_parts, memtable_remove,
@@ -18,10 +19,16 @@ from everwrite.storage.table_reader cimport (
     TABLE_ABSENT, TABLE_FOUND, table_get, table_prefetch, table_prefetch_entry,
 )
 from everwrite.storage.versions cimport Version
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_equal, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_compare, slice_equal, slice_of,
+)
 from everwrite.util.hashing cimport hash64
 from everwrite.util.pins cimport Counted, counted_hold, counted_release, ew_exchange, ew_load
 from everwrite.util.status cimport Status, check
+
+
+cdef enum:
+    HIDDEN_MAX = 2500                  # a filtered iterator stops at one of so many hidden entries
 
 
 cdef struct LsmIterator:
@@ -31,7 +38,21 @@ cdef struct LsmIterator:
     size_t active_count                # keys of `active` when its place was last looked up
     Merge merge
     bint standing
-    Buffer resume                      # the key to go on from, while sources are exchanged
+    Buffer resume                      # the key at which the current move started
+    # Set by `bound`.
+    RangeTree* ranges                  # NULL: unbounded
+    Buffer bounds                      # holds `lower` and `upper`
+    Slice lower
+    Slice upper
+    bint filtered
+    int64_t now_ms
+    uint64_t hidden                    # hidden entries stepped over
+    # After a run of dead entries.
+    Buffer landing
+    bint landed                        # `landing` is the current key
+    bint detached                      # the entry is `landing` and `value`, and the merge is not positioned
+    Slice value
+    Pin pin
 
 
 cdef void pin_init(Pin* pin) noexcept nogil:
@@ -248,6 +269,8 @@ cdef class Lsm(LsmFiles):
         if it == NULL:
             return NULL
         buffer_init(&it.resume)
+        buffer_init(&it.bounds)
+        buffer_init(&it.landing)
         if self._renew(it) < 0:
             self.iterator_free(it)
             return NULL
@@ -257,11 +280,14 @@ cdef class Lsm(LsmFiles):
         if it == NULL:
             return
         merge_free(&it.merge)
+        pin_release(&it.pin)
         if it.version != NULL:
             self.versions.release(it.version)
         if it.active != NULL:
             counted_release(&it.active.counted)
         buffer_free(&it.resume)
+        buffer_free(&it.bounds)
+        buffer_free(&it.landing)
         free(it)
 
     cdef int _renew(self, LsmIterator* it) noexcept nogil:
@@ -291,25 +317,38 @@ cdef class Lsm(LsmFiles):
         it.epoch = epoch
         return Status.OK
 
-    cdef int _skip_removed(self, LsmIterator* it, int status) noexcept nogil:
-        while status == 1 and merge_removed(&it.merge):
-            status = merge_next(&it.merge, self.cache)
-        it.standing = status == 1
-        return status
+    cdef int bound(self, LsmIterator* it, Slice lower, Slice upper, int64_t now_ms) noexcept nogil:
+        it.ranges = NULL
+        it.filtered = False
+        it.bounds.size = 0
+        if lower.size == 0 or upper.size == 0:
+            return Status.OK
+        if put_bytes(&it.bounds, lower.data, lower.size) | put_bytes(&it.bounds, upper.data, upper.size):
+            return Status.ERR_MEMORY
+        it.lower = slice_of(it.bounds.data, lower.size)
+        it.upper = slice_of(it.bounds.data + lower.size, upper.size)
+        it.filtered = now_ms != UNFILTERED
+        it.now_ms = now_ms if it.filtered else 0
+        it.ranges = self.dead_ranges.tree(lower.data[0], it.filtered)
+        return Status.OK
 
-    cdef int _skip_removed_back(self, LsmIterator* it, int status) noexcept nogil:
-        while status == 1 and merge_removed(&it.merge):
-            status = merge_previous(&it.merge, self.cache)
-        it.standing = status == 1
+    cdef int bound_to_prefix(self, LsmIterator* it, Slice prefix, int64_t now_ms) noexcept nogil:
+        cdef Slice stem = prefix
+        cdef int status
+        while stem.size and stem.data[stem.size - 1] == 0xFF:
+            stem.size -= 1
+        status = self.bound(it, prefix, stem, now_ms)
+        if it.ranges != NULL:
+            it.bounds.data[it.bounds.size - 1] += 1
         return status
 
     cdef int _prepare(self, LsmIterator* it, Slice* key) noexcept nogil:
         """Before a seek: look at the newest version, and keep the key apart, which may be what key() returned."""
         cdef int status
-        it.standing = False
-        it.resume.size = 0
-        if put_bytes(&it.resume, key.data, key.size) < 0:
+        it.standing = it.landed = it.detached = False
+        if _keep(&it.resume, key[0]) < 0:
             return Status.ERR_MEMORY
+        pin_release(&it.pin)
         if key.size:
             key.data = it.resume.data
         if it.epoch != ew_load(&self.versions.epoch):
@@ -320,16 +359,10 @@ cdef class Lsm(LsmFiles):
         return Status.OK
 
     cdef int seek(self, LsmIterator* it, Slice key) noexcept nogil:
-        cdef int status = self._prepare(it, &key)
-        if status < 0:
-            return status
-        return self._skip_removed(it, merge_seek(&it.merge, self.cache, key))
+        return _move_from(self, it, key, False, True)
 
     cdef int seek_for_prev(self, LsmIterator* it, Slice key) noexcept nogil:
-        cdef int status = self._prepare(it, &key)
-        if status < 0:
-            return status
-        return self._skip_removed_back(it, merge_seek_back(&it.merge, self.cache, key, True))
+        return _move_from(self, it, key, True, True)
 
     cdef int seek_last(self, LsmIterator* it) noexcept nogil:
         cdef uint8_t nothing = 0
@@ -337,54 +370,19 @@ cdef class Lsm(LsmFiles):
         cdef int status = self._prepare(it, &key)
         if status < 0:
             return status
-        return self._skip_removed_back(it, merge_seek_last(&it.merge, self.cache))
+        return _settle(self, it, merge_seek_last(&it.merge, self.cache), True, False)
 
     cdef int next(self, LsmIterator* it) noexcept nogil:
-        cdef int status
-        cdef Slice key
-        if not it.standing:
-            return 0
-        if it.epoch != ew_load(&self.versions.epoch):
-            key = merge_key(&it.merge)
-            status = self._prepare(it, &key)
-            if status < 0:
-                return status
-            status = merge_seek(&it.merge, self.cache, key)
-            if status == 1 and slice_equal(merge_key(&it.merge), key):
-                status = merge_next(&it.merge, self.cache)
-            return self._skip_removed(it, status)
-        it.standing = False
-        if it.active_count != it.active.count:
-            it.active_count = it.active.count
-            status = merge_refresh_newest(&it.merge, self.cache)
-            if status < 0:
-                return status
-        return self._skip_removed(it, merge_next(&it.merge, self.cache))
+        return _step(self, it, False)
 
     cdef int prev(self, LsmIterator* it) noexcept nogil:
-        cdef int status
-        cdef Slice key
-        if not it.standing:
-            return 0
-        if it.epoch != ew_load(&self.versions.epoch):
-            key = merge_key(&it.merge)
-            status = self._prepare(it, &key)
-            if status < 0:
-                return status
-            return self._skip_removed_back(it, merge_seek_back(&it.merge, self.cache, key, False))
-        it.standing = False
-        if it.active_count != it.active.count:
-            it.active_count = it.active.count
-            status = merge_refresh_newest(&it.merge, self.cache)
-            if status < 0:
-                return status
-        return self._skip_removed_back(it, merge_previous(&it.merge, self.cache))
+        return _step(self, it, True)
 
     cdef Slice key(self, LsmIterator* it) noexcept nogil:
-        return merge_key(&it.merge)
+        return buffer_slice(&it.landing) if it.detached else merge_key(&it.merge)
 
     cdef Slice value(self, LsmIterator* it) noexcept nogil:
-        return merge_value(&it.merge)
+        return it.value if it.detached else merge_value(&it.merge)
 
     # ---- the mapping, for tools and tests ----
 
@@ -446,3 +444,171 @@ cdef class Lsm(LsmFiles):
                     status = self.next(it)
         finally:
             self.iterator_free(it)
+
+
+# ---- moving past dead entries: 1 standing, 0 at the end, negative error ----
+
+cdef inline int _step(Lsm lsm, LsmIterator* it, bint backwards) noexcept nogil:
+    cdef bint from_landing = it.landed
+    cdef int status
+    if not it.standing:
+        return 0
+    if (
+        it.detached
+        or it.epoch != ew_load(&lsm.versions.epoch)
+        or (from_landing and _trusted_range(lsm, it, buffer_slice(&it.landing), backwards) != NULL)
+    ):
+        return _move_from(lsm, it, lsm.key(it), backwards, False)
+    it.standing = False
+    if from_landing:
+        it.landed = False
+        it.resume, it.landing = it.landing, it.resume
+    if it.active_count != it.active.count:
+        it.active_count = it.active.count
+        status = merge_refresh_newest(&it.merge, lsm.cache)
+        if status < 0:
+            return status
+    return _settle(lsm, it, _merge_step(lsm, it, backwards), backwards, from_landing)
+
+
+cdef int _move_from(Lsm lsm, LsmIterator* it, Slice key, bint backwards, bint or_equal) noexcept nogil:
+    cdef const DeadRange* dead
+    cdef int status = lsm._prepare(it, &key)
+    if status < 0:
+        return status
+    dead = _trusted_range(lsm, it, key, backwards)
+    if dead == NULL:
+        return _settle(lsm, it, _merge_seek(lsm, it, key, backwards, or_equal), backwards, True)
+    if or_equal and slice_equal(key, dead.high if backwards else dead.low):
+        status = _look_up(lsm, it, key)
+        if status != 0:
+            return status
+    return _skip_dead(lsm, it, dead, backwards)
+
+
+cdef inline int _settle(Lsm lsm, LsmIterator* it, int status, bint backwards, bint from_resume) noexcept nogil:
+    """Finish a move of the merge that returned `status`. `from_resume`: it started at the key in `resume`."""
+    if status != 1 or not _is_dead(lsm, it):
+        it.standing = status == 1
+        return status
+    if not from_resume and it.ranges != NULL and _keep(&it.resume, merge_key(&it.merge)) < 0:
+        return Status.ERR_MEMORY
+    return _skip_dead(lsm, it, NULL, backwards)
+
+
+cdef int _skip_dead(Lsm lsm, LsmIterator* it, const DeadRange* dead, bint backwards) noexcept nogil:
+    """Cross a run of dead entries that began at `resume`: from the range `dead`, or else from the merge's entry."""
+    cdef uint64_t visited_before = lsm.dead_visited
+    cdef uint64_t stepped = 0
+    cdef uint64_t visited
+    cdef bint jumped = False
+    cdef Slice key
+    cdef int status
+    while True:
+        if dead != NULL:
+            jumped = True
+            stepped = 0
+            key = dead.low if backwards else dead.high
+            if _is_beyond(it, key, backwards):
+                status = 0
+                break
+            status = _look_up(lsm, it, key)
+            if status != 0 or slice_equal(key, it.lower):
+                break
+            lsm.dead_visited += 1
+            key = buffer_slice(&it.landing)
+            dead = _trusted_range(lsm, it, key, backwards)
+            if dead != NULL:
+                continue
+            status = _merge_seek(lsm, it, key, backwards, False)
+        else:
+            key = merge_key(&it.merge)
+            if _is_beyond(it, key, backwards):
+                status = 0
+                break
+            lsm.dead_visited += 1
+            stepped += 1
+            if stepped == 1:
+                dead = _trusted_range(lsm, it, key, backwards)
+            elif stepped % RUN_MIN == 0 and it.ranges != NULL:
+                dead = lsm.dead_ranges.ahead(it.ranges, key, backwards, it.now_ms)
+            if dead != NULL:
+                continue
+            if not merge_removed(&it.merge):
+                it.hidden += 1
+                if it.hidden % HIDDEN_MAX == 0:
+                    status = 1
+                    break
+            status = _merge_step(lsm, it, backwards)
+        if status != 1 or not _is_dead(lsm, it):
+            break
+    it.standing = status == 1
+    visited = lsm.dead_visited - visited_before
+    if status >= 0 and it.ranges != NULL and visited >= (1 if jumped else <uint64_t>RUN_MIN):
+        _record_run(lsm, it, visited, backwards)
+    return status
+
+
+cdef void _record_run(Lsm lsm, LsmIterator* it, uint64_t visited, bint backwards) noexcept nogil:
+    """Record the keys between `resume` and the iterator's position as dead."""
+    cdef Slice start = buffer_slice(&it.resume)
+    cdef Slice end = it.lower if backwards else it.upper
+    cdef Slice low, high
+    if it.standing and not _is_beyond(it, lsm.key(it), backwards):
+        end = lsm.key(it)
+        # With the key at hand, the next run can be recorded from exactly here, and a jump from here finds it.
+        it.landed = it.detached or _keep(&it.landing, end) == 0
+    low, high = (end, start) if backwards else (start, end)
+    if slice_compare(it.lower, low) <= 0 and slice_compare(low, high) < 0 and slice_compare(high, it.upper) <= 0:
+        lsm.dead_ranges.record(it.ranges, low, high, visited, <uint32_t>lsm.compactions, it.now_ms)
+
+
+cdef inline const DeadRange* _trusted_range(Lsm lsm, LsmIterator* it, Slice key, bint backwards) noexcept nogil:
+    """The range ahead of `key` if a jump is known to pay. Splits and compactions may have left it nearly empty."""
+    cdef const DeadRange* dead
+    if it.ranges == NULL or it.ranges.root == NULL:
+        return NULL
+    dead = lsm.dead_ranges.ahead(it.ranges, key, backwards, it.now_ms)
+    return dead if dead != NULL and dead.weight >= RUN_MIN and dead.era == <uint32_t>lsm.compactions else NULL
+
+
+cdef int _look_up(Lsm lsm, LsmIterator* it, Slice key) noexcept nogil:
+    """Stand on `key` if it is live. A point lookup is much cheaper than a seek in every source."""
+    cdef int status = _keep(&it.landing, key)
+    if status == 0:
+        status = lsm.get(key, &it.pin, &it.value)
+    if status == 1 and it.filtered and lsm.dead_ranges.filter.hides(key, it.value, it.now_ms):
+        status = 0
+    it.standing = it.detached = status == 1
+    return status
+
+
+cdef inline bint _is_dead(Lsm lsm, LsmIterator* it) noexcept nogil:
+    if merge_removed(&it.merge):
+        return True
+    return it.filtered and lsm.dead_ranges.filter.hides(merge_key(&it.merge), merge_value(&it.merge), it.now_ms)
+
+
+cdef inline bint _is_beyond(const LsmIterator* it, Slice key, bint backwards) noexcept nogil:
+    if it.ranges == NULL:
+        return False
+    return slice_compare(key, it.lower) < 0 if backwards else slice_compare(key, it.upper) >= 0
+
+
+cdef inline int _merge_step(Lsm lsm, LsmIterator* it, bint backwards) noexcept nogil:
+    return merge_previous(&it.merge, lsm.cache) if backwards else merge_next(&it.merge, lsm.cache)
+
+
+cdef int _merge_seek(Lsm lsm, LsmIterator* it, Slice key, bint backwards, bint or_equal) noexcept nogil:
+    cdef int status
+    if backwards:
+        return merge_seek_back(&it.merge, lsm.cache, key, or_equal)
+    status = merge_seek(&it.merge, lsm.cache, key)
+    if status == 1 and not or_equal and slice_equal(merge_key(&it.merge), key):
+        status = merge_next(&it.merge, lsm.cache)
+    return status
+
+
+cdef inline int _keep(Buffer* into, Slice key) noexcept nogil:
+    into.size = 0
+    return Status.OK if put_bytes(into, key.data, key.size) == 0 else Status.ERR_MEMORY

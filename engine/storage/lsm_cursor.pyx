@@ -4,7 +4,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from libc.stdint cimport uint64_t
 
-from everwrite.storage.lsm cimport Lsm, LsmIterator
+from everwrite.storage.lsm cimport UNFILTERED, Lsm, LsmIterator
 from everwrite.storage.table_reader cimport HashCursor, hash_cursor_free, hash_cursor_init, hash_cursor_next
 from everwrite.storage.versions cimport Version
 from everwrite.util.coding cimport Slice, slice_of
@@ -44,6 +44,11 @@ cdef class LsmCursor:
         if check(status) == 0:
             return None
         return _bytes(self.lsm.key(self.it)), _bytes(self.lsm.value(self.it))
+
+    def bound(self, bytes prefix not None):
+        """Use and record dead ranges among the keys with this prefix. Moves may then end where the prefix does."""
+        cdef Slice start = slice_of(PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix))
+        check(self.lsm.bound_to_prefix(self.it, start, UNFILTERED))
 
     def seek(self, bytes key not None):
         """Go to the first entry whose key is >= `key`."""

@@ -12,6 +12,7 @@ from libc.stdint cimport uint64_t
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport CompactionFilter
+from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable cimport Memtable
 from everwrite.storage.table_format cimport Table
 from everwrite.storage.versions cimport Exchange, Version, Versions
@@ -20,6 +21,7 @@ from everwrite.storage.versions cimport Exchange, Version, Versions
 cdef class LsmFiles:
     cdef Memtable* active
     cdef Versions versions             # what lies below it
+    cdef DeadRanges dead_ranges
     cdef uint64_t seed
     cdef uint64_t empty_epoch          # of the versions while they list nothing: nothing older to look for
     cdef size_t memtable_bytes
@@ -45,6 +47,7 @@ cdef class LsmFiles:
     cdef readonly uint64_t bytes_put           # keys and values handed to put and remove
     cdef readonly uint64_t bytes_flushed       # of the files that flushes have written
     cdef readonly uint64_t bytes_compacted     # of those that compactions have
+    cdef uint64_t dead_visited                 # dead entries that iterators have stepped over or looked up
     # A version that was held for a read and is kept for the next one, so that a read needn't take the versions' mutex.
     # Whoever exchanges versions takes it away. `kept_epoch` is the newest version's when it was held.
     cdef void* kept

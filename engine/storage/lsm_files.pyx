@@ -15,6 +15,7 @@ from collections import deque
 from everwrite.fs.files cimport Files
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport CompactionFilter, merge_to_table
+from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable cimport Memtable, memtable_new
 from everwrite.storage.merge_iterator cimport Merge, merge_add_memtable, merge_add_table, merge_free, merge_init
 from everwrite.storage.table_format cimport Table
@@ -31,6 +32,7 @@ from everwrite.util.resources import out_of_descriptors
 _TABLE_NAME = re.compile(r"\d{16}\.table", re.ASCII)
 _SCRATCH_NAME = re.compile(r"(\d{16}\.table|manifest)\.tmp", re.ASCII)
 _MANIFEST_NAME = "manifest"
+_DEAD_RANGE_BYTES_MIN = 64 << 10
 
 
 # See `Lsm`.
@@ -44,6 +46,8 @@ cdef class LsmFiles:
         self.active = memtable_new(self.seed)
         if self.active == NULL:
             raise MemoryError
+        self.dead_ranges = DeadRanges()
+        self.active.dead_ranges = <void*>self.dead_ranges
 
     def __init__(
         self, Files files not None, folder, *, size_t memtable_bytes=64 << 20, size_t block_cache_bytes=256 << 20,
@@ -59,6 +63,7 @@ cdef class LsmFiles:
         self.files = files
         self.folder = os.fsdecode(folder)
         self.memtable_bytes = memtable_bytes
+        self.dead_ranges.memory_max = max(memtable_bytes // 16, _DEAD_RANGE_BYTES_MIN)
         self.mapped_reads = mapped_reads
         self.cache = BlockCache(files, block_cache_bytes)
         self.versions = Versions(files)
@@ -171,6 +176,7 @@ cdef class LsmFiles:
             raise MemoryError
         self.set_aside = self.set_aside + 1 if checkpoint is None else 0
         self.set_aside_bytes = self.set_aside_bytes + self.active.memory if checkpoint is None else 0
+        fresh.dead_ranges = <void*>self.dead_ranges
         self.active = fresh
 
     def frozen_count(self):
@@ -446,6 +452,8 @@ cdef class LsmFiles:
             "cache_reserved_bytes": self.cache.reserved,
             "cache_hits": self.cache.hits,
             "cache_misses": self.cache.misses,
+            "dead_entries_visited": self.dead_visited,
+            "dead_range_bytes": self.dead_ranges.memory,
             "flushes": self.flushes,
             "compactions": self.compactions,
             "bytes_put": self.bytes_put,

@@ -90,6 +90,7 @@ cdef struct Memtable:
     uint64_t tree_version              # changes whenever positions in the tree become stale
     pthread_mutex_t order_lock
     Undo* undo                         # while a group of changes may still be taken back; else NULL
+    void* dead_ranges                  # borrowed: the DeadRanges of the map while this table is active
     bint has_external                  # some value lay in memory of its own, and may still
 
 

@@ -4,6 +4,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
+from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable_order cimport order_free
 from everwrite.storage.undo cimport undo_missing, undo_present, undo_reserve
 from everwrite.util.coding cimport Slice, slice_of
@@ -450,10 +451,16 @@ cdef inline size_t _slack(size_t value_size) noexcept nogil:
     return value_size + value_size // 16 + sizeof(ExternalValue)
 
 
+cdef inline void _changed(Memtable* t, const Entry* e) noexcept nogil:
+    if t.dead_ranges != NULL and (<DeadRanges>t.dead_ranges).memory:
+        (<DeadRanges>t.dead_ranges).written(entry_key(e), entry_value(e), entry_removed(e))
+
+
 cdef int _put_new(Memtable* t, uint64_t key_hash, Slice key, Slice value, Slice tail) noexcept nogil:
     cdef size_t size = value.size + tail.size
     cdef ExternalValue external
     cdef Entry* e
+    cdef int status = Status.OK
     external.data = NULL
     # An entry in the index is there for good, so whatever can fail comes first.
     if t.undo != NULL and undo_reserve(t.undo) < 0:
@@ -468,8 +475,10 @@ cdef int _put_new(Memtable* t, uint64_t key_hash, Slice key, Slice value, Slice 
         undo_missing(t.undo, e)
     if external.data != NULL:
         _external_attach(t, e, &external, size)
-        return Status.OK
-    return _store_value(t, e, value)
+    else:
+        status = _store_value(t, e, value)
+    _changed(t, e)
+    return status
 
 
 cdef inline int _note(Memtable* t, Entry* e) noexcept nogil:
@@ -480,6 +489,7 @@ cdef inline void _set_present(Memtable* t, Entry* e) noexcept nogil:
     if e.key_flags & ENTRY_REMOVED:
         e.key_flags &= ~<uint32_t>ENTRY_REMOVED
         t.removed -= 1
+    _changed(t, e)
 
 
 cdef int _set_value(Memtable* t, Entry* e, Slice value) noexcept nogil:
@@ -496,6 +506,7 @@ cdef void _set_removed(Memtable* t, Entry* e) noexcept nogil:
     if not e.key_flags & ENTRY_REMOVED:
         e.key_flags |= ENTRY_REMOVED
         t.removed += 1
+    _changed(t, e)
 
 
 cdef int memtable_put(Memtable* t, uint64_t key_hash, Slice key, Slice value) noexcept nogil:

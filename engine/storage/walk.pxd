@@ -1,8 +1,9 @@
 """A walk along those entries of a map whose keys begin with a prefix, forwards or in reverse."""
 
+from libc.stdint cimport int64_t
 from libc.string cimport memcmp
 
-from everwrite.storage.lsm cimport Lsm, LsmIterator
+from everwrite.storage.lsm cimport UNFILTERED, Lsm, LsmIterator
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, slice_equal, slice_of
 
 
@@ -14,6 +15,7 @@ cdef struct Walk:
     bint reverse
     bint beyond_edge       # an entry at the edge itself isn't wanted
     bint started
+    int64_t now_ms         # skip what the map's filter hides at this time; see Lsm.bound
 
 
 cdef inline int walk_init(Walk* walk, Lsm lsm) noexcept nogil:
@@ -23,6 +25,7 @@ cdef inline int walk_init(Walk* walk, Lsm lsm) noexcept nogil:
     walk.reverse = False
     walk.beyond_edge = False
     walk.started = False
+    walk.now_ms = UNFILTERED
     walk.it = lsm.iterator()
     return 0 if walk.it != NULL else -1
 
@@ -34,6 +37,9 @@ cdef inline int walk_next(Walk* walk, Lsm lsm, Slice* rest) noexcept nogil:
     cdef bint on = walk.started
     if not on:
         walk.started = True
+        status = lsm.bound_to_prefix(walk.it, buffer_slice(&walk.prefix), walk.now_ms)
+        if status < 0:
+            return status
         if walk.reverse:
             status = lsm.seek_for_prev(walk.it, buffer_slice(&walk.edge))
         else:

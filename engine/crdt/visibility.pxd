@@ -1,0 +1,20 @@
+"""The filter with which reads of keys and elements skip CRDT tombstones and expired keys.
+
+Thread safety: serialised with the map that it filters.
+"""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.state cimport KINDS_WITH_ROWS, Element, Head
+from everwrite.storage.dead_ranges cimport EntryFilter
+from everwrite.storage.lsm cimport UNFILTERED
+
+
+cdef class Visibility(EntryFilter):
+    cdef Head head
+    cdef Element element
+
+
+cdef inline int64_t live_elements_view(int kind) noexcept nogil:
+    """The `now_ms` of an iterator that wants only the live elements of a kind. Elements do not expire."""
+    return 0 if KINDS_WITH_ROWS >> kind & 1 else UNFILTERED

@@ -1,0 +1,41 @@
+"""Which stored states no read shows."""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.state cimport (
+    PLAIN_BYTES, PLAIN_TOMBSTONE, SPACE_ELEMENT, SPACE_USER, element_decode, element_free, element_init, element_live,
+    head_decode, head_expired, head_free, head_init, head_is_plain, head_kind,
+)
+from everwrite.storage.dead_ranges cimport EntryFilter
+from everwrite.util.coding cimport Slice
+
+
+cdef class Visibility(EntryFilter):
+    """Hides deleted, emptied and expired keys, and elements that hold only counter floors.
+
+    An entry that cannot be decoded stays visible, so that the reader reports the corruption.
+    """
+
+    def __cinit__(self):
+        head_init(&self.head)
+        element_init(&self.element)
+
+    def __dealloc__(self):
+        head_free(&self.head)
+        element_free(&self.element)
+
+    cdef bint hides(self, Slice key, Slice value, int64_t now_ms) noexcept nogil:
+        if key.size == 0 or value.size == 0:
+            return False
+        if key.data[0] == SPACE_USER:
+            if head_is_plain(value):
+                return False
+            if value.size == PLAIN_BYTES and value.data[0] == PLAIN_TOMBSTONE:
+                return True
+            if head_decode(&self.head, value) < 0:
+                return False
+            return not head_kind(&self.head) or head_expired(&self.head, now_ms)
+        # An element begins with its number of dots, and one that has a dot is live.
+        if key.data[0] == SPACE_ELEMENT and value.data[0] == 0:
+            return element_decode(&self.element, value) >= 0 and not element_live(&self.element)
+        return False
