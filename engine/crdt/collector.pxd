@@ -9,6 +9,11 @@ from everwrite.storage.merge_iterator cimport Merge
 from everwrite.util.coding cimport Buffer, Slice
 
 
+# Remove the rows of writers that are long gone and that `horizon` covers. Compaction removes them too, but never from
+# a key that is rewritten all the time.
+cdef void drop_retired_rows(Head* head, const Vector* horizon) noexcept nogil
+
+
 cdef class Collector(CompactionFilter):
     cdef Vector horizon
     cdef Vector holders                 # store id -> its newest origin that is known to hold the horizon

@@ -1,14 +1,18 @@
 """Garbage collection of causally stable CRDT metadata during compaction."""
 
+from libc.stdint cimport uint64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.clock cimport vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise
+from everwrite.crdt.clock cimport (
+    Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
+)
 from everwrite.crdt.digest cimport leaf_of_slice
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.state cimport (
     KINDS_WITH_ROWS,
     SPACE_ELEMENT,
     SPACE_USER,
+    Head,
     Row,
     element_decode,
     element_encode,
@@ -36,6 +40,40 @@ from everwrite.util.status cimport Status
 
 cdef enum:
     INCARNATION_BITS = 16        # of an origin
+    COUNTER_BITS = 16            # of a timestamp
+    RETIRED_AFTER_MS = 3600000
+
+
+cdef bint _is_redundant(const Head* head, const Row* row, const Vector* horizon) noexcept nogil:
+    """Whether the horizon says all that the row says. The dots in a head must stay inside its own rows."""
+    return not (
+        row.counter
+        or row.floor
+        or not vector_covers(horizon, row.origin, max(row.context, row.seen))
+        or (head.has_register and row.origin == head.dot.origin)
+        or (head.has_expiry and row.origin == head.expiry_dot.origin)
+    )
+
+
+cdef void drop_retired_rows(Head* head, const Vector* horizon) noexcept nogil:
+    # Rows of active writers stay: a peer whose horizon is a moment behind would take their absence for a missed
+    # write, and send the key again.
+    cdef const Row* row
+    cdef uint64_t newest = 0
+    cdef size_t kept = 0
+    cdef size_t i
+    cdef bint retired
+    for i in range(head.size):
+        newest = max(newest, head.rows[i].context)
+    for i in range(head.size):
+        row = &head.rows[i]
+        retired = (newest - row.context) >> COUNTER_BITS > RETIRED_AFTER_MS or (
+            i + 1 < head.size and head.rows[i + 1].origin >> INCARNATION_BITS == row.origin >> INCARNATION_BITS
+        )
+        if not (retired and _is_redundant(head, row, horizon)):
+            head.rows[kept] = row[0]
+            kept += 1
+    head.size = kept
 
 
 cdef class Collector(CompactionFilter):
@@ -183,7 +221,7 @@ cdef class Collector(CompactionFilter):
         return status
 
     cdef bint _drop_rows(self) noexcept nogil:
-        """Let go of the rows that the horizon speaks for; the dots in the head lie inside its own context."""
+        """Remove the rows that the horizon covers. Returns whether the head changed."""
         cdef Row* row
         cdef bint changed = False
         cdef size_t size = self.head.size
@@ -194,14 +232,7 @@ cdef class Collector(CompactionFilter):
             if row.seen and vector_covers(&self.horizon, row.origin, row.seen):
                 row.seen = 0
                 changed = True
-            if (
-                row.counter
-                or row.floor
-                or row.seen
-                or not vector_covers(&self.horizon, row.origin, row.context)
-                or (self.head.has_register and row.origin == self.head.dot.origin)
-                or (self.head.has_expiry and row.origin == self.head.expiry_dot.origin)
-            ):
+            if not _is_redundant(&self.head, row, &self.horizon):
                 self.head.rows[kept] = row[0]
                 kept += 1
         self.head.size = kept

@@ -6,6 +6,7 @@ from libc.stdlib cimport free
 from libc.string cimport memcpy
 
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_covers, vector_free, vector_get, vector_init
+from everwrite.crdt.collector cimport drop_retired_rows
 from everwrite.crdt.digest cimport digest_key, leaf_of, leaves_new
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.state cimport (
@@ -99,6 +100,8 @@ cdef class Keyspace:
             return found
         if head_decode(&self.head, stored) != Status.OK:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+        if self.head.size > 1 and space == SPACE_USER:
+            drop_retired_rows(&self.head, self.background())
         return 1
 
     cdef uint64_t prefetch(self, Slice key) noexcept nogil:

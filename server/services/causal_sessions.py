@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.tokens import lack_of, positions_in
+from everwrite.crdt.tokens import lack_of, positions_in, without_retired
 from everwrite.errors import (
     Behind,
     EverwriteError,
@@ -186,7 +186,10 @@ class Sessions:
             or self._ahead(origin, held)
             or not is_over(self._store, origin, rings)
         }
-        return merge(positions, positions_in(self._store.question(keys)), followed)
+        return self._merged(positions, positions_in(self._store.question(keys)), followed)
+
+    def _merged(self, *positions: Mapping[int, int]) -> dict[int, int]:
+        return without_retired(merge(*positions), self._store.horizon)
 
     def write_after(self, positions: Mapping[int, int], keys: Sequence[bytes], *, creates: bool = True) -> None:
         """What is written of these keys next comes after these positions, for whoever reads it and wherever.
@@ -272,7 +275,7 @@ class Sessions:
             client.wrote_at |= self._coordination.mask_of(answer.node for answer in answers)
         failure = failure_of([answer.reply for answer in answers], writes=_writes(args))
         if client.positions is not None:
-            client.positions = merge(client.positions, *(answer.positions for answer in answers))
+            client.positions = self._merged(client.positions, *(answer.positions for answer in answers))
         return put_together([answer.reply for answer in answers]) if failure is None else failure
 
     def _parts(self, args: list[bytes]) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
