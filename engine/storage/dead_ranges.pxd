@@ -22,6 +22,8 @@ cdef struct DeadRange:
     # A treap node. The bytes of both bounds follow it.
     DeadRange* left
     DeadRange* right
+    DeadRange* previous                # in key order
+    DeadRange* next
     uint32_t priority
     uint32_t era                       # the map's compaction count when an iterator last met dead entries here
     uint64_t weight                    # estimated number of dead entries
@@ -31,6 +33,7 @@ cdef struct DeadRange:
 
 cdef struct RangeTree:
     DeadRange* root
+    DeadRange* recent                  # the last one found, or NULL: a scan wants its neighbour next
     uint64_t weight                    # of all ranges
     uint64_t idle_writes               # writes that searched the tree since an iterator last used it
     int64_t valid_from_ms              # the ranges may hold entries that are visible before this time

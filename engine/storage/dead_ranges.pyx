@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcpy
 
-from everwrite.util.coding cimport Slice, slice_compare, slice_of
+from everwrite.util.coding cimport Slice, slice_compare, slice_equal, slice_of
 
 
 cdef enum:
@@ -50,30 +50,55 @@ cdef void _link(DeadRange** slot, DeadRange* node) noexcept nogil:
     cdef DeadRange** left = &node.left
     cdef DeadRange** right = &node.right
     cdef DeadRange* rest
+    node.previous = node.next = NULL
     while slot[0] != NULL and slot[0].priority > node.priority:
-        slot = &slot[0].left if slice_compare(node.low, slot[0].low) < 0 else &slot[0].right
+        if slice_compare(slot[0].low, node.low) < 0:
+            node.previous = slot[0]
+            slot = &slot[0].right
+        else:
+            node.next = slot[0]
+            slot = &slot[0].left
     rest = slot[0]
     slot[0] = node
     while rest != NULL:
         if slice_compare(rest.low, node.low) < 0:
-            left[0] = rest
+            left[0] = node.previous = rest
             left = &rest.right
             rest = rest.right
         else:
-            right[0] = rest
+            right[0] = node.next = rest
             right = &rest.left
             rest = rest.left
     left[0] = right[0] = NULL
+    if node.previous != NULL:
+        node.previous.next = node
+    if node.next != NULL:
+        node.next.previous = node
+
+
+cdef DeadRange* _detach(RangeTree* tree, DeadRange* node) noexcept nogil:
+    """Take a range out of the key order. Returns the subtree that replaces it."""
+    tree.recent = NULL
+    if node.previous != NULL:
+        node.previous.next = node.next
+    if node.next != NULL:
+        node.next.previous = node.previous
+    return _concatenate(node.left, node.right)
 
 
 cdef void _unlink(RangeTree* tree, DeadRange* node) noexcept nogil:
     cdef DeadRange** slot = &tree.root
     while slot[0] != node:
         slot = &slot[0].left if slice_compare(node.low, slot[0].low) < 0 else &slot[0].right
-    slot[0] = _concatenate(node.left, node.right)
+    slot[0] = _detach(tree, node)
 
 
 # ---- adding and dropping ranges ----
+
+cdef inline uint32_t _random(DeadRanges ranges) noexcept nogil:
+    ranges.random = ranges.random * 6364136223846793005ULL + 1442695040888963407ULL
+    return <uint32_t>(ranges.random >> 32)
+
 
 cdef void _add(
     DeadRanges ranges, RangeTree* tree, Slice low, Slice high, uint64_t weight, uint32_t era
@@ -91,8 +116,7 @@ cdef void _add(
     node.high = slice_of(bounds + low.size, high.size)
     node.weight = weight
     node.era = era
-    ranges.random = ranges.random * 6364136223846793005ULL + 1442695040888963407ULL
-    node.priority = <uint32_t>(ranges.random >> 32)
+    node.priority = _random(ranges)
     _link(&tree.root, node)
     tree.weight += weight
     ranges.memory += size
@@ -100,22 +124,21 @@ cdef void _add(
 
 cdef void _release(DeadRanges ranges, RangeTree* tree, DeadRange* node) noexcept nogil:
     """Free an unlinked range."""
-    if node != NULL:
-        tree.weight -= node.weight
-        ranges.memory -= sizeof(DeadRange) + node.low.size + node.high.size
-        free(node)
+    tree.weight -= node.weight
+    ranges.memory -= sizeof(DeadRange) + node.low.size + node.high.size
+    free(node)
 
 
-cdef DeadRange* _release_all(DeadRanges ranges, RangeTree* tree, DeadRange* node) noexcept nogil:
+cdef void _release_all(DeadRanges ranges, RangeTree* tree, DeadRange* node) noexcept nogil:
     if node != NULL:
         _release_all(ranges, tree, node.left)
         _release_all(ranges, tree, node.right)
         _release(ranges, tree, node)
-    return NULL
 
 
 cdef void _clear(DeadRanges ranges, RangeTree* tree) noexcept nogil:
-    tree.root = _release_all(ranges, tree, tree.root)
+    _release_all(ranges, tree, tree.root)
+    tree.root = tree.recent = NULL
     tree.idle_writes = 0
     tree.valid_from_ms = 0
 
@@ -123,15 +146,18 @@ cdef void _clear(DeadRanges ranges, RangeTree* tree) noexcept nogil:
 cdef DeadRange* _age(DeadRanges ranges, RangeTree* tree, DeadRange* node) noexcept nogil:
     """Drop the light ranges of a subtree and halve the weight of the others. Returns its new root."""
     cdef DeadRange* rest
+    cdef uint64_t lost
     if node == NULL:
         return NULL
     node.left = _age(ranges, tree, node.left)
     node.right = _age(ranges, tree, node.right)
-    if node.weight >= RUN_MIN and not (node.weight < 2 * RUN_MIN and node.priority & 1):
-        tree.weight -= node.weight // 2
-        node.weight -= node.weight // 2
+    # Only half of the lightest useful ranges go, so that ranges of equal weight are not all lost at once.
+    if node.weight >= 2 * RUN_MIN or (node.weight >= RUN_MIN and _random(ranges) & 1):
+        lost = min(node.weight // 2, node.weight - RUN_MIN)
+        tree.weight -= lost
+        node.weight -= lost
         return node
-    rest = _concatenate(node.left, node.right)
+    rest = _detach(tree, node)
     _release(ranges, tree, node)
     return rest
 
@@ -166,8 +192,8 @@ cdef void _split(DeadRanges ranges, RangeTree* tree, DeadRange* node, Slice key)
 
 cdef void _merge_with_next(DeadRanges ranges, RangeTree* tree, DeadRange* node) noexcept nogil:
     """The entry at the upper bound of `node` has died."""
-    cdef DeadRange* after = _last_below(tree.root, node.high, True)
-    if after == node:
+    cdef DeadRange* after = node.next
+    if after == NULL or not slice_equal(after.low, node.high):
         return
     _unlink(tree, node)
     _unlink(tree, after)
@@ -215,9 +241,14 @@ cdef class DeadRanges:
         cdef DeadRange* node
         if now_ms < tree.valid_from_ms:
             _clear(self, tree)
-        node = _last_below(tree.root, key, not backwards)
-        if node == NULL or slice_compare(key, node.high) >= <int>backwards:
-            return NULL
+        node = tree.recent
+        if node != NULL:
+            node = node.previous if backwards else node.next
+        if node == NULL or not slice_equal(key, node.high if backwards else node.low):
+            node = _last_below(tree.root, key, not backwards)
+            if node == NULL or slice_compare(key, node.high) >= <int>backwards:
+                return NULL
+        tree.recent = node
         if node.weight >= RUN_MIN:
             tree.idle_writes = 0
         return node
@@ -248,7 +279,7 @@ cdef class DeadRanges:
                 low = node.low
             if slice_compare(high, node.high) < 0:
                 high = node.high
-            node = _last_below(tree.root, high, False)
+            node = node.previous
         _add(self, tree, low, high, weight, era)
         while absorbed != NULL:
             node = absorbed

@@ -28,6 +28,7 @@ from everwrite.util.status cimport Status, check
 
 
 cdef enum:
+    DETACHED_RUN_MIN = 2               # after a jump, stepping over a run also costs a seek, so shorter runs count
     HIDDEN_MAX = 2500                  # a filtered iterator stops at one of so many hidden entries
 
 
@@ -473,17 +474,22 @@ cdef inline int _step(Lsm lsm, LsmIterator* it, bint backwards) noexcept nogil:
 
 cdef int _move_from(Lsm lsm, LsmIterator* it, Slice key, bint backwards, bint or_equal) noexcept nogil:
     cdef const DeadRange* dead
+    cdef bint after_jump = it.detached and not or_equal
     cdef int status = lsm._prepare(it, &key)
     if status < 0:
         return status
     dead = _trusted_range(lsm, it, key, backwards)
     if dead == NULL:
-        return _settle(lsm, it, _merge_seek(lsm, it, key, backwards, or_equal), backwards, True)
+        status = _merge_seek(lsm, it, key, backwards, or_equal)
+        if status == 1 and _is_dead(lsm, it):
+            return _skip_dead(lsm, it, NULL, backwards, after_jump)
+        it.standing = status == 1
+        return status
     if or_equal and slice_equal(key, dead.high if backwards else dead.low):
         status = _look_up(lsm, it, key)
         if status != 0:
             return status
-    return _skip_dead(lsm, it, dead, backwards)
+    return _skip_dead(lsm, it, dead, backwards, False)
 
 
 cdef inline int _settle(Lsm lsm, LsmIterator* it, int status, bint backwards, bint from_resume) noexcept nogil:
@@ -493,10 +499,10 @@ cdef inline int _settle(Lsm lsm, LsmIterator* it, int status, bint backwards, bi
         return status
     if not from_resume and it.ranges != NULL and _keep(&it.resume, merge_key(&it.merge)) < 0:
         return Status.ERR_MEMORY
-    return _skip_dead(lsm, it, NULL, backwards)
+    return _skip_dead(lsm, it, NULL, backwards, False)
 
 
-cdef int _skip_dead(Lsm lsm, LsmIterator* it, const DeadRange* dead, bint backwards) noexcept nogil:
+cdef int _skip_dead(Lsm lsm, LsmIterator* it, const DeadRange* dead, bint backwards, bint after_jump) noexcept nogil:
     """Cross a run of dead entries that began at `resume`: from the range `dead`, or else from the merge's entry."""
     cdef uint64_t visited_before = lsm.dead_visited
     cdef uint64_t stepped = 0
@@ -544,6 +550,8 @@ cdef int _skip_dead(Lsm lsm, LsmIterator* it, const DeadRange* dead, bint backwa
             break
     it.standing = status == 1
     visited = lsm.dead_visited - visited_before
+    if after_jump and visited >= DETACHED_RUN_MIN:
+        visited = max(visited, <uint64_t>RUN_MIN)
     if status >= 0 and it.ranges != NULL and visited >= (1 if jumped else <uint64_t>RUN_MIN):
         _record_run(lsm, it, visited, backwards)
     return status

@@ -10,7 +10,7 @@ age.
 from libc.stdint cimport uint64_t
 
 from everwrite.storage.block_cache cimport BlockCache
-from everwrite.storage.memtable cimport Memtable, MemtableCursor
+from everwrite.storage.memtable cimport Memtable, MemtableCursor, entry_removed, entry_value
 from everwrite.storage.table_cursor cimport TableCursor
 from everwrite.storage.table_format cimport Table
 from everwrite.util.coding cimport Buffer, Slice
@@ -49,8 +49,20 @@ cdef int merge_next(Merge* m, BlockCache cache) noexcept nogil
 cdef int merge_previous(Merge* m, BlockCache cache) noexcept nogil
 # The newest source, a memory table, got new keys: find its place again. Must stand on an entry.
 cdef int merge_refresh_newest(Merge* m, BlockCache cache) noexcept nogil
-
-cdef Slice merge_key(const Merge* m) noexcept nogil
-cdef Slice merge_value(const Merge* m) noexcept nogil
-cdef bint merge_removed(const Merge* m) noexcept nogil
 cdef bint merge_is_oldest(const Merge* m) noexcept nogil                   # whether the entry is the oldest source's
+
+
+cdef inline Slice merge_key(const Merge* m) noexcept nogil:
+    return m.order[0].key
+
+
+cdef inline Slice merge_value(const Merge* m) noexcept nogil:
+    if m.order[0].file.table != NULL:
+        return m.order[0].file.value
+    return entry_value(m.order[0].memory.entry)
+
+
+cdef inline bint merge_removed(const Merge* m) noexcept nogil:
+    if m.order[0].file.table != NULL:
+        return m.order[0].file.removed
+    return entry_removed(m.order[0].memory.entry)

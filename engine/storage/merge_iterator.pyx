@@ -4,7 +4,7 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memmove
 
 from everwrite.storage.block_cache cimport BlockCache
-from everwrite.storage.memtable cimport Memtable, MemtableCursor, entry_key, entry_removed, entry_value
+from everwrite.storage.memtable cimport Memtable, MemtableCursor, entry_key
 from everwrite.storage.memtable_order cimport (
     cursor_next,
     cursor_previous,
@@ -271,22 +271,6 @@ cdef int merge_refresh_newest(Merge* m, BlockCache cache) noexcept nogil:
     if status == 1:
         _enter(m, newest)
     return Status.OK
-
-
-cdef Slice merge_key(const Merge* m) noexcept nogil:
-    return m.order[0].key
-
-
-cdef Slice merge_value(const Merge* m) noexcept nogil:
-    if m.order[0].file.table != NULL:
-        return m.order[0].file.value
-    return entry_value(m.order[0].memory.entry)
-
-
-cdef bint merge_removed(const Merge* m) noexcept nogil:
-    if m.order[0].file.table != NULL:
-        return m.order[0].file.removed
-    return entry_removed(m.order[0].memory.entry)
 
 
 cdef bint merge_is_oldest(const Merge* m) noexcept nogil:

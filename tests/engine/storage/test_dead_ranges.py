@@ -131,7 +131,7 @@ def test_churn_between_reads_leaves_nothing_to_visit() -> None:
         del lsm[key]
     assert keys_of(lsm, b"a") == []
     assert visited(lsm) == 100
-    assert lsm.statistics()["dead_range_bytes"] < 100
+    assert lsm.statistics()["dead_range_bytes"] < 150
 
 
 def test_ranges_stay_within_their_memory_limit() -> None:
