@@ -96,7 +96,7 @@ class ClockScenario(Scenario):
             return
         now = node.enter()
         database = node.store.database
-        # A clock that was wrong at the start expires keys early. What that may destroy is the matter of expiry.
+        # A clock that was wrong at the start expires keys early, and `reap_expired` waits for no report.
         if not node.started_wrong:
             database.reap_expired()
         if node.watch.write_refusal():
