@@ -3,11 +3,24 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.state cimport (
-    PLAIN_BYTES, PLAIN_TOMBSTONE, SPACE_ELEMENT, SPACE_USER, element_decode, element_free, element_init, element_live,
-    head_decode, head_expired, head_free, head_init, head_is_plain, head_kind,
+    PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_TOMBSTONE, SPACE_ELEMENT, SPACE_USER, element_decode,
+    element_free, element_init, element_live, head_decode, head_expired, head_free, head_init, head_is_plain,
+    head_kind,
 )
 from everwrite.storage.dead_ranges cimport EntryFilter
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Slice, load_u64
+
+
+cdef enum:
+    REGISTER_WITH_TTL = 5              # head flags; the register's dot, the expiry's dot and the expiry time follow
+    EXPIRY_TIME_AT = 33
+
+
+cdef inline bint _is_plainly_live(Slice head, int64_t now_ms) noexcept nogil:
+    """Recognise the common live heads, which the reader is about to decode anyway."""
+    if head.data[0] == REGISTER_WITH_TTL and head.size >= EXPIRY_TIME_AT + 8:
+        return <int64_t>load_u64(head.data + EXPIRY_TIME_AT) > now_ms
+    return head_is_plain(head) or (head.data[0] == PLAIN_COUNTER and head.size == PLAIN_COUNTER_BYTES)
 
 
 cdef class Visibility(EntryFilter):
@@ -28,7 +41,7 @@ cdef class Visibility(EntryFilter):
         if key.size == 0 or value.size == 0:
             return False
         if key.data[0] == SPACE_USER:
-            if head_is_plain(value):
+            if _is_plainly_live(value, now_ms):
                 return False
             if value.size == PLAIN_BYTES and value.data[0] == PLAIN_TOMBSTONE:
                 return True
