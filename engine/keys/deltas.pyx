@@ -13,6 +13,7 @@ from everwrite.crdt.state cimport (
     KINDS_WITH_ROWS, Kind, Row, element_decode, head_context, head_deadline, head_live_kinds, head_string_live,
     row_live, rows_find,
 )
+from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.keyspace cimport Keyspace
@@ -108,6 +109,7 @@ cdef int _put_element_floors(Keyspace keys, int kind) noexcept nogil:
     cdef Slice name
     cdef size_t i
     cdef int status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
     while status >= 0:
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
