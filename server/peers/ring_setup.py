@@ -21,12 +21,46 @@ logger = logging.getLogger("everwrite.node")
 def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     """The ring of the nodes that are configured, unless the data folder has a later one or another node has to tell it.
 
-    `store` is what can be reconciled with other nodes. Raises `ConfigError` when no ring can be made of them.
+    `store` is what can be reconciled with other nodes. Raises `ConfigError` when no ring can be made of them, or
+    when the stored rings name other nodes and this one has no certificates to reach them.
     """
     kept = RingFile(config.data, "ring"), RingFile(config.data, "ring-votes")
     ring = None if config.join else _configured_ring(config)
+    if store is not None and ring is not None:
+        _fit_stored_rings(config, store, ring, *kept)
     lost = None if store is None else _check_ring_file(config.region, store, ring, *kept)
     return RingSetup(None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost)
+
+
+def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, file: RingFile, votes: RingFile) -> None:
+    """Let a restored directory start another deployment, such as a staging copy, where that hides no data."""
+    saved = file.load()
+    rings = {ring.region: ring for ring in decode_rings(saved)} if saved is not None else {}
+    if (own := rings.get(config.region)) is None:
+        return
+    alone = config.certs is None and not config.peers
+    stranded = alone and (len(rings) > 1 or set(own.nodes) != {config.node})
+    differs = own.digest() != configured.digest()
+    if not has_run(store):
+        # A first ring only repeats the settings of its time, so the present settings take precedence.
+        if own.epoch == 1 and (differs or stranded) and not own.sharded and config.node in configured.data_nodes():
+            logger.warning(
+                "this directory comes from another deployment (members: %s); its stored rings are replaced by the "
+                "configured one [event=ring_replaced]", ", ".join(sorted(own.nodes)),
+            )  # fmt: skip
+            votes.path.unlink(missing_ok=True)
+            file.path.unlink()
+            return
+        if stranded and set(own.nodes) == {config.node}:
+            file.save(encode_rings([own]))
+            return
+    if stranded:
+        others = sorted({f"{r.region}/{n}" for r in rings.values() for n in r.nodes} - {f"{own.region}/{config.node}"})
+        raise ConfigError(
+            f"{file.path} names other nodes ({', '.join(others)}), but this node has no certificates to reach them. "
+            "Configure its certificates; or, to run a restored backup alone, first run `everwrite ring recover "
+            f"DIRECTORY --region {config.region} --member {config.node}=HOST:PORT --force`"
+        )
 
 
 def _check_ring_file(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import pytest
 
 import everwrite
-from everwrite.errors import PeerError
+from everwrite.errors import ConfigError, PeerError
 from everwrite.server.conf.config import NodeConfig, Peer
 from everwrite.server.peers.membership import Membership, RingSetup
 from everwrite.server.peers.messages import RingNews
@@ -20,7 +21,7 @@ from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.peers.ring_recovery import EPOCH_STEP, RingTraces
 from everwrite.server.peers.ring_setup import ring_setup
-from everwrite.server.placement.file import RingFile, decode_rings
+from everwrite.server.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.placement.ring import Ring, RingNode, initial_ring
 from tests.golden.make import FOLDER
 from tests.server.cmdline.test_cli import Command
@@ -75,6 +76,40 @@ def test_a_restored_directory_can_start_another_region(data: Path, caplog: pytes
     assert start(data, {}, "staging").initial is not None
     assert not (data / "ring").exists()
     assert "has only the partitions of that node" in caplog.text
+
+
+def store_rings(data: Path, members: list[str], epoch: int = 1) -> None:
+    """Store the rings that a node of a cluster of two regions has."""
+    own = replace(initial_ring("local", map(RingNode, members), 16, 3), epoch=epoch)
+    RingFile(data, "ring").save(encode_rings([own, initial_ring("far", [RingNode("far-0")], 16, 3)]))
+
+
+@pytest.mark.parametrize("members", [["local-0"], ["other"], list(FIRST)])
+def test_a_backup_of_an_unchanged_region_starts_alone(tmp_path: Path, members: list[str]) -> None:
+    everwrite.open(tmp_path, "os").close()
+    store_rings(tmp_path, members)
+    setup = start(tmp_path, {})
+    assert list(setup.initial.nodes if setup.initial else ()) == ["local-0"]
+    assert not (tmp_path / "ring").exists()
+
+
+def test_a_backup_restored_with_its_settings_keeps_all_rings(tmp_path: Path) -> None:
+    everwrite.open(tmp_path, "os").close()
+    store_rings(tmp_path, list(FIRST))
+    before = (tmp_path / "ring").read_bytes()
+    start(tmp_path, FIRST)
+    assert (tmp_path / "ring").read_bytes() == before
+
+
+@pytest.mark.parametrize(("members", "epoch"), [(list(WEIGHTS), 1), (list(FIRST), 5)])
+def test_a_sharded_or_changed_ring_is_replaced_only_by_force(tmp_path: Path, members: list[str], epoch: int) -> None:
+    everwrite.open(tmp_path, "os").close()
+    store_rings(tmp_path, members, epoch)
+    with pytest.raises(ConfigError, match=r"far/far-0, local/local-1.*ring recover"):
+        start(tmp_path, {})
+    store_rings(tmp_path, ["local-0"], EPOCH_STEP)
+    start(tmp_path, {})
+    assert saved_ring(tmp_path).epoch == EPOCH_STEP
 
 
 def test_the_first_ring_is_not_accepted_from_a_neighbour_with_an_empty_disk() -> None:
