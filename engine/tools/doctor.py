@@ -42,6 +42,8 @@ __all__ = ["Salvaged", "diagnose", "salvage"]
 _TABLE = re.compile(r"([0-9]{16})\.table", re.ASCII)
 _KEYS_NAMED = 100_000
 _PAGE = 1000
+# A salvage keeps timestamps as they are, however far ahead; `repair-clock` moves them afterwards.
+_ANY_DRIFT_MS = 1 << 48
 _HEADER_BYTES = 64
 _FRAME_BYTES = 20
 _SPACE_USER = 2
@@ -299,7 +301,7 @@ class _Rescue:
         self.uncertain: set[bytes] = set()
         self._lay_out()
         absences = self._absences()
-        with SalvageStore(self.scratch, "os", background=False) as store:
+        with SalvageStore(self.scratch, "os", background=False, max_clock_drift_ms=_ANY_DRIFT_MS) as store:
             store.let_go(absences)
             if self.ranges:
                 store.distrust(self._may_lack)
@@ -462,7 +464,7 @@ class _Rescue:
 
     def _hand_over(self, store: SalvageStore, target: Path, absences: Absences) -> None:
         self.uncertain.update(store.adopt_elements())
-        with open_database(target, "os") as db:
+        with open_database(target, "os", max_clock_drift_ms=_ANY_DRIFT_MS) as db:
             absences.mark(db)
             for batch in store.resync_batches({}):
                 # Only a store that lost nothing may say that it has all of an origin's updates.

@@ -17,6 +17,7 @@ import pytest
 
 import everwrite
 from everwrite.integrity.inspection import table_name
+from everwrite.tools.clock_repair import repair_clock
 from everwrite.tools.doctor import diagnose, salvage
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.engine.integrity.test_backup import content, fill
@@ -489,3 +490,20 @@ def test_a_salvage_keeps_what_is_said_of_partitions(tmp_path: Path) -> None:
     with everwrite.open(tmp_path / "new") as db:
         assert without_origins(content(db)) == without_origins(held)
         assert db.unfilled_partitions(BITS) == lacking
+
+
+def test_a_store_that_is_ahead_is_salvaged_and_then_repaired(tmp_path: Path) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    with everwrite.open(old, "os") as db:
+        db[b"before"] = b"1"
+        db.set_time(db.now_ms() + 8 * 3_600_000)
+        db[b"in a table"] = b"2"
+        db.compact()
+        db[b"in the log"] = b"3"
+    _, saved = salvage(old, new)
+    assert (saved.keys, saved.complete) == (3, True)
+    [repaired] = repair_clock(new, force=True, max_clock_drift_ms=1)
+    assert repaired.keys == 2
+    with everwrite.open(new, "os") as db:
+        assert db.stats()["clock_ahead_ms"] == 0
+        assert dict(db) == {b"before": b"1", b"in a table": b"2", b"in the log": b"3"}
