@@ -183,7 +183,7 @@ class Remote:
         self._serving[token] = take
         if not self._frontend.serve_forward(token, level, protocol, int(seconds * 1e9), text, roams=True, bypass=True):
             del self._serving[token]
-            done(b"-ERR the node's memory for requests is used up; try again later\r\n", 0)
+            done(self._refusal(), 0)
 
     async def run_here(self, text: bytes, level: int, protocol: int, seconds: float) -> bytes | None:
         """Run commands as a client of this node does, but only here; the replies. None: it doesn't serve their keys."""
@@ -203,10 +203,16 @@ class Remote:
         # 0 would be the default.
         if not self._frontend.serve_forward(token, level, protocol, max(1_000_000, int(seconds * 1e9)), text):
             del self._serving[token]
-            return b"-ERR the node's memory for requests is used up; try again later\r\n"
+            return self._refusal()
         self._go_on()
         await over.wait()
         return None if refusals else b"".join(pieces)
+
+    def _refusal(self) -> bytes:
+        """The reply to commands that the frontend has not accepted."""
+        if self._frontend.is_draining:
+            return b"-UNAVAILABLE the node is draining; nothing was done: use another node\r\n"
+        return b"-ERR the node's memory for requests is used up; try again later\r\n"
 
     def _go_on(self) -> None:
         """Let the tick serve what it was given at once: another turn of the loop would cost more than it."""

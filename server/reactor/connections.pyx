@@ -133,6 +133,11 @@ cdef class Connections:
             c = c.next
         return False
 
+    @property
+    def is_draining(self):
+        """Whether `drain` or `close_all` has been called."""
+        return self.draining
+
     def drain(self):
         """Stop accepting. The following ticks answer what was received and close each connection that is quiet."""
         if self.draining or self.closed:

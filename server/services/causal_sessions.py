@@ -318,6 +318,9 @@ class Sessions:
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         """Carry out a command of another node's client. Raises `Unavailable` when this node doesn't answer for it."""
+        if self._frontend.is_draining:
+            # A refusal, unlike an error reply, makes the caller try another replica.
+            raise Unavailable("the node that answers for the key is draining", required=1, alive=0)
         asked = msgspec.msgpack.decode(payload, type=_Asked)
         try:
             answer = await self._carry_out(asked, seconds * WAITED_PART)
