@@ -11,7 +11,7 @@ __all__ = ["is_ip", "join_host_port", "split_host_port"]
 _IP_ZONE = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 
 
-def split_host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
+def split_host_port(text: str, default_port: int | None = None, *, port_min: int = 1) -> tuple[str, int]:
     """Split `host:port` or `[IPv6]:port`. The port is optional if there is a `default_port`. Raises ValueError.
 
     >>> from everwrite.util.host_port import split_host_port
@@ -29,8 +29,8 @@ def split_host_port(text: str, default_port: int | None = None) -> tuple[str, in
             raise ValueError("has no IPv6 address between the brackets")
     elif ":" in host:
         raise ValueError("must have its IPv6 address in brackets, [ADDRESS]:PORT")
-    if not (port.isascii() and port.isdigit() and len(port) <= 5 and 1 <= int(port) <= 65535):
-        raise ValueError("must end in a port from 1 to 65535")
+    if not (port.isascii() and port.isdigit() and len(port) <= 5 and port_min <= int(port) <= 65535):
+        raise ValueError(f"must end in a port from {port_min} to 65535")
     return host, int(port)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -18,6 +19,8 @@ _SCHEME_HINTS = {
     "http": f"; the client talks to the Redis port ({DEFAULT_PORT} by default), not to the HTTP port",
 }
 ONLY_REGION = ""  # of addresses that were given without regions
+_BRACKETED_NAME = re.compile(r"^\[([^:\]]+)\](?=:|$)")
+_COMMA_BEFORE_URL = re.compile(rf",\s*(?=(?:{'|'.join(SCHEMES)})://)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +52,9 @@ def parse_address(text: str) -> Address:
     >>> parse_address("db1.example:7401"), str(parse_address("[::1]"))
     (Address(host='db1.example', port=7401), '[::1]:7379')
     """
+    # Programs put any host in brackets in case it is IPv6, and use port 0 for a node that is not there.
     try:
-        return Address(*split_host_port(text.strip(), DEFAULT_PORT))
+        return Address(*split_host_port(_BRACKETED_NAME.sub(r"\1", text.strip()), DEFAULT_PORT, port_min=0))
     except ValueError:
         raise ConfigError(f"address {text!r}: expected host, host:port or [IPv6 address]:port") from None
 
@@ -69,10 +73,9 @@ def parse_target(
         raise ConfigError(f"home={home!r} names a region: give regions={{{home!r}: [...], ...}} with it")
     if addresses is None:
         addresses = "127.0.0.1"
-    if isinstance(addresses, str) and "://" not in addresses:
-        addresses = addresses.split(",")
-    given = [addresses] if isinstance(addresses, str) else list(addresses)
-    return _by_region({ONLY_REGION: given}, ONLY_REGION)
+    if isinstance(addresses, str):
+        addresses = _COMMA_BEFORE_URL.split(addresses) if "://" in addresses else addresses.split(",")
+    return _by_region({ONLY_REGION: list(addresses)}, ONLY_REGION)
 
 
 def _by_region(regions: Mapping[str, Sequence[str | Address]], home: str | None) -> Target:

@@ -12,7 +12,7 @@ import pytest
 import everwrite
 from everwrite.client import commands
 from everwrite.client.addresses import Address, parse_target
-from everwrite.errors import ConfigError, Outcome, TooLargeError
+from everwrite.errors import ConfigError, Outcome, TooLargeError, UnreachableError
 from tests.support import ROOT, free_port
 
 
@@ -23,12 +23,19 @@ from tests.support import ROOT, free_port
         "REDIS://a:1,b:2/",
         " everwrite://a:1,b:2?db=0\n",
         "a:1, b:2",
+        "redis://a:1/0, redis://b:2/0",
+        ["[a]:1", "[b]:2"],
         ["redis://a:1/0", "redis://b:2/0"],
         ["redis://a:1", Address("b", 2)],
     ],
 )
 def test_spellings_of_addresses(given: Any) -> None:
     assert parse_target(given, None, None).regions == {"": (Address("a", 1), Address("b", 2))}
+
+
+def test_port_zero_is_an_unreachable_node() -> None:
+    with everwrite.Client("127.0.0.1:0", timeout=0.1) as client, pytest.raises(UnreachableError):
+        client.get(b"k")
 
 
 def test_urls_by_region_share_their_credentials() -> None:
