@@ -360,12 +360,13 @@ def plan(request: Request, effects: Sequence[Effect], now_ms: int, origin: int) 
     return reply, draft
 
 
-def plan_reap(key: bytes, effects: Sequence[Effect], now_ms: int) -> Effect | None:
+def plan_reap(key: bytes, effects: Sequence[Effect], now_ms: int, *, stable: bool = False) -> Effect | None:
     """What removing an expired key issues; None: there is nothing to remove."""
     seen = view(effects, so_far=True)
     if not 0 < seen.deadline_ms <= now_ms:
         return None
-    return Effect(key, Action.REAP, clears=ALL_KINDS, deadline_over=seen.deadline, expired=seen.deadline)
+    expired = UNSTAMPED if stable else seen.deadline
+    return Effect(key, Action.REAP, clears=ALL_KINDS, deadline_over=seen.deadline, expired=expired)
 
 
 def stamp(draft: Effect, dot: Dot, effects: Sequence[Effect]) -> Effect:

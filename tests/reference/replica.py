@@ -88,18 +88,19 @@ class Observer:
         assert after > before or draft is None, f"{request}: issued no update, against the rules"
         return reply
 
-    def reap(self, keys: tuple[bytes, ...]) -> int:
-        """Let the store remove keys that are past their deadline, each an update; how many it removed."""
-        reaped = self.store.reap(keys)
+    def reap(self, keys: tuple[bytes, ...], members: Collection[int] | None = None) -> int:
+        """Let the store remove expired keys, each an update; how many. With `members`, only stable ones."""
+        reaped = self.store.reap(keys) if members is None else self.store.reap(keys, members)
         for key, timestamp in reaped:
             seen = self.seen(key)
-            draft = plan_reap(key, seen, self.store.now_ms())
+            draft = plan_reap(key, seen, self.store.now_ms(), stable=members is not None)
             assert draft is not None, f"{key!r} was removed, but there was nothing to remove"
             self.history.record(draft, seen, Dot(timestamp, self.store.origin))
         return len(reaped)
 
     def collect(self, members: Collection[int], *, merge_tables: bool) -> bool:
         """Let the store drop what all members are known to hold; nothing that it shows may change."""
+        self.reap(tuple(self.history.effects), members)
         raised: bool = self.store.collect(members, merge_tables=merge_tables)
         self.history.collected = merge(self.history.collected, self.store.horizon)
         for key in self.history.effects:

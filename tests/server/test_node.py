@@ -273,9 +273,9 @@ def test_after_a_failed_sync_the_node_stops(tmp_path: Path) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             node: Node = await nursery.start(Node(config(tmp_path), store).run)
+            # Otherwise the node's first report could be the first write to hit the failure.
+            await eventually_async(lambda: store.system_items(b"report/"))
             assert await execute(node, "SET", "key", "value")
-            # Otherwise the report that follows the write could be the first to hit the failure.
-            await eventually_async(lambda: node.replicator._reporter.due_at() is None)
             files.fail("sync", times=1000)
             with pytest.raises(redis.RedisError):
                 await execute(node, "SET", "key", "lost")

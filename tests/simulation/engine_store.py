@@ -8,6 +8,7 @@ from operator import attrgetter, methodcaller
 from typing import Any, Literal
 
 from everwrite.api.database import Database
+from everwrite.api.expiry import reap_stable
 from everwrite.bindings import access, ordered_access, register_access
 from everwrite.crdt.batch import decode_batch
 from everwrite.crdt.clock import merge
@@ -173,10 +174,16 @@ class EngineStore:
         """The users' keys whose states go ahead of a change in a batch, and the changes' dots."""
         return [(key[1:], dot) for key, dot in read_pushed_states(decode_batch(batch).body) if key[:1] == USER]
 
-    def reap(self, keys: tuple[bytes, ...]) -> list[tuple[bytes, int]]:
-        """Remove keys that are past their deadline: which of `keys`, and the timestamps of these updates."""
+    def reap(self, keys: tuple[bytes, ...], members: Collection[int] | None = None) -> list[tuple[bytes, int]]:
+        """Remove keys that are past their deadline: which of `keys`, and the timestamps of these updates.
+
+        With `members`, only those that are stable by their reports.
+        """
         before = self.database.last_timestamp
-        self.database.reap_expired()
+        if members is None:
+            self.database.reap_expired()
+        else:
+            reap_stable(self.database, members)
         if self.database.last_timestamp == before:
             return []
         own = [(key, self.context(key).get(self.origin, 0)) for key in keys]

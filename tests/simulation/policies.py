@@ -182,6 +182,9 @@ class PoliciesScenario(Scenario):
     def throw(self, node: PolicyNode, key: bytes) -> None:
         """A client reads what a handler without a rule says; some write it back."""
         node.enter()
+        # Few keys have a handler and a value at the same time, so aim at one.
+        handled = [each for each in KEYS if node.policies.policy_of(each).name == CUSTOM]
+        key = next((each for each in handled if node.store.database.siblings(each).values), key)
         found = node.store.database.siblings(key)
         if node.policies.policy_of(key).name == CUSTOM and found.values:
             value = self.random.choice(found.values).value

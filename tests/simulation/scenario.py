@@ -219,9 +219,12 @@ class Scenario:
         if node.awake and isinstance(node.store, EngineStore):
             self.collects = True
             members = [each.disk.number for each in self.nodes]
-            node.enter()
+            now, issued = node.enter(), node.store.last_timestamp
             node.disk.heal()
             raised = node.replica.collect(members, merge_tables=self.random.random() < 0.7)
+            if node.store.last_timestamp != issued:
+                self.world.count("stable removals")
+                node.perform(node.replicator.local_write(now))
             self.world.count("horizons", raised)
             self.world.tell(f"{node} collects: {node.store.horizon}")
 

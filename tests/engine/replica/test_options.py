@@ -31,7 +31,7 @@ def db() -> Database:
         "max_clock_drift_ms",
     ],
 )
-@pytest.mark.parametrize("value", [-1, 1 << 63, 1.5, "64", None])
+@pytest.mark.parametrize("value", [-1, 1 << 63, 1.5, "many", None])
 def test_a_size_that_can_t_be_is_named(tmp_path: Path, option: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=option):
         everwrite.open(tmp_path / "db", **{option: value})
@@ -91,7 +91,7 @@ ASKED: dict[str, Callable[[Database, Any], object]] = {
     "bounded": lambda db, n: db.bounded_counter(b"bounded").increment(n),
     "sequence": lambda db, n: db.sequence(b"sequence").insert(n, b"item"),
     "limit": lambda db, n: db.scan(limit=n),
-    "ttl": lambda db, n: db.put(b"k", b"v", ttl=n if isinstance(n, str) else str(n)),
+    "ttl": lambda db, n: db.put(b"k", b"v", ttl=[n]),
 }
 
 
