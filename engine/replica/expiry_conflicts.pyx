@@ -6,7 +6,7 @@ from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, Change, Part, change_parse,
     part_next,
 )
-from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_get
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
     KIND_BOUNDED, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row, element_decode, head_context, head_deadline,
     head_decode, head_kind, row_live, rows_find,
@@ -237,7 +237,7 @@ cdef class ExpiryConflicts:
                 else:
                     checked(keys, keys.begin(bytes_slice(repair.key)))
                     # Without a head the key's partition has moved away.
-                    if keys.head.size:
+                    if keys.head.size or keys.head.collection_count:
                         try:
                             made += repair.run(keys)
                         except TooLargeError:
@@ -262,9 +262,15 @@ cdef class ExpiryConflicts:
         return 0
 
     cdef bint _caught_up(self, origin, int64_t since_ms) except -1:
-        """Whether the updates that `origin` had made by `since_ms` have arrived, or it has stopped sending."""
-        cdef uint64_t applied = vector_get(&self.keys.applied, origin)
+        """Whether the updates that the store of `origin` had made by `since_ms` have arrived, or it sends no more."""
+        cdef uint64_t store_id = origin >> 16
+        cdef uint64_t applied = 0
         cdef int64_t now = self.keys.clock.now_ms()
+        cdef size_t i
+        # The writer may have restarted as another incarnation.
+        for i in range(self.keys.applied.size):
+            if self.keys.applied.dots[i].origin >> 16 == store_id:
+                applied = max(applied, self.keys.applied.dots[i].timestamp)
         if <int64_t>(applied >> 16) > since_ms:
             return True
         if self.progress.get(origin, (None,))[0] != applied:

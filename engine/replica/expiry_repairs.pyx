@@ -65,7 +65,8 @@ cdef class Extension(Repair):
         cdef int made = 0
         cdef bint over = keys.expired or 0 < self.deadline <= keys.clock.now_ms()
         if not over and not self.is_replaced(keys) and shown in (0, self.kind):
-            if deadline == 0 and dot_compare(keys.head.expiry_dot, self.expiry) == 0:
+            # Garbage collection may have dropped the writer's TTL reset meanwhile.
+            if deadline == 0 and dot_compare(keys.head.expiry_dot, self.expiry) <= 0:
                 deadline = self.deadline
             if self.kind == KIND_STRING:
                 made = self._restore_string(keys, deadline)

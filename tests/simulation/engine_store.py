@@ -152,8 +152,12 @@ class EngineStore:
         before = self.database.horizon
         self.database.collect(members)
         if merge_tables:
-            self.database.compact(keep_log=True)
+            self.compact(keep_log=True)
         return self.database.horizon != before
+
+    def compact(self, *, keep_log: bool = False) -> None:
+        """Merge tables only: the oracle must learn of every removal of an expired key, through `reap`."""
+        self.database.compact_all(keep_log)
 
     def key_model(self, key: bytes) -> KeyState:
         """The key's whole state, as the model holds one."""

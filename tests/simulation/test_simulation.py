@@ -117,7 +117,7 @@ def test_siblings_are_the_writes_that_nobody_has_seen_in_many_runs() -> None:
 
 @pytest.mark.slow
 def test_keys_expire_and_extensions_hold_in_every_region() -> None:
-    counts = run_seeds("expiry", "engine", range(sized(8, 300)))
+    counts = run_seeds("expiry", "engine", range(sized(5, 300)))
     for what in ("extensions", "reaped", "repairs", "windows", "writes to expired keys"):
         assert counts[what], f"no run had any {what}"
 

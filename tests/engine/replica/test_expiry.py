@@ -237,6 +237,19 @@ def test_a_repair_is_made_when_the_writer_falls_silent_and_when_the_store_closes
             assert set(a.set(KEY)) == {b"old", b"new"}
 
 
+def test_a_queued_repair_survives_garbage_collection():
+    a, b = with_ttl(TYPES["set"][0])
+    a.expire(KEY, 1000)
+    at(20, a, b)
+    b.set(KEY).add(b"new")
+    exchange_one_way(b, a)
+    a.raise_horizon(a.applied, lambda _: {a.store_id: a.origin})
+    a.compact()
+    assert a.why(KEY)["context"] == {}
+    a.repair_expiry(wait=False)
+    assert (set(a.set(KEY)), a.ttl(KEY)) == ({b"1", b"new"}, 985)
+
+
 def exchange_one_way(sender, receiver):
     for batch in sender.changes(receiver.applied):
         receiver.apply(batch)
