@@ -147,13 +147,22 @@ def test_the_cache_is_bypassed_on_request(region: Region, apis: list[redis.Redis
         assert each.execute_command("EW.CACHE", "BYPASS")
         assert each.get("bypassed") == b"v"
     assert hits(region) == before
-    for each in apis:
-        assert each.execute_command("EW.CACHE") == b"ON"
-        assert each.get("bypassed") == b"v"
-        each.execute_command("EW.CONSISTENCY", "LOCAL_QUORUM")
-        assert each.get("bypassed") == b"v"
-        each.execute_command("EW.CONSISTENCY", "ONE")
-    assert hits(region) == before + 2
+
+    def reads_at_one_hit() -> bool:
+        start = hits(region)
+        for each in apis:
+            assert each.execute_command("EW.CACHE") == b"ON"
+            assert each.get("bypassed") == b"v"
+        after_one = hits(region)
+        for each in apis:
+            each.execute_command("EW.CONSISTENCY", "LOCAL_QUORUM")
+            assert each.get("bypassed") == b"v"
+            each.execute_command("EW.CONSISTENCY", "ONE")
+        assert hits(region) == after_one
+        return after_one == start + 2
+
+    # A replica outside the write's quorum may invalidate the key after it was cached.
+    eventually(reads_at_one_hit, what="both nodes answer from the cache again")
     with pytest.raises(redis.ResponseError, match="BYPASS"):
         apis[0].execute_command("EW.CACHE", "SOMETIMES")
 
