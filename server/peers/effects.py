@@ -26,6 +26,7 @@ __all__ = [
     "ForwardLost",
     "ForwardReceived",
     "KeysChanged",
+    "LeadersChanged",
     "Log",
     "Persist",
     "RegionChanged",
@@ -140,6 +141,34 @@ class RingChanged(msgspec.Struct, frozen=True):
     filled: frozenset[int]
 
 
+class LeadersChanged(msgspec.Struct, frozen=True):
+    """Who leads the region's partitions, which are given as bit masks. Unless `leased`, the region has no leaders.
+
+    Each of these masks of this node is a subset of the one before. `tenure`: no other node can have led them since
+    this node was elected; a reply that is held when its partition leaves this mask must not be sent. `valid`: the
+    lease is valid, before `until` (seconds) only, so held replies may be sent. `leading`: commands may run, with
+    timestamps below `ceiling`. `catching_up`: they must ask a majority first.
+
+    `leaders`: the partitions of each other leader. `relays`: those whose leader this node cannot reach, by a node that
+    can.
+    """
+
+    leased: bool = False
+    tenure: int = 0
+    valid: int = 0
+    leading: int = 0
+    catching_up: int = 0
+    until: float = 0.0
+    ceiling: int = 0
+    leaders: tuple[tuple[str, int], ...] = ()
+    relays: tuple[tuple[str, int], ...] = ()
+
+    def without(self, partitions: int) -> LeadersChanged:
+        """The same, after the end of this node's tenure of `partitions`."""
+        masks = {name: getattr(self, name) & ~partitions for name in ("tenure", "valid", "leading", "catching_up")}
+        return msgspec.structs.replace(self, **masks)
+
+
 class CachesChanged(msgspec.Struct, frozen=True):
     """The nodes of the region that store nothing, and so cache, are others: those in the ring that are alive, sorted.
 
@@ -210,6 +239,7 @@ Effect = (
     | Answered
     | RegionChanged
     | RingChanged
+    | LeadersChanged
     | CachesChanged
     | KeysChanged
     | ForwardReceived

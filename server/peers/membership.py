@@ -41,7 +41,7 @@ from everwrite.server.placement.ring import (
     quorum_of,
 )
 
-__all__ = ["Membership", "NodeState", "RingSetup"]
+__all__ = ["Link", "Membership", "NodeState", "RingSetup"]
 
 Link = Receiver | Sender
 
@@ -58,7 +58,8 @@ class NodeState:
 class RingSetup:
     """How a node comes by its ring: `storage` has it from an earlier run; else `initial`, or, when that is None, what
     another node tells. `partitions` is the number of them in the whole cluster, `moves_at_once` how many may move.
-    `lost`: what the store shows of the ring that it used, if that was not the first one and its file is missing."""
+    `lost`: what the store shows of the ring that it used, if that was not the first one and its file is missing.
+    `features` keeps the region's active features."""
 
     initial: Ring | None
     partitions: int = PARTITIONS
@@ -67,6 +68,7 @@ class RingSetup:
     database: Database | None = None
     moves_at_once: int = MOVES_AT_ONCE
     lost: RingTraces | None = None
+    features: RingStorage | None = None
 
     @classmethod
     def whole(cls, identity: Identity, peers: PeerTable) -> RingSetup:

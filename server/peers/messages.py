@@ -22,6 +22,7 @@ __all__ = [
     "Ask",
     "Batch",
     "Changed",
+    "FeatureNews",
     "Forward",
     "Forwarded",
     "Fragment",
@@ -29,6 +30,8 @@ __all__ = [
     "Heartbeat",
     "Hello",
     "KeyState",
+    "LeaseGrant",
+    "LeaseRequest",
     "Message",
     "Probe",
     "Pull",
@@ -55,6 +58,8 @@ LANES: Final = 4
 Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 Vector = dict[Unsigned, Unsigned]
+# A bitmap of partitions, least significant bit first, without trailing zero bytes.
+Mask = Annotated[bytes, msgspec.Meta(max_length=512)]
 
 
 class Route(enum.IntEnum):
@@ -74,7 +79,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     (least significant bit first; empty: all), `ring` the ring of its region (see ring.py; empty: it knows none).
     `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
     that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py). `fragments`: the speaker
-    accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`.
+    accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`. `features`: see features.py.
     """
 
     protocol: Unsigned
@@ -93,6 +98,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     requests: bytes = b""
     fragments: bool = False
     system_ms: Unsigned = 0
+    features: Unsigned = 0
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -234,7 +240,7 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     commands of Redis clients, one after the other, to be run at `level` (0: the default) and answered in version
     `protocol`; 1: an HTTP request; 2: a wait for other regions; 3: a command of a session; 4: what a region has of
     a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
-    `timeout_ms`. `number` is the asking node's name for them."""
+    `timeout_ms`. `number` is the asking node's name for them. `flags`: see util/request_flags.py."""
 
     number: Unsigned
     kind: Unsigned
@@ -243,6 +249,7 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=86_400_000)]
     count: Unsigned
     requests: bytes
+    flags: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)] = 0
 
 
 class Forwarded(msgspec.Struct, array_like=True, frozen=True, tag=19):
@@ -315,6 +322,51 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, tag=27):
     position: Unsigned
 
 
+class FeatureNews(msgspec.Struct, array_like=True, frozen=True, tag=28):
+    """The features that the speaker knows all data nodes of the region to have."""
+
+    active: Unsigned
+
+
+class LeaseRequest(msgspec.Struct, array_like=True, frozen=True, tag=29):
+    """Asks for a lease on the partitions `wanted`, and releases all others; see docs/protocols/leases.md.
+
+    `leading`: those on which the speaker has a valid lease. `ceiling`: the bound of its timestamps under this lease.
+    `issued`: the timestamp of its last write. `able`, `willing`: which partitions it can lead, and whether it wants to.
+    `positions`: the answer is to include vectors.
+    """
+
+    round: Unsigned
+    wanted: Mask
+    leading: Mask
+    ceiling: Unsigned
+    issued: Unsigned
+    able: Mask
+    willing: bool
+    positions: bool
+
+
+class LeaseGrant(msgspec.Struct, array_like=True, frozen=True, tag=30):
+    """The answer to a `LeaseRequest`, under the ring `epoch`.
+
+    `Vote` in leases/holder.py explains the fields from `granted` to `forgotten`, and `Report` in leases/takeover.py the
+    vectors. `relays`: the partitions whose leaders the speaker can reach.
+    """
+
+    round: Unsigned
+    epoch: Unsigned
+    granted: Mask
+    fresh: Mask
+    probation: bool
+    floor: Unsigned
+    forgotten: Unsigned
+    able: Mask
+    willing: bool
+    relays: Mask
+    committed: Vector | None
+    known: Vector | None
+
+
 Message = (
     Hello
     | Batch
@@ -343,10 +395,15 @@ Message = (
     | Fragment
     | Probe
     | Receipt
+    | FeatureNews
+    | LeaseRequest
+    | LeaseGrant
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what
 # follows is taken with the quorums of the new ring.
 HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile, Reconciling)
 # What makes no link begin or end. Where one of the last two tells something new, `Gateways` notices that itself.
-CALM: Final = (Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Probe, Receipt, Heartbeat, RingNews)
+CALM: Final = (
+    Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Probe, Receipt, LeaseRequest, LeaseGrant, Heartbeat, RingNews,
+)  # fmt: skip

@@ -23,6 +23,7 @@ from everwrite.server.peers.messages import (
     Ask,
     Batch,
     Changed,
+    FeatureNews,
     Forward,
     Forwarded,
     Fragment,
@@ -30,6 +31,8 @@ from everwrite.server.peers.messages import (
     Heartbeat,
     Hello,
     KeyState,
+    LeaseGrant,
+    LeaseRequest,
     Message,
     Probe,
     Pull,
@@ -104,7 +107,9 @@ class Local(enum.Enum):
 Event = type[Message] | Local
 
 # What doesn't belong to the stream and may come at any time after the hello, by who sends it.
-_FROM_BOTH: Final = (RingNews, RingState, RingVote, Reroute, Forward, Forwarded, Probe, Receipt)
+_FROM_BOTH: Final = (
+    RingNews, RingState, RingVote, Reroute, Forward, Forwarded, Probe, Receipt, FeatureNews, LeaseRequest, LeaseGrant,
+)  # fmt: skip
 
 
 def _from_sender(state: State) -> dict[Event, State]:
@@ -394,11 +399,12 @@ class Session:
         ring: tuple[tuple[str, ...], bytes, bytes],
         route: Route = Route.DIRECT,
         system_ms: int = 0,
+        features: int = 0,
     ) -> bytes:
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = Hello(
             PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
-            dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms,
+            dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms, features=features,
         )  # fmt: skip
         return self.encode(hello)
 

@@ -18,12 +18,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from everwrite.errors import EverwriteError, PeerError, StorageError
+from everwrite.server.leases.machine import Leases
 from everwrite.server.peers.causes import cause_of
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.cursor_waits import RegionWaits
 from everwrite.server.peers.dialler import Dialler
 from everwrite.server.peers.effects import Close, Delivered, Effect, Fail, Log, Persist, Resume, SendFrame, SetTimer
 from everwrite.server.peers.expulsions import consequences
+from everwrite.server.peers.features import Features
 from everwrite.server.peers.forwards import Forwards
 from everwrite.server.peers.membership import Membership, RingSetup
 from everwrite.server.peers.messages import (
@@ -103,11 +105,19 @@ class Replicator:
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region)
         reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
         self.filling = Filling(store, self.membership, self.region, self._reporter, reconciliations, self.settings, rng)
-        parts = (self._gateways, self._relays, self.forwards, self.filling, self.membership, self.watching)
+        self.features = Features(self.membership, setup.features, self._links, self._emit)
+        self.leases = Leases(
+            store, self.membership, self.features, self.settings, self._emit, rng,
+            alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: self._committed,
+        )  # fmt: skip
+        parts = (
+            self._gateways, self._relays, self.forwards, self.leases, self.filling, self.membership, self.watching,
+            self.features,
+        )  # fmt: skip
         self.handlers: list[Callable[[float, Receiver | Sender, Message], bool]] = [part.handle for part in parts]
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
         self._timer_at: float | None = None
-        sources = [part.next_time for part in (self.filling, self.membership, self._relays)]
+        sources = [part.next_time for part in (self.filling, self.membership, self._relays, self.leases)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
         self._timers = Timers(self._links, self._dialler, self.region, sources)
         self._stirred = True  # anything may have changed but positions since `_finish` has looked
@@ -123,6 +133,7 @@ class Replicator:
         self._committed = dict(self._store.applied)
         self._guard(now, None, announce_origin, self._store, self.identity)
         self._guard(now, None, self.filling.start, now)
+        self.leases.start(now)
         for peer in self.peers:
             peer.behind_since = now
         self._dialler.arrange(now)
@@ -249,6 +260,7 @@ class Replicator:
             self._check_link(now, link)
         self.waits.expire(now)
         self.region.tick(now)
+        self.leases.tick(now)
         self._guard(now, None, self.membership.tick, now)
         self._guard(now, None, self.filling.tick, now)
         if self._guard(now, None, self._reporter.tick, now):
@@ -403,6 +415,7 @@ class Replicator:
             self._peer_of[session.connection] = peer
             self._send_hello(link)
             self.membership.greeted(now, link, hello)
+            self.features.greeted(now, link, hello)
             self.filling.greeted(peer)
             self._told(now, peer, hello)
             link.greeted(hello)
@@ -416,6 +429,7 @@ class Replicator:
             peer.connections += 1
             self._told(now, peer, hello)
             self.membership.greeted(now, link, hello)
+            self.features.greeted(now, link, hello)
             self.filling.greeted(peer)
             told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
             self._log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
@@ -479,7 +493,7 @@ class Replicator:
             del applied[store.origin]
         ring = self.membership.greeting()
         frame = session.greeting(
-            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms()
+            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms(), self.features.own
         )
         self._send(link, [frame])
         return applied
@@ -640,6 +654,7 @@ class Replicator:
                 break
             self._stirred = True
             self.region.set_members(now, self.membership.members())
+            self._guard(now, None, self.features.update, now)
             self._dialler.arrange(now)
         if self._committing is None and not self._failed:
             marks = {n: one.progress for n, one in self._links.items() if isinstance(one, Receiver) and one.uncommitted}
@@ -650,6 +665,8 @@ class Replicator:
                 self._effects.append(Persist())
         self.region.note_changes(now)
         self.watching.note_changes(now)
+        if self._stirred and not (self._stopping or self._failed):
+            self.leases.wake(now)
         if self._gateways.look(stirred=self._stirred):
             self._stirred = True
             self._dialler.arrange(now)

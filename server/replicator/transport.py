@@ -33,6 +33,7 @@ from everwrite.server.peers.effects import (
     ForwardLost,
     ForwardReceived,
     KeysChanged,
+    LeadersChanged,
     Log,
     Persist,
     RegionChanged,
@@ -72,6 +73,7 @@ class Transport:
     waits for the device), else in the loop. `on_resolve(token, regions)` gets the results of waits,
     `on_answered(token, received)` those of questions, `on_region_changed` what is known of the region,
     `on_ring_changed` its ring, `on_forward` requests that go from node to node, `on_cache` what a cache has to know.
+    `on_leaders_changed` gets the region's leaders.
     `on_applied()` is called whenever the store may have applied more than before.
     `run` raises `StorageError` when the store fails.
     """
@@ -88,6 +90,7 @@ class Transport:
         on_answered: Callable[[int, int], None] = lambda token, received: None,
         on_region_changed: Callable[[RegionChanged], None] = lambda changed: None,
         on_ring_changed: Callable[[RingChanged], None] = lambda changed: None,
+        on_leaders_changed: Callable[[LeadersChanged], None] = lambda changed: None,
         on_forward: Callable[[ForwardReceived | ForwardAnswered | ForwardLost], None] = lambda effect: None,
         on_cache: Callable[[CachesChanged | KeysChanged], None] = lambda effect: None,
         on_applied: Callable[[], None] = lambda: None,
@@ -101,6 +104,7 @@ class Transport:
         self._on_answered = on_answered
         self._on_region_changed = on_region_changed
         self._on_ring_changed = on_ring_changed
+        self._on_leaders_changed = on_leaders_changed
         self._on_forward = on_forward
         self._on_cache = on_cache
         self._on_applied = on_applied
@@ -209,6 +213,11 @@ class Transport:
         begun = self.replicator.filling.prove(after)
         self.perform(self.replicator.timer(trio.current_time()))
         return begun
+
+    def review_leases(self) -> None:
+        """`Leases.willing` may have changed."""
+        self.replicator.leases.wake(trio.current_time())
+        self.perform(self.replicator.timer(trio.current_time()))
 
     def use_certificates(self, server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> None:
         """Begin connections with these from now on; those that are there stay."""
@@ -324,6 +333,8 @@ class Transport:
                 self._tell.append(partial(self._on_region_changed, effect))
             case RingChanged():
                 self._tell.append(partial(self._on_ring_changed, effect))
+            case LeadersChanged():
+                self._tell.append(partial(self._on_leaders_changed, effect))
             case CachesChanged() | KeysChanged():
                 self._tell.append(partial(self._on_cache, effect))
             case ForwardReceived() | ForwardAnswered() | ForwardLost():

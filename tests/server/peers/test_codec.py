@@ -20,6 +20,7 @@ from everwrite.server.peers.messages import (
     Ask,
     Batch,
     Changed,
+    FeatureNews,
     Forward,
     Forwarded,
     Fragment,
@@ -27,6 +28,8 @@ from everwrite.server.peers.messages import (
     Heartbeat,
     Hello,
     KeyState,
+    LeaseGrant,
+    LeaseRequest,
     Message,
     Probe,
     Pull,
@@ -248,6 +251,9 @@ EXAMPLES: list[Message] = [
     Fragment(1, b"\x01\x02\x03"),
     Probe(70_000),
     Receipt(70_000),
+    FeatureNews(1),
+    LeaseRequest(7, b"\x05", b"\x01", TIMESTAMP, 9, b"\x0f", True, False),
+    LeaseGrant(7, 1, b"\x05", b"\x04", False, 9, TIMESTAMP, b"\x0f", True, b"", None, None),
 ]
 
 

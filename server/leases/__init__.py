@@ -1,0 +1,1 @@
+"""Leader leases of a region. Sans-I/O; docs/protocols/leases.md has the rules and why they are safe."""

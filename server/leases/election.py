@@ -1,0 +1,117 @@
+"""When a node stands for election, and when it hands leadership over. Safety does not depend on any of it."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final
+
+from everwrite.server.leases.replica_sets import Group, ReplicaSets
+
+__all__ = ["Election"]
+
+# In units of the lease duration.
+STAGGER: Final = 0.125  # between candidates, in their order of preference
+BACK_OFF: Final = (0.05, 0.25)  # how long a contested candidate persists, and then pauses
+PATIENCE: Final = 2.0  # of an uncontested candidate, and of a leader whose lease has lapsed
+STABLE: Final = 4.0  # how long the preferred node must be healthy before it gets leadership back
+
+
+@dataclass(slots=True)
+class _Eligible:
+    partitions: int
+    since: float
+    heard_at: float
+
+
+class Election:
+    """The election policy of `node`, for leases of `duration` seconds. `standing`: the partitions that it runs for."""
+
+    def __init__(self, node: str, duration: float, rng: random.Random) -> None:
+        self.standing = 0
+        self._node = node
+        self._duration = duration
+        self._rng = rng
+        self._eligible: dict[str, _Eligible] = {}
+        self._vacant_since: dict[Group, float] = {}
+        self._stand_at = self._give_up_at = self._lapsed_at = math.inf
+        self._paused_until = -math.inf
+
+    def heard(self, now: float, node: str, eligible: int) -> None:
+        """`node` is able and willing to lead these partitions."""
+        before = self._eligible.get(node)
+        steady = before is not None and before.partitions == eligible and now - before.heard_at < self._duration
+        self._eligible[node] = _Eligible(eligible, before.since if before is not None and steady else now, now)
+
+    def contested(self, now: float) -> None:
+        """A grantor has promised some of `standing` to another node. Both may lack a majority until one gives up."""
+        self._give_up_at = min(self._give_up_at, now + self._duration * self._rng.uniform(*BACK_OFF))
+
+    def stand(self, now: float, sets: ReplicaSets, vacant: int, alive: Collection[str], *, willing: bool) -> None:
+        """Update `standing`. `vacant`: the partitions without a leader that this node is able to lead."""
+        self.standing &= vacant
+        if self.standing and now >= self._give_up_at:
+            self.standing = 0
+            self._paused_until = now + self._duration * self._rng.uniform(*BACK_OFF)
+        before, self._stand_at = self.standing, math.inf
+        groups = [group for group in sets.groups if group.partitions & vacant] if vacant else []
+        self._vacant_since = {group: self._vacant_since.get(group, now) for group in groups}
+        for group, since in self._vacant_since.items():
+            ahead = group.candidates[: group.candidates.index(self._node)] if willing else group.candidates
+            rank = sum(node in alive and not self._declines(now, node, group) for node in ahead) + (not willing)
+            at = max(since + rank * STAGGER * self._duration, self._paused_until)
+            if at <= now:
+                self.standing |= group.partitions & vacant
+            else:
+                self._stand_at = min(self._stand_at, at)
+        if not self.standing:
+            self._give_up_at = math.inf
+        elif not before:
+            self._give_up_at = now + PATIENCE * self._duration
+
+    def abandoned(self, now: float, lapsed: int) -> int:
+        """Those of the tenures with a `lapsed` lease that this node should stop renewing."""
+        self._lapsed_at = min(self._lapsed_at, now) if lapsed else math.inf
+        return lapsed if now >= self._lapsed_at + PATIENCE * self._duration else 0
+
+    def to_hand_over(self, now: float, sets: ReplicaSets, led: int, alive: Collection[str], *, willing: bool) -> int:
+        """Those of the partitions `led` that another node should lead.
+
+        A leader stays while it is willing. Only a sharded region moves leadership back, to spread the load, and any
+        region does so to reunite a replica set that has two leaders.
+        """
+        found = 0
+        for group in sets.groups if led else ():
+            partitions = group.partitions & led
+            if not partitions:
+                continue
+            divided = partitions != group.partitions
+            if not willing:
+                ahead, stable = group.candidates, 0.0
+            elif sets.ring.target is None and (divided or len(sets.groups) > 1):
+                ahead = group.candidates[: group.candidates.index(self._node)]
+                stable = 0.0 if divided else STABLE * self._duration
+            else:
+                continue
+            if any(node in alive and self._accepts(now, node, partitions, stable) for node in ahead):
+                found |= partitions
+        return found
+
+    def next_time(self) -> float:
+        """When `stand` has something to do; infinite if never."""
+        return min(self._stand_at, self._give_up_at)
+
+    def _declines(self, now: float, node: str, group: Group) -> bool:
+        known = self._eligible.get(node)
+        return known is not None and now - known.heard_at < self._duration and not known.partitions & group.partitions
+
+    def _accepts(self, now: float, node: str, partitions: int, stable: float) -> bool:
+        known = self._eligible.get(node)
+        return (
+            known is not None
+            and now - known.heard_at < self._duration
+            and not partitions & ~known.partitions
+            and now - known.since >= stable
+        )

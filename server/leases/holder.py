@@ -1,0 +1,158 @@
+"""A leader's side of leases: which partitions a majority has granted, until when, and since when without a break.
+
+A *tenure* is a stretch in which no other node can have led a partition. It survives a lapse of the lease if the
+grantors have promised the partition to nobody else meanwhile.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from everwrite.server.leases.replica_sets import Members, ReplicaSets, majority, unanimous
+
+__all__ = ["Holder", "Vote"]
+
+# The holder relies on this part of a grant's duration, so the monotonic clocks may run at rates 8% apart.
+TRUSTED_PART: Final = 0.92
+
+
+@dataclass(slots=True)
+class _Round:
+    partitions: int
+    until: float
+    ceiling: int
+
+
+@dataclass(slots=True)
+class Vote:
+    """A grant. `fresh`: what was not promised to this node before. `probation`: the grantor has just started.
+
+    `floor` bounds the timestamps of earlier leaders that the grantor remembers, `forgotten` those of the leaders before
+    its start.
+    """
+
+    connection: int
+    granted: int
+    fresh: int
+    probation: bool
+    floor: int
+    forgotten: int
+    # Filled in by `Holder`. `steady`: promised without a break since a moment at which the lease was valid.
+    steady: int = 0
+    until: float = 0.0
+    ceiling: int = 0
+
+
+class Holder:
+    """Counts the grants of leases of `duration` seconds.
+
+    After `evaluate`: `tenure` are the partitions in a tenure, `valid` those of them with a valid lease. That lease ends
+    at `until` and allows timestamps below `ceiling`. The leader's timestamps must be above `floor`.
+    """
+
+    def __init__(self, duration: float) -> None:
+        self.tenure = self.valid = 0
+        self.until = 0.0
+        self.ceiling = self.floor = 0
+        self._duration = duration
+        self._sets: ReplicaSets | None = None
+        self._dropped: list[tuple[float, Members, int]] = []  # sets of earlier rings, and until when they count
+        self._quarantined_until = -math.inf
+        self._rounds: dict[int, _Round] = {}
+        self._votes: dict[str, Vote] = {}
+
+    def follow(self, now: float, sets: ReplicaSets) -> None:
+        """Go by another ring. A node that still uses an older one may hold a lease from its sets."""
+        before, self._sets = self._sets, sets
+        if before is not None and sets.ring.epoch == before.ring.epoch + 1:
+            for members, partitions in before.writes.items():
+                if dropped := partitions & ~sets.writes.get(members, 0):
+                    self._dropped.append((now + self._duration, members, dropped))
+        elif sets.ring.epoch > 1:
+            # The sets of the rings in between are unknown.
+            self._quarantined_until = now + self._duration
+            self.keep(0)
+
+    def begin_round(self, now: float, number: int, wanted: int, timestamp: int) -> int:
+        """Note a request that is about to be sent, at the HLC time `timestamp`. Returns its ceiling."""
+        seconds = self._duration * TRUSTED_PART
+        self.keep(wanted)
+        self._rounds = {each: sent for each, sent in self._rounds.items() if sent.until > now}
+        self._rounds[number] = _Round(wanted, now + seconds, timestamp + (int(seconds * 1000) << 16))
+        return self._rounds[number].ceiling
+
+    def keep(self, partitions: int) -> None:
+        """Stop counting on all other partitions. This must precede their release."""
+        self.tenure &= partitions
+        self.valid &= partitions
+        for sent in self._rounds.values():
+            sent.partitions &= partitions
+        for vote in self._votes.values():
+            vote.granted &= partitions
+            vote.steady &= partitions
+
+    def count(self, now: float, node: str, number: int, vote: Vote) -> None:
+        """Take the answer of `node` to the request `number`. Call `evaluate` afterwards."""
+        sent, before = self._rounds.get(number), self._votes.get(node)
+        if sent is None or (vote.probation and before is not None and not before.probation and before.until > now):
+            return
+        vote.granted &= sent.partitions
+        vote.until, vote.ceiling = sent.until, sent.ceiling
+        # On a new connection an answer that told of a break may have been lost.
+        if before is not None and before.connection == vote.connection:
+            vote.steady = before.steady & vote.granted & ~vote.fresh
+        if now < self.until:
+            vote.steady |= vote.granted & self.valid
+        self._votes[node] = vote
+
+    def evaluate(self, now: float) -> int:
+        """Bring the attributes up to date. Returns the partitions whose tenure has just begun."""
+        self._dropped = [each for each in self._dropped if each[0] > now]
+        live = {node: vote for node, vote in self._votes.items() if vote.until > now}
+        granted = self._quorum(live, lambda vote: vote.granted) if now >= self._quarantined_until else 0
+        begun = granted & ~(self.tenure & self._quorum(live, lambda vote: vote.steady))
+        if begun:
+            everyone = self._unanimous({node: vote.granted for node, vote in live.items()}, begun) == begun
+            floors = (max(vote.floor, 0 if everyone else vote.forgotten) for vote in live.values())
+            self.floor = max(self.floor, *floors)
+            for vote in self._votes.values():
+                vote.steady &= ~begun
+        self.valid = granted
+        self.tenure |= granted
+        for vote in live.values():
+            vote.steady |= vote.granted & granted
+        self.until, self.ceiling = self._extent(live) if granted else (0.0, 0)
+        return begun
+
+    def next_time(self, now: float) -> float | None:
+        """When `evaluate` may give another result without a new vote."""
+        times = (self.until, self._quarantined_until, *(each[0] for each in self._dropped[:1]))
+        return min((at for at in times if at > now), default=None)
+
+    def _extent(self, live: dict[str, Vote]) -> tuple[float, int]:
+        """The end and the ceiling of the newest round that covers all of `valid`."""
+        for until in sorted({vote.until for vote in live.values()}, reverse=True):
+            recent = {node: vote for node, vote in live.items() if vote.until >= until}
+            if not self.valid & ~self._quorum(recent, lambda vote: vote.granted):
+                return until, min(vote.ceiling for vote in recent.values())
+        raise AssertionError("the votes that made the lease valid are among them")
+
+    def _quorum(self, votes: dict[str, Vote], mask: Callable[[Vote], int]) -> int:
+        assert self._sets is not None, "follow comes first"
+        masks = {node: mask(vote) for node, vote in votes.items()}
+        trusted = {node: masks[node] for node, vote in votes.items() if not vote.probation}
+        asked = 0
+        for each in masks.values():
+            asked |= each
+        found = majority(self._sets.writes, trusted, asked)
+        for _, members, partitions in self._dropped:
+            found = majority({members: partitions}, trusted, found)
+        return found | self._unanimous(masks, asked & ~found)
+
+    def _unanimous(self, masks: dict[str, int], partitions: int) -> int:
+        """Under the first ring any earlier leader is a replica, so forgotten promises are harmless if all agree."""
+        assert self._sets is not None, "follow comes first"
+        return unanimous(self._sets.writes, masks, partitions) if self._sets.ring.epoch == 1 else 0

@@ -1,0 +1,372 @@
+"""The lease state machine of one node: messages and timers in, frames and `LeadersChanged` out.
+
+Thread safety: none; the replication machine drives it. Times are seconds of its monotonic clock.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from everwrite.replica.store import take_timestamp
+from everwrite.server.leases.claims import Claims
+from everwrite.server.leases.election import Election
+from everwrite.server.leases.grantor import Grantor
+from everwrite.server.leases.holder import Holder, Vote
+from everwrite.server.leases.positions import Positions
+from everwrite.server.leases.replica_sets import ReplicaSets, decode_mask, encode_mask, majority, mask_of
+from everwrite.server.leases.takeover import Report, Takeover
+from everwrite.server.peers.effects import Effect, LeadersChanged, Log, SendFrame
+from everwrite.server.peers.features import Feature, Features
+from everwrite.server.peers.membership import Link, Membership
+from everwrite.server.peers.messages import LeaseGrant, LeaseRequest, Message
+from everwrite.server.peers.peer import Peer
+from everwrite.server.peers.replicated_store import ReplicatedStore
+from everwrite.server.peers.settings import ReplicationSettings
+
+__all__ = ["Leases"]
+
+# In units of the renewal interval.
+HURRIED: Final = 0.1  # between requests during an election or a takeover
+POLL: Final = 0.025  # while waiting for the clock to pass the floor, or for the last acknowledgements
+RECENT: Final = 2.5  # a leader that was heard so recently is taken to be alive
+OWN_CONNECTION: Final = -1
+
+
+class Leases:
+    """Grants leases to other nodes, and leads where this node is elected.
+
+    `alive(now, peer)`: whether a peer can take part in a quorum. `complete()`: whether this node can. `committed()`:
+    its applied vector as of the last commit. The shell may set `willing` to a function that returns False while this
+    node should not lead, and then calls `wake`.
+    """
+
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        membership: Membership,
+        features: Features,
+        settings: ReplicationSettings,
+        emit: Callable[[Effect], None],
+        rng: random.Random,
+        *,
+        alive: Callable[[float, Peer], bool | None],
+        complete: Callable[[], bool],
+        committed: Callable[[], Mapping[int, int]],
+    ) -> None:
+        self.willing: Callable[[], bool] = lambda: True
+        self.shown = LeadersChanged()
+        self._store, self._membership, self._features, self._settings = store, membership, features, settings
+        self._emit, self._is_alive, self._complete = emit, alive, complete
+        self._node = membership.identity.node
+        self._duration, self._interval = settings.lease_duration, settings.lease_renewal
+        self._grantor, self._holder = Grantor(self._duration), Holder(self._duration)
+        self._takeover, self._claims = Takeover(), Claims(self._duration)
+        self._election = Election(self._node, self._duration, rng)
+        self._positions = Positions(store, membership.identity.region, committed)
+        self._counters: Counter[str] = Counter()
+        self._sets: ReplicaSets | None = None
+        self._coordinated = 0
+        self._filled: tuple[frozenset[int], int] = frozenset(), 0
+        self._probation_until = self._due_at = math.inf
+        self._forgotten = 0
+        # The last request: its number, when it was sent, and the partitions that it wanted and claimed.
+        self._round = 0
+        self._sent_at = self._hurried_until = -math.inf
+        self._sent = 0, 0
+        # A handover under way: its partitions, when it began, and this node's last write before it.
+        self._resigning = 0
+        self._resigning_since = 0.0
+        self._last_write: int | None = None
+
+    # -- events ------------------------------------------------------------------------------------
+
+    def start(self, now: float) -> None:
+        """Begin. An earlier process of this node may have made promises, which expire within one duration."""
+        self._probation_until = now + self._duration
+        forgotten_ms = self._store.now_ms() + int(self._duration * 1000) + self._settings.max_clock_drift_ms
+        self._forgotten = forgotten_ms << 16
+        self.wake(now)
+
+    def wake(self, now: float) -> None:
+        """The ring, the region's features, a link or this node's health has changed."""
+        self._step(now)
+
+    def tick(self, now: float) -> None:
+        """Do what is due."""
+        if self._due_at <= now:
+            self._step(now)
+
+    def next_time(self) -> float | None:
+        """When `tick` is due; None if not before another event."""
+        return None if self._due_at == math.inf else self._due_at
+
+    def handle(self, now: float, link: Link, message: Message) -> bool:
+        """Take a lease message; returns False for any other."""
+        if not isinstance(message, LeaseRequest | LeaseGrant):
+            return False
+        hello = link.session.hello
+        self._follow(now)
+        if hello is None or hello.region != self._membership.identity.region or self._sets is None:
+            return True
+        self._notice_pause(now)
+        if isinstance(message, LeaseRequest):
+            grant = self._grant(now, hello.node, hello.origin, message)
+            self._send(link, grant)
+            self._claims.claim(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
+        else:
+            self._count(now, hello.node, link.session.connection, message)
+            self._claims.relay(now, hello.node, decode_mask(message.relays))
+        self._election.heard(now, hello.node, decode_mask(message.able) if message.willing else 0)
+        self._step(now)
+        return True
+
+    # -- for the request path ----------------------------------------------------------------------
+
+    def is_replicated(self, context: Mapping[int, int]) -> bool:
+        """Whether a majority holds what earlier leaders wrote of keys with this causal context.
+
+        If not, a leader that is catching up writes the keys back to a majority before it uses them.
+        """
+        return self._takeover.is_replicated(self._of_others(self._positions.of_region(context)))
+
+    def note_joined(self, context: Mapping[int, int]) -> bool:
+        """Record that key states with this context were stored for a quorum, ahead of their logs.
+
+        Call it before acknowledging them. Returns whether it wrote to the log; raises what a write raises.
+        """
+        return self._sets is not None and self._positions.note_joined(context)
+
+    def statistics(self) -> dict[str, int]:
+        """Counters and gauges by name."""
+        shown = self.shown
+        return {
+            "leases_active": int(shown.leased),
+            "partitions_led": shown.leading.bit_count(),
+            "partitions_catching_up": shown.catching_up.bit_count(),
+            **{name: self._counters[name] for name in ("elections_won", "handovers", "leases_lost")},
+        }
+
+    # -- as a grantor ------------------------------------------------------------------------------
+
+    def _grant(self, now: float, node: str, origin: int, request: LeaseRequest) -> LeaseGrant:
+        assert self._sets is not None
+        wanted = decode_mask(request.wanted) & self._sets.all
+        # A ceiling far in the future would keep every successor waiting.
+        limit_ms = self._store.now_ms() + 2 * self._settings.max_clock_drift_ms + int(self._duration * 1000)
+        if max(request.ceiling, request.issued) >> 16 > limit_ms:
+            granted = fresh = 0
+        else:
+            granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
+        leaders, alive = self._claims.direct(now, RECENT * self._interval), self._alive(now)
+        relays = sum(partitions for leader, partitions in leaders.items() if leader != node and leader in alive)
+        settled = self._features.active_for(now, Feature.LEASES) >= self._settings.request_timeout + self._interval
+        return LeaseGrant(
+            request.round, self._sets.ring.epoch, encode_mask(granted), encode_mask(fresh), now < self._probation_until,
+            self._grantor.floor, self._forgotten, encode_mask(self._able()), self._willing(), encode_mask(relays),
+            self._positions.committed() if request.positions else None,
+            self._positions.known() if request.positions and settled else None,
+        )  # fmt: skip
+
+    # -- as a candidate or leader ------------------------------------------------------------------
+
+    def _count(self, now: float, node: str, connection: int, grant: LeaseGrant) -> None:
+        assert self._sets is not None
+        if grant.epoch > self._sets.ring.epoch or node not in self._sets.ring.data_nodes():
+            return
+        granted = decode_mask(grant.granted)
+        vote = Vote(connection, granted, decode_mask(grant.fresh), grant.probation, grant.floor, grant.forgotten)
+        self._holder.count(now, node, grant.round, vote)
+        if grant.round == self._round and self._election.standing & self._sent[0] & ~granted:
+            self._election.contested(now)
+        if grant.committed is not None:
+            self._takeover.count(node, grant.round, Report(decode_mask(grant.able), grant.known, grant.committed))
+
+    def _step(self, now: float) -> None:
+        self._follow(now)
+        sets = self._sets
+        if sets is None:
+            self._due_at = math.inf
+            self._show(LeadersChanged())
+            return
+        self._notice_pause(now)
+        alive = self._alive(now)
+        renewed = self._advance(now, sets, alive)
+        direct, relayed = self._routes(now, sets, alive)
+        holder = self._holder
+        taken = holder.tenure | self._grantor.promised(now, besides=self._store.origin)
+        taken |= sum(self._claims.direct(now).values()) | sum(relayed.values())
+        self._election.stand(now, sets, self._able() & ~taken, alive, willing=self._willing())
+        unrouted = sum(self._claims.direct(now).values()) & ~sum(direct.values())
+        wanted = holder.tenure | self._election.standing
+        needed = bool(wanted or relayed or unrouted)
+        if (wanted, holder.valid) != self._sent or renewed or (needed and now >= self._request_at(now)):
+            self._request(now, wanted)
+            renewed |= self._advance(now, sets, alive)
+        self._show_leaders(renewed, direct, relayed)
+        self._schedule(now, requests=needed)
+
+    def _advance(self, now: float, sets: ReplicaSets, alive: set[str]) -> int:
+        """Move tenures on. Returns the partitions whose tenure has just begun."""
+        holder, takeover = self._holder, self._takeover
+        if begun := holder.evaluate(now):
+            takeover.begin(begun, self._round + 1)
+            self._resigning &= ~begun
+            self._hurried_until = now + self._duration
+            self._counters["elections_won"] += 1
+            self._log(logging.INFO, "leading", f"elected leader of {begun.bit_count()} partitions")
+        lapsed = holder.tenure & ~holder.valid
+        rivals = sum(self._claims.direct(now, RECENT * self._interval).values())
+        if lost := (lapsed & rivals) | self._election.abandoned(now, lapsed):
+            self._counters["leases_lost"] += 1
+            self._log(logging.WARNING, "lease_lost", f"the lease on {lost.bit_count()} partitions has expired")
+            holder.keep(~lost)
+        self._hand_over(now, sets, alive)
+        takeover.keep(holder.tenure)
+        if takeover.unconfirmed and self._timestamp() > holder.floor:
+            takeover.confirm(sets)
+        if takeover.behind:
+            takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()))
+        return begun
+
+    def _hand_over(self, now: float, sets: ReplicaSets, alive: set[str]) -> None:
+        """Stop running commands, wait for their acknowledgements, then release the lease."""
+        holder, able = self._holder, self._able()
+        self._resigning &= holder.tenure
+        staying = holder.valid & able & ~self._resigning
+        leaving = self._election.to_hand_over(now, sets, staying, alive, willing=self._willing())
+        if leaving := leaving | (holder.tenure & ~able & ~self._resigning):
+            self._resigning |= leaving
+            self._resigning_since, self._last_write = now, None
+        if not self._resigning or now < self._resigning_since + POLL * self._interval:
+            return
+        # Not earlier: commands run until the shell has been told.
+        if self._last_write is None:
+            self._last_write = self._store.last_timestamp
+        members, origin, waited = self._membership.members(), self._store.origin, now - self._resigning_since
+        holding = {peer.node or "": sets.all for peer in members if peer.acked.get(origin, 0) >= self._last_write}
+        patient = waited < self._interval
+        if not patient:
+            holding[self._node] = sets.all
+        safe = majority(sets.writes, holding, self._resigning) == self._resigning
+        if (safe and not (patient and alive - holding.keys())) or waited >= self._duration:
+            self._counters["handovers"] += 1
+            self._log(logging.INFO, "handover", f"handed over {self._resigning.bit_count()} partitions")
+            holder.keep(~self._resigning)
+            self._resigning = 0
+
+    def _request(self, now: float, wanted: int) -> None:
+        self._round += 1
+        ceiling = self._holder.begin_round(now, self._round, wanted, self._timestamp())
+        self._sent_at, self._sent = now, (wanted, self._holder.valid)
+        request = LeaseRequest(
+            self._round, encode_mask(wanted), encode_mask(self._holder.valid), ceiling, self._store.last_timestamp,
+            encode_mask(self._able()), self._willing(), bool(self._takeover.behind),
+        )  # fmt: skip
+        assert self._sets is not None
+        voters = self._sets.ring.data_nodes()
+        for peer in self._membership.peers:
+            # One connection per voter keeps requests in order. Data nodes do not dial the other nodes.
+            link = peer.receiver if peer.node in voters else peer.receiver or peer.sender
+            if peer.region == self._membership.identity.region and link is not None:
+                self._send(link, request)
+        self._count(now, self._node, OWN_CONNECTION, self._grant(now, self._node, self._store.origin, request))
+
+    def _request_at(self, now: float) -> float:
+        hurried = self._election.standing or (self._takeover.behind and now < self._hurried_until)
+        return self._sent_at + self._interval * (HURRIED if hurried else 1.0)
+
+    def _schedule(self, now: float, *, requests: bool) -> None:
+        times = [
+            self._request_at(now) if requests else None,
+            self._holder.next_time(now),
+            self._grantor.next_expiry(now, besides=self._store.origin),
+            self._claims.next_expiry(now),
+            self._election.next_time(),
+            # A pause of this process shows only as a late timer.
+            now + RECENT * self._interval,
+        ]
+        if self._resigning or self._takeover.unconfirmed & self._holder.valid:
+            times.append(now + POLL * self._interval)
+        if (self._holder.tenure | self._election.standing, self._holder.valid) != self._sent:
+            times.append(now)
+        self._due_at = min(at for at in times if at is not None)
+
+    def _notice_pause(self, now: float) -> None:
+        if (late := now - self._due_at) > self._interval:
+            self._claims.excuse(late)
+            self._due_at = now
+
+    # -- what the shell is told --------------------------------------------------------------------
+
+    def _routes(self, now: float, sets: ReplicaSets, alive: set[str]) -> tuple[dict[str, int], dict[str, int]]:
+        """The partitions of each leader that this node can reach, and the others by a node that can reach theirs."""
+        others = sets.all & ~self._holder.valid
+        claims = self._claims.direct(now).items()
+        direct = {node: partitions & others for node, partitions in claims if node in alive and partitions & others}
+        return direct, self._claims.relayed(now, alive, others & ~sum(direct.values()))
+
+    def _show_leaders(self, begun: int, direct: dict[str, int], relayed: dict[str, int]) -> None:
+        holder, takeover = self._holder, self._takeover
+        leading = holder.valid & ~takeover.unconfirmed & ~self._resigning
+        shown = LeadersChanged(
+            True, holder.tenure, holder.valid, leading, takeover.behind & leading, holder.until, holder.ceiling,
+            tuple(sorted(direct.items())), tuple(sorted(relayed.items())),
+        )  # fmt: skip
+        if broken := begun & self.shown.tenure:
+            # The shell must see the old tenure end.
+            self._show(self.shown.without(broken))
+        self._show(shown)
+
+    def _show(self, shown: LeadersChanged) -> None:
+        if shown != self.shown:
+            self.shown = shown
+            self._emit(shown)
+
+    # -- helpers -----------------------------------------------------------------------------------
+
+    def _follow(self, now: float) -> None:
+        ring = self._membership.ring
+        if ring is None or not self._features.is_active(Feature.LEASES):
+            self._sets = None
+            self._holder.keep(0)
+        elif self._sets is None or self._sets.ring is not ring:
+            self._sets = ReplicaSets(ring)
+            self._coordinated = self._sets.coordinated_by(self._node)
+            self._holder.follow(now, self._sets)
+
+    def _able(self) -> int:
+        """The partitions that this node coordinates, and of which it has every write that it acknowledged."""
+        membership = self._membership
+        if not membership.sharded:
+            return self._coordinated if self._complete() else 0
+        if self._filled[0] is not membership.filled:
+            self._filled = membership.filled, mask_of(membership.filled)
+        return self._coordinated & self._filled[1]
+
+    def _willing(self) -> bool:
+        return self._complete() and self.willing()
+
+    def _alive(self, now: float) -> set[str]:
+        return {peer.node or "" for peer in self._membership.members() if self._is_alive(now, peer)}
+
+    def _of_others(self, vector: Mapping[int, int]) -> dict[int, int]:
+        """`vector` without this node's own writes, for which each reply waits anyway."""
+        return {origin: timestamp for origin, timestamp in vector.items() if origin != self._store.origin}
+
+    def _timestamp(self) -> int:
+        database = self._membership.database
+        assert database is not None, "a node without a database does not advertise leases"
+        return take_timestamp(database)
+
+    def _send(self, link: Link, message: Message) -> None:
+        hello = link.session.hello
+        if hello is not None and hello.features & Feature.LEASES:
+            self._emit(SendFrame(link.session.connection, link.session.encode(message), urgent=True))
+
+    def _log(self, level: int, event: str, message: str) -> None:
+        self._emit(Log(level, event, message))

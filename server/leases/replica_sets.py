@@ -1,0 +1,98 @@
+"""The replica sets of a ring: their majorities, and which member should lead each.
+
+A set of partitions is an integer used as a bit mask, so one operation covers all partitions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from everwrite.server.placement.ring import Ring, quorum_of
+
+__all__ = ["Group", "ReplicaSets", "decode_mask", "encode_mask", "majority", "mask_of", "unanimous"]
+
+Members = tuple[str, ...]
+# Each replica set, with the partitions that need a quorum of it.
+Sets = Mapping[Members, int]
+
+
+class Group(NamedTuple):
+    """The partitions of one replica set, and its members in the order in which they stand for election."""
+
+    partitions: int
+    candidates: Members
+
+
+class ReplicaSets:
+    """A ring's replica sets. `reads` and `writes` are the sets that reads and writes need a majority of."""
+
+    def __init__(self, ring: Ring) -> None:
+        self.ring = ring
+        self.all = (1 << ring.partitions) - 1
+        reads: defaultdict[Members, int] = defaultdict(int)
+        writes: defaultdict[Members, int] = defaultdict(int)
+        for partition in range(ring.partitions):
+            reads[tuple(sorted(ring.read_set(partition)))] |= 1 << partition
+            for members in ring.write_sets(partition):
+                writes[tuple(sorted(members))] |= 1 << partition
+        self.reads: Sets = dict(reads)
+        self.writes: Sets = dict(writes)
+        self.groups = _spread(reads)
+
+    def coordinated_by(self, node: str) -> int:
+        """The partitions that `node` may lead."""
+        return sum(partitions for members, partitions in self.reads.items() if node in members)
+
+
+def _spread(reads: Sets) -> list[Group]:
+    """Give each set, largest first, to the member that leads the fewest partitions so far."""
+    load: Counter[str] = Counter()
+    groups = []
+    for members, partitions in sorted(reads.items(), key=lambda item: (-item[1].bit_count(), item[0])):
+        candidates = tuple(sorted(members, key=lambda name: (load[name], name)))
+        load[candidates[0]] += partitions.bit_count()
+        groups.append(Group(partitions, candidates))
+    return groups
+
+
+def majority(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
+    """Those of `partitions` for which a majority of each of their sets has voted. `votes`: a mask by node."""
+    for members, affected in sets.items():
+        if affected & partitions:
+            partitions &= ~affected | _at_least(quorum_of(len(members)), [votes.get(name, 0) for name in members])
+    return partitions
+
+
+def unanimous(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
+    """Those of `partitions` for which every member of each of their sets has voted."""
+    for members, affected in sets.items():
+        if affected & partitions:
+            for name in members:
+                partitions &= ~affected | votes.get(name, 0)
+    return partitions
+
+
+def _at_least(count: int, masks: Sequence[int]) -> int:
+    """The bits that are set in at least `count` of `masks`."""
+    reached = [-1] + [0] * count
+    for mask in masks:
+        for times in range(count, 0, -1):
+            reached[times] |= reached[times - 1] & mask
+    return reached[count]
+
+
+def mask_of(partitions: Iterable[int]) -> int:
+    """The mask of these partition numbers."""
+    return sum(1 << partition for partition in partitions)
+
+
+def encode_mask(mask: int) -> bytes:
+    """A mask as a bitmap, least significant bit first, without trailing zero bytes."""
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
+def decode_mask(bitmap: bytes) -> int:
+    """The inverse of `encode_mask`."""
+    return int.from_bytes(bitmap, "little")

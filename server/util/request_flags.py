@@ -1,0 +1,10 @@
+"""Options of forwarded commands: the bits of `Forward.flags`."""
+
+from typing import Final
+
+# Ask a majority and run at any coordinator, as a region without leases does.
+LEADERLESS: Final = 1
+# Ask a majority first, even at a leader that has caught up.
+ASK: Final = 2
+# The sender cannot reach the leader: the target may forward the commands once more.
+RELAY: Final = 4
