@@ -54,10 +54,9 @@ from everwrite.server.placement.file import RingFile
 from everwrite.server.placement.region_paths import Topology
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.global_quorum import GlobalQuorum
-from everwrite.server.quorum.keyed_calls import ask_for_key
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.region_calls import Reach
-from everwrite.server.quorum.remote import Remote
+from everwrite.server.quorum.remote import Remote, ask_for_key
 from everwrite.server.quorum.serial import Serial
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.reactor.loop import close_frontend, serve_frontend

@@ -41,7 +41,7 @@ from everwrite.server.conf.ring_settings import ordered, with_rings_of
 from everwrite.server.peers.request_kinds import CONFIG
 from everwrite.server.placement.file import RingStorage
 from everwrite.server.placement.ring import Ring
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import InTurn, Outcome, Request, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -307,17 +307,18 @@ class ConfigAgent:
             return await self._answer(wish, deadline)
         here = not self._stores()
         nodes = self._neighbours() if here else self._regions().get(leader, ())
-        payload = _encode(replace(wish, relayed=here))
-        for node in nodes:
-            outcome: Outcome = await self._call(node, CONFIG, payload, max(0.0, deadline - trio.current_time()))
-            if outcome.data is not None:
-                return msgspec.msgpack.decode(outcome.data, type=_Answer)
-            if outcome.sent:
-                raise WriteTimeout(
-                    f"{node} was asked for the change and hasn't answered: `everwrite config history` tells whether it "
-                    "was made (received 0, required 1)",
-                    received=0, required=1,
-                )  # fmt: skip
+        request = Request(
+            self._call, CONFIG, _encode(replace(wish, relayed=here)), msgspec.msgpack.Decoder(_Answer).decode
+        )
+        replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
+        if replies.first is not None:
+            return replies.first
+        if replies.maybe_executed:
+            raise WriteTimeout(
+                f"{[*replies.failures][-1]} was asked for the change and hasn't answered: `everwrite config history` "
+                "tells whether it was made (received 0, required 1)",
+                received=0, required=1,
+            )  # fmt: skip
         if here:
             raise refused("no node with data can be reached in this region; nothing was done")
         return None

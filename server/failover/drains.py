@@ -18,6 +18,7 @@ import trio
 
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.peers.request_kinds import HAND_OVER
+from everwrite.server.quorum.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.remote import Remote
@@ -186,23 +187,14 @@ class Drains:
         asked = msgspec.msgpack.decode(payload, type=_Asked)
         unheard = _Far(why=f"it hasn't heard that {self._region} is drained to {asked.to}")
         own = self._hand_over_to(asked.to)
-        heard = own is not None
-        found = {self._node: own or unheard}
         passed_on = msgspec.msgpack.encode(_Asked(asked.to, passed_on=True))
-
-        async def ask(node: str) -> None:
-            nonlocal heard
-            outcome = await self._remote.ask(node, HAND_OVER, passed_on, seconds / 2)
-            if outcome.data is None:
-                found[node] = _Far(why=outcome.refused or "no answer")
-            else:
-                told = msgspec.msgpack.decode(outcome.data, type=dict[str, _Far])
-                heard = heard or node in told
-                found[node] = told.get(node, unheard)
-
-        async with trio.open_nursery() as nursery:
-            for node in () if asked.passed_on else self._neighbours():
-                nursery.start_soon(ask, node)
+        decode = msgspec.msgpack.Decoder(dict[str, _Far]).decode
+        request = Request(self._remote.ask, HAND_OVER, passed_on, decode, seconds / 2)
+        replies = await call_peers(request, everybody(() if asked.passed_on else self._neighbours()))
+        heard = own is not None or any(node in told for node, told in replies.answers.items())
+        found = {self._node: own or unheard}
+        found |= {node: told.get(node, unheard) for node, told in replies.answers.items()}
+        found |= {node: _Far(why=failure.refused or "no answer") for node, failure in replies.failures.items()}
         return msgspec.msgpack.encode(found if heard else {})
 
     def _hand_over_to(self, to: str) -> _Far | None:

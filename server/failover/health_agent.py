@@ -40,7 +40,7 @@ from everwrite.server.failover.health import (
 )
 from everwrite.server.failover.listeners import AddressBook
 from everwrite.server.peers.request_kinds import HEALTH
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.util.failure_detector import SILENT_SECONDS
 from everwrite.util.resources import out_of_descriptors
 

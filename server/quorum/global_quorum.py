@@ -46,7 +46,8 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.peers.request_kinds import HOLD, REGION
 from everwrite.server.placement.ring import quorum_of
 from everwrite.server.quorum.read_tracker import SHOWN_SECONDS, Shown
-from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, lacking, required_regions
+from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, majorities, required_regions
+from everwrite.server.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
 from everwrite.server.redis.windowed import newest_register
 from everwrite.server.util.consistency import Level
 
@@ -55,7 +56,6 @@ if TYPE_CHECKING:
 
 __all__ = ["GlobalQuorum", "LocalQuorum"]
 
-RETRY_SECONDS: Final = 0.02
 # A frame has room for it and what surrounds it.
 STATE_BYTES_MAX: Final = 144 << 20
 # Who writes a key that was written elsewhere so long ago asks first: another write may be under way.
@@ -69,6 +69,7 @@ DENIED: Final = b"\0"
 HELD_BYTES: Final = 4 << 20
 
 T = TypeVar("T")
+_STATES: Final = msgspec.msgpack.Decoder(list[bytes])
 
 
 class _Written(NamedTuple):
@@ -497,33 +498,28 @@ class GlobalQuorum:
 
         What each of the others has answered.
         """
-        keys, payload = [held.key, *held.others], msgspec.msgpack.encode(held)
-        deadline = min(deadline, trio.current_time() + self._patience)
-        own = self._local.node
-        holding: dict[str, list[bytes]] = {own: []}
+        if not held.states:
+            return []
+        keys, own = [held.key, *held.others], self._local.node
+        request = Request(self._call, HOLD, msgspec.msgpack.encode(held), _STATES.decode)
 
-        async def have_held(node: str) -> None:
-            outcome = await self._call(node, HOLD, payload, deadline - trio.current_time())
-            if outcome.data is not None:
-                holding[node] = msgspec.msgpack.decode(outcome.data, type=list[bytes])
-                if not lacking(self._write_sets(keys), holding):
-                    nursery.cancel_scope.cancel()
+        def thresholds() -> list[Threshold]:
+            # The ring may change meanwhile.
+            return [
+                Threshold({*names} - {own}, count - (own in names))
+                for names, count in majorities(self._write_sets(keys))
+            ]
 
-        # Meanwhile the ring may come to want others.
-        while held.states and (names := lacking(self._write_sets(keys), holding)):
-            with trio.CancelScope(deadline=deadline):
-                async with trio.open_nursery() as nursery:
-                    for node in names:
-                        nursery.start_soon(have_held, node)
-                if lacking(self._write_sets(keys), holding):
-                    await trio.sleep(RETRY_SECONDS)
-            if trio.current_time() >= deadline and lacking(self._write_sets(keys), holding):
-                raise ReadTimeout(
-                    "too few replicas of this region have taken the key's state in time "
-                    f"(received {len(holding)}, required {len(holding) + 1})",
-                    received=len(holding), required=len(holding) + 1,
-                )  # fmt: skip
-        return [answer for node, answer in holding.items() if node != own]
+        quorum = Quorum(thresholds, retry=True)
+        replies = await call_peers(request, quorum, min(deadline, trio.current_time() + self._patience))
+        if not quorum.is_met(replies):
+            received = len(replies.answers) + 1
+            raise ReadTimeout(
+                "too few replicas of this region have taken the key's state in time "
+                f"(received {received}, required {received + 1})",
+                received=received, required=received + 1,
+            )  # fmt: skip
+        return list(replies.answers.values())
 
     async def take(self, payload: bytes, _seconds: float) -> bytes:
         """Hold states for another replica. Raises `Unavailable` when this node isn't one."""

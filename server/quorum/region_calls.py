@@ -6,30 +6,26 @@ answered.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 import trio
 
-from everwrite.errors import ClockDriftError, EverwriteError, ProtocolError, TooLargeError, Unavailable
+from everwrite.errors import EverwriteError, ProtocolError, Unavailable
 from everwrite.replica.read_repair import Conversation
 from everwrite.server.placement.ring import quorum_of
 from everwrite.server.quorum.node_choice import NodeChoice
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Call, Hedge, Hedged, Outcome, Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
 
-__all__ = ["Call", "KeyStates", "PassOn", "Reach", "RegionCalls", "lacking", "required_regions"]
+__all__ = ["KeyStates", "PassOn", "Reach", "RegionCalls", "majorities", "required_regions"]
 
 # Of the time that is left, what one node of a region gets at most before another one is asked, too.
 ATTEMPTS_PART: Final = 0.5
-
-# Has a node do something: by name, kind, payload, and within so many seconds.
-Call = Callable[[str, int, bytes, float], Awaitable[Outcome]]
 
 
 class PassOn(Protocol):
@@ -103,14 +99,6 @@ class _AboutKey(Protocol):
     def passed_on(self) -> bool: ...
 
 
-class _Late(NamedTuple):
-    """When one more node of a region is asked, unless this one, if any, is sending an answer then."""
-
-    at: float
-    region: str
-    unless_sends: str
-
-
 Asked = TypeVar("Asked", bound=_AboutKey)
 Told = TypeVar("Told")
 
@@ -159,96 +147,52 @@ class RegionCalls(Generic[Asked, Told]):
         its quorum raises is raised.
         """
         assert not self._once, "several nodes may be asked"
-        told: dict[str, Told] = {}
-        failures: list[EverwriteError] = []
-        rejected: list[str] = []
-        untried = self._nodes_to_ask(asked)
-        payloads = {region: msgspec.msgpack.encode(asked[region]) for region in untried}
-        asking = Counter[str]()
+        if needed <= 0:
+            return {}
+        thresholds = [Threshold(asked, needed)]
+        if own and self._own_region in asked:
+            thresholds.append(Threshold([self._own_region], 1))
+        errors: list[EverwriteError] = []
 
-        def is_over() -> bool:
-            if len(told) >= needed and (not own or self._own_region in told or self._own_region not in asked):
-                return True
-            return len(asked) - len(rejected) < needed or (own and self._own_region in rejected)
-
-        async def ask(region: str) -> None:
-            asking[region] += 1
+        async def send(region: str, _seconds: float) -> Told | Outcome:
             try:
-                if region in untried:
-                    answer = await self._ask_region(payloads[region], untried[region], deadline)
-                else:
-                    answer = await self._carry_out(asked[region], deadline)
-            except EverwriteError as error:  # this region can't
-                if own:
-                    failures.append(error)
-                    nursery.cancel_scope.cancel()
-                    return
-                answer = None
-            asking[region] -= 1
-            # One answer of a region counts, and it may yet come from the other node that was asked.
-            if region in told or region in rejected or (answer is None and asking[region]):
-                return
-            if answer is not None and (counts is None or counts(answer)):
-                told[region] = answer
-            else:
-                rejected.append(region)
-            if is_over():
-                nursery.cancel_scope.cancel()
+                told = await self._ask_region(region, asked[region], deadline)
+            except EverwriteError as error:  # only this region raises
+                errors.append(error)
+                told = None
+            return told if told is not None and (counts is None or counts(told)) else Outcome(None)
 
-        if needed > 0:
-            with trio.CancelScope(deadline=deadline):
-                async with trio.open_nursery() as nursery:
-                    for region in asked:
-                        nursery.start_soon(ask, region)
-                    for late in self._when_late(untried, payloads, deadline):
-                        await trio.sleep_until(late.at)
-                        is_open = late.region not in told and late.region not in rejected
-                        if is_open and untried[late.region] and not self._choice.is_sending(late.unless_sends):
-                            nursery.start_soon(ask, late.region)
-        if failures:
-            raise failures[0]
+        replies = await call_peers(send, Quorum(lambda: thresholds), deadline)
+        if own and errors:
+            raise errors[0]
+        return replies.answers
+
+    async def _ask_region(self, region: str, asked: Asked, deadline: float) -> Told | None:
+        """The answer of a region; None when none of its nodes gives one in time."""
+        if region == self._own_region:
+            return await self._carry_out(asked, deadline)
+        request = Request(self._call, self._kind, msgspec.msgpack.encode(asked), self._decode)
+        nodes = self._choice.in_order(trio.current_time(), self._regions().get(region, ()), asked.key)
+        strategy = Hedged(nodes, self._hedges(nodes, len(request.payload), deadline))
+        return (await call_peers(request, strategy, deadline)).first
+
+    def _decode(self, data: bytes) -> Told:
+        told = msgspec.msgpack.decode(data, type=self._told)
+        self._learn(told)
         return told
 
-    def _nodes_to_ask(self, asked: Mapping[str, Asked]) -> dict[str, list[str]]:
-        """The nodes of each other region that is asked, the first ones first."""
-        regions, now = self._regions(), trio.current_time()
-        return {
-            region: self._choice.in_order(now, regions.get(region, ()), what.key)
-            for region, what in asked.items()
-            if region != self._own_region
-        }
-
-    def _when_late(
-        self, nodes: Mapping[str, Sequence[str]], payloads: Mapping[str, bytes], deadline: float
-    ) -> list[_Late]:
-        """When one more node of a region is asked, should it have no answer by then; in this order."""
-        times = []
-        for region, names in nodes.items():
-            if len(names) < 2:
-                continue
-            at, first = trio.current_time(), names[0]
-            patience = self._choice.late_after(first, self._kind, len(payloads[region]))
-            # Once more than there are others, since the first time may be passed over.
-            for _ in names:
-                left = deadline - at
-                at += min(patience, left * ATTEMPTS_PART)
-                times.append(_Late(at, region, first))
-                # All may be slow, since there is too much to do: then asking more of them soon makes it worse.
-                patience, first = left, ""
-        return sorted(times)
-
-    async def _ask_region(self, payload: bytes, untried: list[str], deadline: float) -> Told | None:
-        """What another region tells, by one of its `untried` nodes, which are taken out; None when none does."""
-        while untried and (left := deadline - trio.current_time()) > 0:
-            outcome = await self._call(untried.pop(0), self._kind, payload, left)
-            if outcome.data is None:
-                continue
-            # What can't be understood or joined is no answer: other regions may have one.
-            with suppress(ProtocolError, ClockDriftError, TooLargeError, msgspec.MsgspecError):
-                told = msgspec.msgpack.decode(outcome.data, type=self._told)
-                self._learn(told)
-                return told
-        return None
+    def _hedges(self, nodes: Sequence[str], size: int, deadline: float) -> list[Hedge]:
+        """When further nodes of a region are called: once the first is late, then after half of the remaining time."""
+        if len(nodes) < 2:
+            return []
+        now = trio.current_time()
+        at = now + min(self._choice.late_after(nodes[0], self._kind, size), (deadline - now) * ATTEMPTS_PART)
+        hedges = [Hedge(at, partial(self._choice.is_sending, nodes[0]))]
+        # All nodes may be slow from overload, which early hedges would make worse.
+        for _ in nodes[1:]:
+            at += (deadline - at) * ATTEMPTS_PART
+            hedges.append(Hedge(at))
+        return hedges
 
     async def serve(self, payload: bytes, seconds: float) -> bytes:
         """Answer for this region, or have a node of it do so that answers for the key. Raises what that raises."""
@@ -279,7 +223,6 @@ def required_regions(regions: Mapping[str, Sequence[str]]) -> int:
     return required
 
 
-def lacking(sets: Sequence[Collection[str]], done: Collection[str]) -> list[str]:
-    """The nodes that may yet complete a majority of each of some sets; none once there is one of each."""
-    short = [{*names} for names in sets if len({*names}.intersection(done)) < quorum_of(len(names))]
-    return sorted({name for names in short for name in names}.difference(done))
+def majorities(sets: Iterable[Collection[str]]) -> list[Threshold]:
+    """A majority of each of these sets of nodes."""
+    return [Threshold(names, quorum_of(len(names))) for names in sets]

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import itertools
 import logging
-import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -21,49 +19,21 @@ from everwrite.errors import EverwriteError, ProtocolError, WriteTimeout
 from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.peers.messages import Forward
 from everwrite.server.peers.request_kinds import COMMANDS
-from everwrite.server.quorum.node_choice import TIMED, NodeChoice
+from everwrite.server.quorum.node_choice import NodeChoice
+from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
+from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
 
 if TYPE_CHECKING:
+    from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.reactor.frontend import Frontend
 
-__all__ = ["Outcome", "Remote", "Server", "request_of"]
+__all__ = ["Remote", "ask_for_key", "request_of"]
 
 logger = logging.getLogger("everwrite.forward")
 
-FIRST_CALL: Final = 1 << 62
-# Of one answer to a call: pieces come until it is whole.
-ANSWER_BYTES_MAX: Final = 512 << 20
-EXPIRE_INTERVAL_SECONDS: Final = 0.02
 # Of what a call may take the part that the target gets: it can say more than that it hasn't answered.
 TARGETS_PART: Final = 0.9
-
-
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """How a call has ended: `data` is None unless it was answered; else it was `refused` (why) or lost.
-
-    `sent`: it may have been carried out all the same.
-    """
-
-    data: bytes | None
-    refused: str = ""
-    sent: bool = True
-
-
-@dataclass(slots=True)
-class _Call:
-    done: Callable[[Outcome], object]
-    deadline: float
-    pieces: list[bytes]
-    size: int = 0
-    # Of one to a node of another region: what `NodeChoice` is told of it.
-    node: str = ""
-    kind: int = 0
-    begun: float = 0.0
-    asked_size: int = 0
-    late_at: float = math.inf
-    sending: bool = False
 
 
 class _Carrier(Protocol):
@@ -72,9 +42,6 @@ class _Carrier(Protocol):
     def forward(self, node: str, forward: Forward) -> None: ...
     def answer(self, connection: int, number: int, replies: bytes, *, more: bool = ..., refused: str = ...) -> None: ...
     def refuse(self, connection: int, reason: str) -> None: ...
-
-
-Server = Callable[[bytes, float], Awaitable[bytes]]
 
 
 class Remote:
@@ -104,9 +71,7 @@ class Remote:
         self._node = node
         self._name_of = name_of
         self._on_write = on_write
-        self._numbers = itertools.count(FIRST_CALL)
-        self._calls: dict[int, _Call] = {}
-        self._called = trio.Event()
+        self._pending = PendingCalls(choice)
         # What the tick runs for others, by token: what to do with the replies, the last ones or more to come.
         self._tokens = itertools.count(1)
         self._serving: dict[int, Callable[[bytes, bool, str, int], object]] = {}
@@ -114,20 +79,10 @@ class Remote:
         frontend.set_forwarding(self._send_batch, self._served)
 
     async def run(self) -> None:
-        """Give up what has waited for too long, until cancelled."""
+        """Serve the calls of other nodes and time out this node's, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            while True:
-                if not self._calls:
-                    self._called = trio.Event()
-                    await self._called.wait()
-                await trio.sleep(EXPIRE_INTERVAL_SECONDS)
-                now = trio.current_time()
-                for call in [call for call in self._calls.values() if call.late_at <= now]:
-                    call.late_at = math.inf
-                    self.choice.late(now, call.node)
-                for number in [number for number, call in self._calls.items() if call.deadline <= now]:
-                    self._end(number, Outcome(None))
+            await self._pending.run()
 
     # -- this node asks ---------------------------------------------------------------------------
 
@@ -138,19 +93,13 @@ class Remote:
 
         `how`: `level` and `protocol` of commands.
         """
-        number = next(self._numbers)
-        now = trio.current_time()
-        self._calls[number] = call = _Call(done, now + seconds, [])
-        if kind in TIMED and "/" in node:
-            call.node, call.kind, call.begun, call.asked_size = node, kind, now, len(payload)
-            call.late_at = now + self.choice.late_after(node, kind, len(payload))
-        self._called.set()
+        number = self._pending.add(node, kind, len(payload), seconds, done)
         timeout_ms = max(1, min(86_400_000, int(seconds * 1000 * TARGETS_PART)))
         forward = Forward(number, kind, how.get("level", 0), how.get("protocol", 2), timeout_ms, 1, payload)
         if node != self._node:
             self._carrier.forward(node, forward)
             return
-        self._serve(forward, partial(self._take, number))
+        self._serve(forward, partial(self._pending.answered, number))
 
     async def ask(self, node: str, kind: int, payload: bytes, seconds: float) -> Outcome:
         """`call`, and wait for the outcome."""
@@ -241,44 +190,16 @@ class Remote:
             case ForwardReceived(connection, forward):
                 self._serve(forward, partial(self._answer, connection, forward.number))
             case ForwardLost(number, sent) if number >= FIRST_CALL:
-                self._end(number, Outcome(None, sent=sent))
+                self._pending.end(number, Outcome(None, sent=sent))
             case ForwardLost(number, sent):
                 self._frontend.forward_lost(number, sent=sent)
             case ForwardAnswered(connection, answer) if answer.number >= FIRST_CALL:
-                self._take(answer.number, answer.replies, answer.more, answer.refused)
+                self._pending.answered(answer.number, answer.replies, answer.more, answer.refused)
             case ForwardAnswered(connection, answer):
                 try:
                     self._frontend.forwarded(answer.number, answer.replies, more=answer.more, refused=answer.refused)
                 except ProtocolError as error:
                     self._carrier.refuse(connection, str(error))
-
-    def _take(self, number: int, replies: bytes, more: bool, refused: str) -> None:
-        call = self._calls.get(number)
-        if call is None:
-            return
-        call.pieces.append(replies)
-        call.size += len(replies)
-        if more and call.node and not call.sending:
-            call.sending, call.late_at = True, math.inf
-            self.choice.sends(call.node)
-        if refused:
-            self._end(number, Outcome(None, refused, sent=False))
-        elif call.size > ANSWER_BYTES_MAX:
-            self._end(number, Outcome(None))
-        elif not more:
-            # Nothing at all: it wasn't done in time, or not as a whole.
-            self._end(number, Outcome(b"".join(call.pieces) or None))
-
-    def _end(self, number: int, outcome: Outcome) -> None:
-        call = self._calls.pop(number, None)
-        if call is None:
-            return
-        if call.sending:
-            self.choice.sent(call.node)
-        if call.node and outcome.data is not None:
-            now = trio.current_time()
-            self.choice.answered(now, call.node, call.kind, now - call.begun, max(call.asked_size, call.size))
-        call.done(outcome)
 
     # -- other nodes ask --------------------------------------------------------------------------
 
@@ -324,6 +245,20 @@ class Remote:
             # A defect, reached by what another node has sent: it must not be a way to end this one.
             logger.exception("a request of another node failed [event=internal]")
         answer(data, False, refused)
+
+
+async def ask_for_key(
+    coordination: Coordination, remote: Remote, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float
+) -> bytes:
+    """Have a coordinator of the key in this region execute a request. Raises what `call_one` raises."""
+    try:
+        return await call_one(
+            Request(remote.ask, kind, payload, bytes), lambda: coordination.coordinators_of(key),
+            writes=writes, seconds=seconds, lacking="no node that answers for the key can be reached",
+        )  # fmt: skip
+    finally:
+        if writes:
+            coordination.wrote(key)
 
 
 def request_of(words: Sequence[bytes]) -> bytes:

@@ -22,9 +22,9 @@ import trio
 
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.server.peers.request_kinds import ACCEPTOR, OPERATE, SERIAL
-from everwrite.server.quorum.keyed_calls import error_reply, no_answer
+from everwrite.server.quorum.error_replies import error_reply
 from everwrite.server.quorum.region_calls import Reach, RegionCalls, required_regions
-from everwrite.server.quorum.remote import Server
+from everwrite.server.quorum.rpc import Server, no_answer
 from everwrite.server.quorum.serial_rounds import Replicas, Reserved, Rounds
 from everwrite.server.redis.resp import Error, encode
 from everwrite.server.redis.windowed import run_windowed

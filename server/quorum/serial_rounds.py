@@ -18,8 +18,9 @@ from everwrite.replica.read_repair import question_about
 from everwrite.replica.store import take_timestamp
 from everwrite.server.peers.request_kinds import ACCEPTOR, SERIAL
 from everwrite.server.placement.ring import quorum_of
-from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, lacking
+from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, majorities
 from everwrite.server.quorum.reservations import Reservations, Window, Written
+from everwrite.server.quorum.rpc import Outcome, Quorum, Request, call_peers
 from everwrite.server.redis.windowed import newest_write
 
 if TYPE_CHECKING:
@@ -186,43 +187,29 @@ class Rounds:
 
     async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:
         """Have a majority of the key's replicas in this region take a step."""
-        sets = self._local.write_sets(asked.key)
-        payload = msgspec.msgpack.encode(asked)
-        told: dict[str, _Told] = {}
-        refused: set[str] = set()
+        thresholds = majorities(self._local.write_sets(asked.key))
+        request = Request(self._call, ACCEPTOR, msgspec.msgpack.encode(asked), self._decode)
 
-        async def ask(node: str) -> None:
-            answer = await self._ask_replica(node, asked, payload, deadline)
-            if answer is not None and answer.done:
-                told[node] = answer
-            else:
-                refused.add(node)
-            if not lacking(sets, told) or any(2 * len(refused.intersection(names)) >= len(names) for names in sets):
-                nursery.cancel_scope.cancel()
+        async def send(node: str, seconds: float) -> _Told | Outcome:
+            try:
+                answer = self._act(asked) if node == self._local.node else await request(node, seconds)
+            except EverwriteError:
+                return Outcome(None)
+            return answer if isinstance(answer, Outcome) or answer.done else Outcome(None)
 
-        with trio.CancelScope(deadline=deadline):
-            async with trio.open_nursery() as nursery:
-                for node in sorted({name for names in sets for name in names}):
-                    nursery.start_soon(ask, node)
+        quorum = Quorum(lambda: thresholds)
+        replies = await call_peers(send, quorum, deadline)
         return _Told(
-            not lacking(sets, told),
-            any(each.is_open for each in told.values()),
+            quorum.is_met(replies),
+            any(each.is_open for each in replies.answers.values()),
             self._states.beyond(asked.question) if asked.question else [],
-            sorted({question for each in told.values() for question in each.questions}),
+            sorted({question for each in replies.answers.values() for question in each.questions}),
         )
 
-    async def _ask_replica(self, node: str, asked: _Asked, payload: bytes, deadline: float) -> _Told | None:
-        try:
-            if node == self._local.node:
-                return self._act(asked)
-            outcome = await self._call(node, ACCEPTOR, payload, max(0.0, deadline - trio.current_time()))
-            if outcome.data is None:
-                return None
-            answer = msgspec.msgpack.decode(outcome.data, type=_Told)
-            self._states.join(answer.states)
-            return answer
-        except (EverwriteError, msgspec.MsgspecError):
-            return None
+    def _decode(self, data: bytes) -> _Told:
+        told = msgspec.msgpack.decode(data, type=_Told)
+        self._states.join(told.states)
+        return told
 
     async def take(self, payload: bytes, _seconds: float) -> bytes:
         """Take a step for another replica. Raises `Unavailable` when this node isn't one."""

@@ -19,13 +19,13 @@ from everwrite.server.peers.effects import Answered, Effect, Log, RegionChanged,
 from everwrite.server.peers.membership import Membership
 from everwrite.server.peers.messages import Answer, Ask
 from everwrite.server.peers.peer import Peer
+from everwrite.server.peers.position_waits import Awaited, PositionWaits
 from everwrite.server.peers.protocol import State
 from everwrite.server.peers.receiver import Receiver
 from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.ring import quorum_of
-from everwrite.server.replicator.position_waits import Awaited, PositionWaits
 from everwrite.server.replicator.replica_reads import RegionAsks, Step
 
 __all__ = ["Completeness", "Region"]

@@ -1,4 +1,4 @@
-"""Waiting until this node has applied positions, for tasks: the shell of replicator/position_waits.py.
+"""Waiting until this node has applied positions, for tasks: the shell of peers/position_waits.py.
 
 Whatever a request has to find here was written somewhere, and its log is on the way. `notice` is called whenever the
 store may have applied more, and wakes only those whose positions are reached.
@@ -11,8 +11,8 @@ from collections.abc import Mapping
 import trio
 
 from everwrite.crdt.tokens import lack_of
+from everwrite.server.peers.position_waits import PositionWaits
 from everwrite.server.peers.replicated_store import ReplicatedStore
-from everwrite.server.replicator.position_waits import PositionWaits
 
 __all__ = ["Arrivals"]
 

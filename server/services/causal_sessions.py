@@ -33,8 +33,9 @@ from everwrite.server.peers.expulsions import is_over
 from everwrite.server.peers.request_kinds import SESSION
 from everwrite.server.placement.ring import Ring
 from everwrite.server.quorum.admission_queue import BUSY
-from everwrite.server.quorum.keyed_calls import ask_for_key, error_reply, no_answer
-from everwrite.server.quorum.remote import request_of
+from everwrite.server.quorum.error_replies import error_reply
+from everwrite.server.quorum.remote import ask_for_key, request_of
+from everwrite.server.quorum.rpc import no_answer
 from everwrite.server.quorum.serial import TIMESTAMP_MAX, refusal_of
 from everwrite.server.redis.commands import TABLE, keys_of
 from everwrite.server.redis.resp import Error, encode

@@ -26,7 +26,7 @@ from everwrite.crdt.clock import covers, merge
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.peers.request_kinds import PROVE
 from everwrite.server.placement.ring import Ring, quorum_of
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.replicator.repair_pace import SLOWDOWN_MAX
 
 if TYPE_CHECKING:

@@ -6,17 +6,20 @@ have a log to follow. Reads that wait for the same share one fetch.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, zip_longest
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import trio
 
 from everwrite.crdt.tokens import lack_of
-from everwrite.errors import EverwriteError, Unavailable
+from everwrite.errors import Unavailable
 from everwrite.server.peers.request_kinds import FETCH
+from everwrite.server.quorum.rpc import InTurn, Replies, Request, Step, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -48,6 +51,26 @@ class _Fetch:
     waiting: int = 0
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class _Waves:
+    """The RPC strategy of a fetch: ever larger groups of `nodes()` at ever longer intervals, until one answers."""
+
+    def __init__(self, nodes: Callable[[], list[str]]) -> None:
+        self._nodes = nodes
+        self._left: list[str] = []
+        self._size, self._pause, self._next_at = NODES_FIRST, PAUSE_SECONDS, -math.inf
+
+    def step(self, replies: Replies[Any], now: float) -> Step | None:
+        if replies.answers:
+            return None
+        if now < self._next_at:
+            return Step(wake_at=self._next_at)
+        if not self._left:
+            self._left, self._size = self._nodes(), NODES_FIRST
+        nodes, self._left, self._size = self._left[: self._size], self._left[self._size :], 2 * self._size
+        self._next_at, self._pause = now + self._pause, min(2 * self._pause, PAUSE_SECONDS_MAX)
+        return Step([node for node in nodes if node not in replies.pending], self._next_at)
 
 
 class Fetches:
@@ -105,37 +128,13 @@ class Fetches:
 
     async def _run(self, fetch: _Fetch, keys: Sequence[bytes], positions: dict[int, int]) -> None:
         payload = msgspec.msgpack.encode(_Asked(list(keys), positions, self._store.question(keys)))
-        asked: set[str] = set()
-
-        async def ask(node: str) -> None:
-            outcome = await self._remote.ask(node, FETCH, payload, self._timeout_seconds)
-            asked.remove(node)
-            if outcome.data is not None and self._join(outcome.data):
-                fetch.done.set()
-
+        request = Request(self._remote.ask, FETCH, payload, self._join, self._timeout_seconds)
         with fetch.scope:
-            async with trio.open_nursery() as nursery:
-                left: list[str] = []
-                size, pause = NODES_FIRST, PAUSE_SECONDS
-                while not fetch.done.is_set():
-                    if not left:
-                        left, size = self._nodes(keys, positions), NODES_FIRST
-                    nodes, left, size = left[:size], left[size:], 2 * size
-                    for node in nodes:
-                        if node not in asked:
-                            asked.add(node)
-                            nursery.start_soon(ask, node)
-                    with trio.move_on_after(pause):
-                        await fetch.done.wait()
-                    pause = min(2 * pause, PAUSE_SECONDS_MAX)
-                nursery.cancel_scope.cancel()
+            await call_peers(request, _Waves(partial(self._nodes, keys, positions)))
+            fetch.done.set()
 
-    def _join(self, data: bytes) -> bool:
-        try:
-            self._store.join_states(msgspec.msgpack.decode(data, type=list[bytes]))
-        except (EverwriteError, msgspec.MsgspecError):
-            return False
-        return True
+    def _join(self, data: bytes) -> None:
+        self._store.join_states(msgspec.msgpack.decode(data, type=list[bytes]))
 
     def _nodes(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> list[str]:
         """Who may have something, the likeliest first; then who is near, and of the regions one after the other."""
@@ -159,12 +158,10 @@ class Fetches:
         found: dict[str, bool | None] = {}
 
         async def look(region: str, nodes: Sequence[str]) -> None:
-            found[region] = None
-            for node in nodes:
-                outcome = await self._remote.ask(node, FETCH, payload, HELD_SECONDS)
-                found[region] = outcome.data is not None or (False if outcome.refused else found[region])
-                if found[region]:
-                    return
+            request = Request(self._remote.ask, FETCH, payload, bytes, HELD_SECONDS)
+            replies = await call_peers(request, InTurn(lambda: nodes))
+            refused = any(failure.refused for failure in replies.failures.values())
+            found[region] = bool(replies.answers) if replies.answers or refused else None
 
         async with trio.open_nursery() as nursery:
             for region, nodes in self._regions().items():

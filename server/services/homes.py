@@ -24,8 +24,7 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.peers.request_kinds import HOME, MOVE_HOME
-from everwrite.server.quorum.keyed_calls import ask_in_turn
-from everwrite.server.quorum.remote import Server
+from everwrite.server.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
 from everwrite.server.services.home_table import HomeTable, Move
 from everwrite.server.util.consistency import Level
 
@@ -44,6 +43,8 @@ LOOK_SECONDS: Final = 1.0
 LOOK_SOON_SECONDS: Final = 0.05
 # For all nodes of a region to hear of a move.
 MOVE_SECONDS: Final = 10.0
+
+_POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
 
 
 class _Asked(msgspec.Struct, array_like=True, frozen=True):
@@ -204,11 +205,9 @@ class Homes:
             return self._remote.choice.in_order(trio.current_time(), self._regions().get(home, ()), keys[0])
 
         try:
-            return await ask_in_turn(
+            return await call_one(
+                Request(self._remote.ask, HOME, msgspec.msgpack.encode(asked), bytes),
                 nodes,
-                self._remote,
-                HOME,
-                msgspec.msgpack.encode(asked),
                 writes=True,
                 seconds=seconds,
                 lacking=f"the home region of the key, {home}, can't be reached",
@@ -344,17 +343,16 @@ class Homes:
                 if not force:
                     raise _refused(f"all nodes have to hear of the move, but {error}") from None
             else:
-                cut |= merge(cut, msgspec.msgpack.decode(heard, type=dict[int, int]))
+                cut |= merge(cut, _POSITIONS.decode(heard))
 
     async def ask_region(self, region: str, kind: int, payload: bytes, seconds: float) -> bytes:
         """What the first node of a region answers that does, each within so many seconds. Raises `Unavailable`."""
-        refused = f"region {region} can't be reached"
-        for node in [self._coordination.node] if region == self._region else self._regions().get(region, ()):
-            outcome = await self._remote.ask(node, kind, payload, seconds)
-            if outcome.data is not None:
-                return outcome.data
-            refused = outcome.refused or f"{node} gives no answer"
-        raise _refused(refused)
+        nodes = [self._coordination.node] if region == self._region else self._regions().get(region, ())
+        replies = await call_peers(Request(self._remote.ask, kind, payload, bytes, seconds), InTurn(lambda: nodes))
+        if replies.first is not None:
+            return replies.first
+        reasons = [failure.refused or f"{node} gives no answer" for node, failure in replies.failures.items()]
+        raise _refused(reasons[-1] if reasons else f"region {region} can't be reached")
 
     async def _serve_move(self, payload: bytes, seconds: float) -> bytes:
         """Go by a move, with all nodes of the region; how far they have come. Raises `Unavailable`."""
@@ -365,16 +363,15 @@ class Homes:
         # A restart must not forget it.
         self._store.commit()
         self._joined()
-        positions = [dict(self._store.applied)]
-        for node in () if asked.passed_on else self._neighbours():
-            passed_on = msgspec.msgpack.encode(replace(asked, passed_on=True))
-            outcome = await self._remote.ask(node, MOVE_HOME, passed_on, seconds / 2)
-            if outcome.data is not None:
-                positions.append(msgspec.msgpack.decode(outcome.data, type=dict[int, int]))
-            elif not asked.force:
-                why = outcome.refused or "can't be reached"
-                raise Unavailable(f"{node} {why}", required=1, alive=0)
-        return msgspec.msgpack.encode(merge(*positions))
+        applied = dict(self._store.applied)
+        passed_on = msgspec.msgpack.encode(replace(asked, passed_on=True))
+        request = Request(self._remote.ask, MOVE_HOME, passed_on, _POSITIONS.decode, seconds / 2)
+        replies = await call_peers(request, everybody(() if asked.passed_on else self._neighbours()))
+        if replies.failures and not asked.force:
+            node = min(replies.failures)
+            why = replies.failures[node].refused or "can't be reached"
+            raise _refused(f"{node} {why}")
+        return msgspec.msgpack.encode(merge(applied, *replies.answers.values()))
 
 
 def _refused(why: str) -> Unavailable:

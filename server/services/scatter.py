@@ -17,7 +17,8 @@ import trio
 
 from everwrite.server.peers.request_kinds import COMMANDS, WAIT
 from everwrite.server.placement.ring import bitmap_of, partitions_in
-from everwrite.server.quorum.remote import Outcome, request_of
+from everwrite.server.quorum.remote import request_of
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.redis.resp import Error, encode, reply_elements
 
 if TYPE_CHECKING:

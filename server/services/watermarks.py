@@ -12,8 +12,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
@@ -24,7 +23,7 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import Stale, Unavailable
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.request_kinds import POSITIONS
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Call, Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -38,6 +37,8 @@ APPLY_SECONDS_MIN: Final = 5.0
 # Of the bound that somebody wants, or of what the log already takes, after how much the next question is asked.
 RENEWED_PART: Final = 0.25
 RENEWED_SECONDS_MIN: Final = 0.01
+
+_POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
 
 
 class Watermarks:
@@ -56,7 +57,7 @@ class Watermarks:
         own_region: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
         required: Callable[[str], int],
-        call: Callable[[str, int, bytes, float], Awaitable[Outcome]],
+        call: Call,
         stores: Callable[[], bool] = lambda: True,
     ) -> None:
         self._stores = stores
@@ -183,21 +184,11 @@ class Watermarks:
 
     async def positions(self, region: str) -> dict[int, int] | None:
         """How far the logs of a region's nodes have come; None: too few have answered."""
-        nodes = self._regions().get(region, ())
-        told: list[dict[int, int]] = []
-        required = self._required(region)
-
-        async def ask(node: str) -> None:
-            outcome = await self._call(node, POSITIONS, region.encode(), ANSWER_SECONDS)
-            if outcome.data is not None:
-                told.append(msgspec.msgpack.decode(outcome.data, type=dict[int, int]))
-            if len(told) >= required:
-                nursery.cancel_scope.cancel()  # one that doesn't answer must not make the others' answers old
-
-        async with trio.open_nursery() as nursery:
-            for node in nodes:
-                nursery.start_soon(partial(ask, node))
-        return merge(*told) if len(told) >= required else None
+        thresholds = [Threshold(self._regions().get(region, ()), self._required(region))]
+        request = Request(self._call, POSITIONS, region.encode(), _POSITIONS.decode, ANSWER_SECONDS)
+        quorum = Quorum(lambda: thresholds)
+        replies = await call_peers(request, quorum)
+        return merge(*replies.answers.values()) if quorum.is_met(replies) else None
 
     async def serve(self, _payload: bytes, _seconds: float) -> bytes:
         """Tell how far this node has the logs of its region's nodes. Raises `Unavailable` when it stores nothing."""

@@ -10,7 +10,7 @@ import trio
 
 from everwrite.errors import Unavailable
 from everwrite.server.peers.request_kinds import HTTP
-from everwrite.server.quorum.keyed_calls import ask_for_key
+from everwrite.server.quorum.remote import ask_for_key
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:

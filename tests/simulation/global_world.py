@@ -26,7 +26,7 @@ from everwrite.server.placement.ring import quorum_of
 from everwrite.server.quorum.global_quorum import GlobalQuorum
 from everwrite.server.quorum.node_choice import TIMED, NodeChoice
 from everwrite.server.quorum.region_calls import Reach
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.quorum.serial import Serial
 from everwrite.server.util.consistency import Level
 from tests.reference.linearizability import Operation, violation

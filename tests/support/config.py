@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from everwrite.api.database import Database
 from everwrite.server.admin.config_agent import ConfigAgent
 from everwrite.server.conf.global_config import Roll, voter
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 
 PLACE = "us-east", "us-east-0"
 

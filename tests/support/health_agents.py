@@ -10,7 +10,7 @@ import trio
 from everwrite.server.failover.alert_delivery import Alerts
 from everwrite.server.failover.health_agent import DiskProbe, HealthAgent
 from everwrite.server.failover.listeners import Listeners
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 
 __all__ = ["FakeEvidence", "agent"]
 

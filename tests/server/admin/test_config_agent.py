@@ -18,7 +18,7 @@ from everwrite.server.admin import config_agent
 from everwrite.server.admin.config_agent import ConfigAgent, Wish, newest_in
 from everwrite.server.conf.global_config import Document, Letter, Roll, voter
 from everwrite.server.placement.file import RingStorage
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from tests.support.config import Memory, alone
 from tests.support.stores import open_store
 

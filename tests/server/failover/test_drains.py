@@ -17,7 +17,7 @@ from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import region as region_command
 from everwrite.server.failover import drains as drains_module
 from everwrite.server.failover.drains import SILENCE_SECONDS, Drains
-from everwrite.server.quorum.remote import Outcome, Server
+from everwrite.server.quorum.rpc import Outcome, Server
 from everwrite.server.redis.lattice_commands import quota_shares, rights_wanted
 from everwrite.server.services import rights as rights_module
 from everwrite.server.services.arrivals import Arrivals

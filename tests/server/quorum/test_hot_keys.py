@@ -15,7 +15,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.peers.request_kinds import HOLD
 from everwrite.server.quorum import global_quorum
 from everwrite.server.quorum.read_tracker import Shown
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.util.consistency import Level
 from tests.server.quorum.test_overtaken import three_nodes
 from tests.simulation.global_world import World, WorldNode, run_in_virtual_time

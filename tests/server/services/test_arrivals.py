@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.crdt.clock import covers
-from everwrite.server.replicator.position_waits import PositionWaits
+from everwrite.server.peers.position_waits import PositionWaits
 from everwrite.server.services.arrivals import Arrivals
 from tests.support.stores import open_store
 

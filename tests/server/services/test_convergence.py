@@ -16,7 +16,7 @@ from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import region as region_command
 from everwrite.server.peers.request_kinds import PROVE
 from everwrite.server.placement.ring import RingNode, initial_ring
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.services.convergence import Convergence
 from tests.server.replicator.test_reconciliations import add_states, equal, pair
 from tests.server.replicator.test_repairs import RARELY

@@ -17,7 +17,7 @@ from everwrite.errors import Behind
 from everwrite.server.peers.peer import PeerTable
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.request_kinds import FETCH
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.services.arrivals import Arrivals
 from everwrite.server.services.causal_sessions import Sessions
 from tests.support.stores import open_store

@@ -13,7 +13,8 @@ from everwrite.client.replies import Remedy, error_of
 from everwrite.server.peers.request_kinds import COMMANDS, WAIT
 from everwrite.server.placement.ring import bitmap_of, partitions_in
 from everwrite.server.quorum.coordinator import Coordination
-from everwrite.server.quorum.remote import Outcome, Remote
+from everwrite.server.quorum.remote import Remote
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.reactor.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.redis.resp import encode

@@ -16,7 +16,7 @@ from everwrite.errors import Stale
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.peers.request_kinds import POSITIONS
-from everwrite.server.quorum.remote import Outcome
+from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.services.arrivals import Arrivals
 from everwrite.server.services.watermarks import Watermarks
 from tests.support.stores import open_store

@@ -1,7 +1,7 @@
-"""Who waits until this node has applied positions: of whom the logs bring what they lack. Pure.
+"""Waits for log positions, with deadlines. Sans-I/O.
 
-What a replica knows more of a key is on its way in the logs that this node follows, as a change of a few bytes. Where
-the state is large, it costs less to wait for that than to send the state.
+A position is a timestamp per key of a vector: per origin for what this node has applied (quorum reads, sessions, home
+moves), per number of regions for what others have acknowledged (WAIT).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from everwrite.crdt.tokens import lack_of
+from everwrite.server.util.deadlines import Deadlines
 
 __all__ = ["Awaited", "PositionWaits"]
 
@@ -41,9 +42,10 @@ class PositionWaits(Generic[Name]):
 
     def __init__(self) -> None:
         self._waiting: Final[dict[Name, _Wait[Name]]] = {}
-        # Heaps of (timestamp, number, wait) by origin, and one of (until, number, wait).
+        self._by_number: Final[dict[int, _Wait[Name]]] = {}
+        # Heaps of (timestamp, number, wait).
         self._by_origin: Final[dict[int, list[tuple[int, int, _Wait[Name]]]]] = {}
-        self._by_time: list[tuple[float, int, _Wait[Name]]] = []
+        self._deadlines = Deadlines(self._by_number)
         self._entries = 0
         self._numbers = 0
 
@@ -55,15 +57,16 @@ class PositionWaits(Generic[Name]):
 
     def add(self, name: Name, positions: Mapping[int, int], until: float = math.inf) -> None:
         """Wait for positions, but not for longer than `until`."""
+        self.remove(name)
         self._numbers += 1
-        wait = self._waiting[name] = _Wait(name, self._numbers, dict(positions))
-        if until != math.inf:
-            heappush(self._by_time, (until, wait.number, wait))
+        wait = self._waiting[name] = self._by_number[self._numbers] = _Wait(name, self._numbers, dict(positions))
+        self._deadlines.add(until, wait.number)
         self._watch(wait, *next(iter(positions.items()), (0, 0)))
 
     def remove(self, name: Name) -> None:
         """Nobody waits for that any more, if anybody did."""
-        self._waiting.pop(name, None)
+        if (wait := self._waiting.pop(name, None)) is not None:
+            del self._by_number[wait.number]
         if self._entries > 2 * len(self._waiting) + 64:
             self._tidy()
 
@@ -81,28 +84,25 @@ class PositionWaits(Generic[Name]):
                 if lack is not None:
                     self._watch(wait, lack.origin, lack.wanted)
                     continue
-                del self._waiting[wait.name]
+                del self._waiting[wait.name], self._by_number[wait.number]
                 over.append(wait)
             if not heap:
                 del self._by_origin[origin]
         return [wait.name for wait in sorted(over, key=attrgetter("number"))]
 
     def expired(self, now: float) -> list[Name]:
-        """Take out those that have waited for too long."""
-        over = []
-        while (at := self.next_time()) is not None and at <= now:
-            over.append(heappop(self._by_time)[2].name)
-            self.remove(over[-1])
+        """Take out the waits whose deadline has come; with `now` infinite, all of them."""
+        over = [self._by_number[number].name for number in self._deadlines.take(now)]
+        for name in over:
+            self.remove(name)
         return over
 
     def next_time(self) -> float | None:
         """When `expired` has something; None: not before something is added."""
-        while self._by_time and self._is_over(self._by_time[0][2]):
-            heappop(self._by_time)
-        return self._by_time[0][0] if self._by_time else None
+        return self._deadlines.next_time()
 
     def _is_over(self, wait: _Wait[Name]) -> bool:
-        return self._waiting.get(wait.name) is not wait
+        return wait.number not in self._by_number
 
     def _watch(self, wait: _Wait[Name], origin: int, timestamp: int) -> None:
         heappush(self._by_origin.setdefault(origin, []), (timestamp, wait.number, wait))
@@ -110,8 +110,6 @@ class PositionWaits(Generic[Name]):
 
     def _tidy(self) -> None:
         """Drop the entries of waits that are over: positions that nobody has any more are never reached."""
-        self._by_time = [entry for entry in self._by_time if not self._is_over(entry[2])]
-        heapify(self._by_time)
         self._entries = 0
         for origin, heap in list(self._by_origin.items()):
             heap[:] = [entry for entry in heap if not self._is_over(entry[2])]

@@ -14,8 +14,9 @@ from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
 from everwrite.server.peers.effects import ForwardLost, ForwardReceived
 from everwrite.server.peers.messages import Forward
 from everwrite.server.peers.request_kinds import HOME, OPERATE
-from everwrite.server.quorum.keyed_calls import ask_for_key, no_answer
 from everwrite.server.quorum.region_calls import Reach
+from everwrite.server.quorum.remote import ask_for_key
+from everwrite.server.quorum.rpc import no_answer
 from everwrite.server.quorum.serial import Serial
 from tests.simulation.global_world import run_in_virtual_time
 from tests.support.links import Links
