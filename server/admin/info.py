@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from everwrite.server.failover.endpoints import Place, place_lines
+from everwrite.server.leases.leadership import Leadership
 from everwrite.server.util.version import software_version
 
 __all__ = ["REDIS_VERSION", "SECTIONS", "InfoHost", "info_text"]
@@ -48,6 +49,10 @@ class _Places(Protocol):
     def places(self) -> Sequence[Place]: ...
 
 
+class _Ring(Protocol):
+    def leadership(self) -> Leadership: ...
+
+
 class InfoHost(Protocol):
     """What of a node INFO tells."""
 
@@ -59,6 +64,8 @@ class InfoHost(Protocol):
     def store(self) -> _Store: ...
     @property
     def health(self) -> _Places: ...
+    @property
+    def ring(self) -> _Ring: ...
     def status(self) -> Mapping[str, Any]: ...
 
 
@@ -161,7 +168,9 @@ def _cache(figures: Mapping[str, Any]) -> Lines:
 
 
 def _replication(host: InfoHost) -> Lines:
+    # Every node accepts writes, and Redis clients send writes only to a master.
     lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
+    lines |= _leadership(host.ring.leadership())
     status = host.status()
     lines |= {name: value for name, value in status.get("replication", {}).items() if name.startswith("clock_")}
     for number, peer in enumerate(status["peers"]):
@@ -171,6 +180,15 @@ def _replication(host: InfoHost) -> Lines:
             if peer.get(name) is not None
         )
     return lines
+
+
+def _leadership(leadership: Leadership) -> Lines:
+    part = "leader" if leadership.shown.leading else "follower" if leadership.active else "none"
+    # No name may end in "role": some clients search the whole text for "role:".
+    lines: Lines = {"leadership": part}
+    if (leader := leadership.sole_leader) is not None:
+        lines["leader"] = leader
+    return lines | leadership.statistics()
 
 
 def _nodes(host: InfoHost) -> Mapping[str, object]:

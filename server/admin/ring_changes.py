@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from everwrite.server.leases.leadership import Leadership
 from everwrite.server.placement import driver
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
@@ -29,6 +30,10 @@ class RingHost(Protocol):
 
     def states(self) -> tuple[Mapping[str, State], Collection[str]]:
         """What each node of the region has said of itself, and which are alive."""
+        ...
+
+    def leadership(self) -> Leadership:
+        """The region's leaders, as far as this node knows them."""
         ...
 
     def fills(self) -> list[dict[str, Any]]:

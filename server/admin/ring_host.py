@@ -14,6 +14,7 @@ from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.global_config import Roll, voter
 from everwrite.server.failover.drains import Drains
 from everwrite.server.failover.failed_regions import end_failure
+from everwrite.server.leases.leadership import Leadership
 from everwrite.server.peers.expulsions import expel, expelled_stores, stores_of
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.request_kinds import CONFIG
@@ -48,6 +49,12 @@ class LocalRing:
         """What each node of the region has said of itself, and which are alive."""
         membership = self._replicator.membership
         return membership.states, membership.heard()
+
+    def leadership(self) -> Leadership:
+        """The region's leaders, as far as this node knows them."""
+        leases, ring = self._replicator.leases, self.ring
+        partitions = 0 if ring is None else ring.partitions
+        return Leadership(self._replicator.identity.node, partitions, leases.shown, leases.statistics())
 
     def fills(self) -> list[dict[str, Any]]:
         """What this node is filling, and what for it waits."""

@@ -55,7 +55,7 @@ def change_options(command: Any) -> Any:
 @node_option
 @output_option
 def show(address: str, output: str) -> None:
-    """Show the nodes, what each holds, and how far a change has got."""
+    """Show the nodes, what each holds and leads, and how far a change has got."""
     found = call_node(address, "GET", "/v1/ring")
     click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
 
@@ -190,18 +190,25 @@ def _number(text: str, option: str) -> float:
 def _ring_text(found: Any) -> str:
     from everwrite.server.labs.view import columns
 
-    rows = [("node", "address", "weight", "rack", "roles", "partitions", "filled", "epoch", "state")]
+    leased = found.get("leases_active", False)  # a node of release 0.1.0 does not report it
+    rows = [("node", "address", "weight", "rack", "roles", "partitions", "filled", "leads", "epoch", "state")]
     for node in found["nodes"]:
         state = ("alive" if node["alive"] else "not heard") + (", leaving" if node["leaving"] else "")
         rows.append(
             (
                 node["name"], node["address"] or "-", f"{node['weight']:g}", node["rack"] or "-",
-                "+".join(node["roles"]), str(node["partitions"]), _or_dash(node["filled"]), _or_dash(node["epoch"]),
-                state,
+                "+".join(node["roles"]), str(node["partitions"]), _or_dash(node["filled"]),
+                _or_dash(node["partitions_led"] if leased else None), _or_dash(node["epoch"]), state,
             )
         )  # fmt: skip
     what = f"{found['partitions']} partitions, {found['replication_factor']} replicas"
     lines = [f"region {found['region']}: ring {found['epoch']}, {what}", columns(rows)]
+    if not leased:
+        lines.append("no leaders: leases are not active in this region")
+    elif found["leader"] is not None:
+        lines.append(f"leader: {found['leader']}")
+    elif found["partitions_without_leader"]:
+        lines.append(f"partitions without a leader: {found['partitions_without_leader']}")
     if found["change"] is not None:
         lines.append(_progress(found))
     for fill in found["fills"]:

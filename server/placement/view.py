@@ -22,6 +22,19 @@ class State(Protocol):
     def filled(self) -> frozenset[int]: ...
 
 
+class Leaders(Protocol):
+    """The region's leaders; see `leases.leadership.Leadership`."""
+
+    @property
+    def active(self) -> bool: ...
+    @property
+    def leaders(self) -> Mapping[str, int]: ...
+    @property
+    def sole_leader(self) -> str | None: ...
+    @property
+    def without_leader(self) -> int: ...
+
+
 class NodeBody(msgspec.Struct, forbid_unknown_fields=True):
     """A node in a change."""
 
@@ -69,8 +82,8 @@ def change_in(body: bytes) -> Change:
     return change
 
 
-def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str]) -> dict[str, Any]:
-    """A ring, what its nodes have said of themselves, and how far the change under way has got."""
+def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str], leaders: Leaders) -> dict[str, Any]:
+    """A ring, its leaders, what its nodes have said of themselves, and how far the change under way has got."""
     left = list(left_to_move(ring))
     moving = [(partition, ring.assignments[partition]) for partition in ring.moving()]
     change = {
@@ -83,13 +96,20 @@ def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str]) 
             for partition, each in moving
         ],
     }
+    led = leaders.leaders
     return {
         "region": ring.region,
         "epoch": ring.epoch,
         "partitions": ring.partitions,
         "replication_factor": ring.replication_factor,
         "sharded": ring.sharded,
-        "nodes": [_node_shown(ring, name, states.get(name), name in alive) for name in sorted(ring.nodes)],
+        "leases_active": leaders.active,
+        "leader": leaders.sole_leader,
+        "partitions_without_leader": leaders.without_leader,
+        "nodes": [
+            _node_shown(ring, name, states.get(name), name in alive) | {"partitions_led": led.get(name, 0).bit_count()}
+            for name in sorted(ring.nodes)
+        ],
         "change": change if ring.target is not None else None,
     }
 

@@ -18,6 +18,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from everwrite.server.leases.leadership import Leadership
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.version import software_version
 from everwrite.server.web.adapter import HttpStatistics
@@ -90,6 +91,12 @@ class MeasuredHomes(Protocol):
     def seconds(self) -> Mapping[str, float]: ...
 
 
+class MeasuredRing(Protocol):
+    """The part of a node's ring that is measured."""
+
+    def leadership(self) -> Leadership: ...
+
+
 class MeasuredNode(Protocol):
     """The part of a node that is measured."""
 
@@ -112,6 +119,8 @@ class MeasuredNode(Protocol):
     def http(self) -> MeasuredHttp: ...
     @property
     def coordination(self) -> MeasuredCoordination: ...
+    @property
+    def ring(self) -> MeasuredRing: ...
     def status(self) -> Mapping[str, Any]: ...
 
 
@@ -389,6 +398,21 @@ REPLICATION: Final[Mapping[str, Family]] = {
 }
 REQUIRED = _gauge("region_replicas_required", "How many of the region's nodes a level needs.", "level")
 
+# The names are those of `Leadership.statistics()`.
+LEADERSHIP: Final[Mapping[str, Family]] = {
+    "leases_active": _gauge("leases_active", "1 while the region elects leaders, else 0."),
+    "partitions_led": _gauge("partitions_led", "Partitions that this node leads."),
+    "partitions_catching_up": _gauge(
+        "partitions_catching_up", "Led partitions whose commands still ask a majority first."
+    ),
+    "partitions_without_leader": _gauge(
+        "partitions_without_leader", "Partitions for which this node can reach no leader."
+    ),
+    "elections_won": _counter("leader_elections", "Elections that this node has won, each for one or more partitions."),
+    "handovers": _counter("leader_handovers", "Times that this node has handed leadership to another node."),
+    "leases_lost": _counter("leases_lost", "Times that this node has lost leadership without a handover."),
+}
+
 # What a peer in `Node.status()` calls a figure.
 PEER: Final[Mapping[str, Family]] = {
     "sending": _gauge("replication_sending", "1 while the peer receives this node's log, else 0.", *_PEER),
@@ -461,6 +485,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     CONFLICTS_KEPT,
     *REPLICATION.values(),
     REQUIRED,
+    *LEADERSHIP.values(),
     *PEER.values(),
     PEER_ERRORS,
 )
@@ -498,6 +523,7 @@ class _NodeCollector(Collector):
         yield from _store(self.node.store.statistics())
         yield from _plain(REPLICATION, status["replication"])
         yield from _region(status["replication"])
+        yield from _plain(LEADERSHIP, self.node.ring.leadership().statistics())
         yield from _peers(status["peers"])
 
 

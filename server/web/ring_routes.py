@@ -33,7 +33,7 @@ class _Handlers:
         self._host = host
 
     def _shown(self, ring: Ring) -> dict[str, Any]:
-        return {**ring_shown(ring, *self._host.states()), "fills": self._host.fills()}
+        return {**ring_shown(ring, *self._host.states(), self._host.leadership()), "fills": self._host.fills()}
 
     async def show(self, _request: Request) -> Response:
         ring = self._host.ring

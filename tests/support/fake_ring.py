@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from everwrite.server.leases.leadership import Leadership
+from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.placement.driver import Request
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring, RingNode, initial_ring
@@ -29,6 +31,11 @@ class FakeRing:
         self.requests: list[Request] = []
         self.bytes: int | None = 1000
         self.being_filled: list[dict[str, Any]] = []
+        self.leaders = LeadersChanged()
+        self.counters: dict[str, int] = {}
+
+    def leadership(self) -> Leadership:
+        return Leadership("a", 16, self.leaders, self.counters)
 
     def states(self) -> tuple[Mapping[str, FakeState], Collection[str]]:
         assert self.ring is not None

@@ -37,6 +37,7 @@ from everwrite.server.services.watermarks import Watermarks
 from everwrite.server.util.consistency import Level
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
+from tests.support.fake_ring import FakeRing
 
 
 class Peer:
@@ -110,6 +111,7 @@ class Serving:
         self.policies = Policies(store, {}, ())
         self.journal = no_journal(store)
         self.resolvers = Resolvers(store, self.policies, reply=self.frontend.reply, names=dict, timeout_seconds=1.0)
+        self.ring = FakeRing()
         self.others: list[Place] = []
         self.token: trio.lowlevel.TrioToken | None = None
         self.session_host: Sessions | None = None

@@ -15,6 +15,7 @@ import redis
 from everwrite.server.admin.control import WAIT_SECONDS_MAX
 from everwrite.server.admin.info import SECTIONS
 from everwrite.server.failover.endpoints import Place
+from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.redis.commands import TABLE
 from everwrite.server.redis.resp import encode
 from tests.reference.resp_twin import children
@@ -134,6 +135,26 @@ def test_info_has_what_tools_look_for(host: Serving, peer: Peer) -> None:
     assert everything.count("# ") == len(SECTIONS)
     assert info_of(everything)["cmdstat_get"] == "calls=2"
     assert text_of(peer.ask("INFO", "nosuch")) == ""
+
+
+@pytest.mark.parametrize(
+    ("leaders", "expected"),
+    [
+        (LeadersChanged(), ("none", None, "0")),
+        (LeadersChanged(True), ("follower", None, "16")),
+        (LeadersChanged(True, leading=0xFFFF), ("leader", "a", "0")),
+        (LeadersChanged(True, leaders=(("b", 0xFFFF),)), ("follower", "b", "0")),
+        (LeadersChanged(True, leading=0xFF, leaders=(("b", 0xFF00),)), ("leader", None, "0")),
+    ],
+)
+def test_info_shows_the_leader_and_every_node_stays_a_master(
+    host: Serving, peer: Peer, leaders: LeadersChanged, expected: tuple[str, str | None, str]
+) -> None:
+    host.ring.leaders = leaders
+    text = text_of(peer.ask("INFO", "replication"))
+    info = info_of(text)
+    assert (info["leadership"], info.get("leader"), info["partitions_without_leader"]) == expected
+    assert (info["role"], text.count("role:")) == ("master", 1)
 
 
 def test_info_tells_where_the_nodes_are_when_it_is_asked(host: Serving, peer: Peer) -> None:

@@ -10,6 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import everwrite
+from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.peers.peer import Peer
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.web import metrics
@@ -79,6 +80,15 @@ def scrape(node: FakeNode) -> dict[tuple[str, frozenset[tuple[str, str]]], float
 )
 def test_figures_appear_under_their_names(name: str, labels: dict[str, str], value: float) -> None:
     assert scrape(FakeNode())[(name, frozenset(labels.items()))] == value
+
+
+def test_leadership_is_measured() -> None:
+    node = FakeNode()
+    node.ring.leaders = LeadersChanged(True, leading=0x000F, leaders=(("b", 0x0FF0),))
+    node.ring.counters = {"partitions_led": 4, "elections_won": 2}
+    samples = {name: value for (name, _), value in scrape(node).items()}
+    assert samples["everwrite_partitions_led"] == samples["everwrite_partitions_without_leader"] == 4
+    assert samples["everwrite_leader_elections_total"] == 2
 
 
 def test_build_info_names_the_node() -> None:

@@ -17,6 +17,7 @@ import trio.testing
 from everwrite.server.admin.ring_changes import APPLY_SECONDS_MAX
 from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import ring as ring_command
+from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.placement.ring import Assignment, Phase
 from everwrite.server.web.app import make_app
 from everwrite.server.web.bodies import BODY_BYTES_MAX
@@ -230,12 +231,34 @@ def test_the_command_shows_a_ring(served: Served) -> None:
     assert (status, err) == (0, "")
     lines = out.splitlines()
     assert lines[0] == "region eu: ring 1, 16 partitions, 2 replicas"
-    assert lines[1].split() == ["node", "address", "weight", "rack", "roles", "partitions", "filled", "epoch", "state"]
+    assert " ".join(lines[1].split()) == "node address weight rack roles partitions filled leads epoch state"
     assert lines[3].split()[:5] == ["b", "b:1", "2", "r1", "data"]
     assert lines[4].split()[-4:] == ["-", "-", "not", "heard"]
-    assert len(lines) == 5
+    assert lines[5:] == ["no leaders: leases are not active in this region"]
     shown = json.loads(served.run("show", "--output=json")[1])
     assert shown == call(served.node, "GET", "/v1/ring")[1]
+
+
+@pytest.mark.parametrize(
+    ("leaders", "led", "leader", "vacant", "summary"),
+    [
+        (LeadersChanged(True, leading=0xFFFF), [16, 0, 0], "a", 0, ["leader: a"]),
+        (LeadersChanged(True, leaders=(("b", 0xFFFF),)), [0, 16, 0], "b", 0, ["leader: b"]),
+        (LeadersChanged(True, leading=0x000F, leaders=(("b", 0xFFF0),)), [4, 12, 0], None, 0, []),
+        (LeadersChanged(True, leading=0x000F, relays=(("b", 0xFFF0),)), [4, 0, 0], None, 0, []),
+        (LeadersChanged(True, leading=0x000F), [4, 0, 0], None, 12, ["partitions without a leader: 12"]),
+    ],
+)
+def test_leaders_are_shown(
+    served: Served, leaders: LeadersChanged, led: list[int], leader: str | None, vacant: int, summary: list[str]
+) -> None:
+    served.node.ring.leaders = leaders
+    found = json.loads(served.run("show", "--output=json")[1])
+    assert (found["leases_active"], found["leader"], found["partitions_without_leader"]) == (True, leader, vacant)
+    assert [node["partitions_led"] for node in found["nodes"]] == led
+    lines = served.run("show")[1].splitlines()
+    assert [int(line.split()[7]) for line in lines[2:5]] == led
+    assert lines[5:] == summary
 
 
 def test_the_command_plans(served: Served) -> None:
