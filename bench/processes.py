@@ -11,14 +11,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 # The runners are scripts in this folder; what starts everwrite's processes is shared with the tests.
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from tests.cluster.processes import HOST, running_lab, running_node, running_region
+from tests.cluster.processes import HOST, client, running_lab, running_node, running_region
 from tests.support import eventually, free_port
 
 __all__ = [
@@ -29,6 +29,7 @@ __all__ = [
     "everwrite",
     "program",
     "redis_server",
+    "replicated_redis",
     "running_lab",
     "running_node",
     "running_region",
@@ -76,6 +77,20 @@ def redis_server(folder: Path, *options: str) -> Iterator[Server]:
 
 
 @contextmanager
+def replicated_redis(folder: Path, replicas: int, *options: str) -> Iterator[list[Server]]:
+    """A Redis primary followed by its replicas, once these have finished their first sync."""
+    with ExitStack() as stack:
+        servers: list[Server] = []
+        for number in range(1 + replicas):
+            (directory := folder / f"redis-{number}").mkdir()
+            role = ["--replicaof", HOST, str(servers[0].port)] if servers else ["--repl-diskless-sync-delay", "0"]
+            servers.append(stack.enter_context(redis_server(directory, *options, *role)))
+        with client(servers[0].port) as primary:
+            eventually(lambda: primary.set("synced", "") and primary.wait(replicas, 200) == replicas, what="in sync")
+        yield servers
+
+
+@contextmanager
 def everwrite(folder: Path, *options: str) -> Iterator[Server]:
     """`everwrite serve` with its data in `folder`."""
     with running_node(folder, *options) as node:
@@ -83,9 +98,9 @@ def everwrite(folder: Path, *options: str) -> Iterator[Server]:
 
 
 def cpu_seconds(pid: int) -> float:
-    """CPU time, user and system, that the process has used; the kernel counts it in ticks of 10 ms."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    """CPU time, user and system, that all threads of the process have used."""
+    # The clock that clock_getcpuclockid(3) names on Linux. /proc/PID/stat only counts ticks of 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def environment(folder: Path) -> dict[str, str]:

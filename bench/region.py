@@ -1,167 +1,396 @@
-"""What a region of three nodes costs beside one node: requests per second, latency, CPU; a failed node; catching up.
+"""A region with its defaults (TLS, fsync, majority acknowledgement) beside a replicated Redis.
 
-One node answers alone (level ONE); the three answer at LOCAL_QUORUM, all requests to one of them. Everything runs
-on this machine, which the three nodes share: what the third of a machine each would do isn't shown. The rounds are
-interleaved; the tables show medians over the rounds and the ratio to the one node of the same rounds.
+Prints each figure with its baseline, their ratio and the required ratio. bench/README.md describes the sections.
 
     python bench/region.py
-    python bench/region.py --durability always --rounds 5 --catch-up 1000000 --output json
+    python bench/region.py --quick
+    python bench/region.py --sections scale,idle --rounds 7 --output json
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import random
+import signal
 import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from processes import Server, cpu_seconds, environment, running_node, running_region
-from servers import CALIBRATION_REQUESTS, run_benchmark
+import redis
+from loads import Sample, Target, compare, fill
+from processes import Server, cpu_seconds, environment, replicated_redis
+from servers import CLIENTS, DURABILITIES, VALUE_BYTES, run_benchmark
 
-from tests.cluster.processes import Node
+from tests.cluster.processes import Node, Region
 from tests.support import eventually
 
-COMMANDS = ("SET", "GET", "INCR")
+# Required ratios to Redis, by command and pipeline depth.
+THROUGHPUT_MIN = {("SET", 1): 1.0, ("SET", 16): 1.5, ("GET", 1): 0.9, ("GET", 16): 1.2}
+FOLLOWER_SHARE = 0.6
+SHARDED_CPU_MAX = {1: 4.0, 16: 2.0}
+# The other limits.
+SCALE_CPU_MAX = 1.5
+SHIPPING_CPU_MAX = 1.3
+SESSION_CPU_MAX = 1.5
+IDLE_PERCENT_MAX = 1.5
+STALLED_GROWTH_MAX = 1.25
+FAILOVER_SECONDS_MAX = 1.5
+
+CLIENTS_PER_NODE = 10
+# Small, so that a filling memtable does not hide other growth.
+STALLED_MEMTABLE_BYTES = 8 << 20
+STALLED_STEPS = 8
+# A restarted node is on probation for the duration of one lease.
+PROBATION_SECONDS = 1.5
 CATCH_UP_SECONDS_MAX = 3600.0
+QUICK = {"sections": ["throughput"], "rounds": 3, "seconds": 0.6}
 
 
 @dataclass(frozen=True)
-class Sample:
-    """One run; CPU in microseconds a request, of the node asked and of the others together."""
+class Row:
+    """A figure. The limits apply to its ratio to `baseline`, or to the value if there is no baseline."""
 
-    requests_per_second: float
-    latency_p50_ms: float
-    latency_p99_ms: float
-    cpu_us_asked: float
-    cpu_us_others: float
+    figure: str
+    unit: str
+    value: float
+    baseline: float | None = None
+    at_least: float | None = None
+    at_most: float | None = None
+    note: str = ""
+
+    @property
+    def ratio(self) -> float | None:
+        """The value over the baseline."""
+        return self.value / self.baseline if self.baseline else None
+
+    @property
+    def met(self) -> bool | None:
+        """Whether the figure is within its limit; None if it has none."""
+        judged = self.value if self.ratio is None else self.ratio
+        if self.at_least is not None:
+            return judged >= self.at_least
+        return None if self.at_most is None else judged <= self.at_most
 
 
-def sample(asked: Node, others: list[Node], command: str, pipeline: int, requests: int, keys: int) -> Sample:
-    """Run redis-benchmark against `asked`."""
-    before = [cpu_seconds(node.process.pid) for node in others]
-    server = Server("everwrite", asked.redis_port, asked.process.pid)
-    run = run_benchmark(server, command, pipeline, requests, keys)
-    spent = sum(cpu_seconds(node.process.pid) - was for node, was in zip(others, before, strict=True))
-    return Sample(
-        run.requests_per_second, run.latency_p50_ms, run.latency_p99_ms, run.cpu_us_per_request, spent / requests * 1e6
+class Bench:
+    """The settings of a run, and the servers of one section, which end with `stack`."""
+
+    def __init__(self, arguments: argparse.Namespace, stack: ExitStack) -> None:
+        self.arguments = arguments
+        self._stack = stack
+        self._root = stack.enter_context(tempfile.TemporaryDirectory(dir=arguments.data))
+
+    def redis(self) -> Target:
+        """A primary and two replicas at `appendfsync always`."""
+        servers = self._stack.enter_context(replicated_redis(self._directory(), 2, *DURABILITIES["always"][0]))
+        return Target("redis", servers[:1], [server.pid for server in servers])
+
+    def regions(self, sizes: Sequence[int], *options: str) -> list[Region]:
+        """The connected regions of one cluster, with so many nodes each."""
+        directory = self._directory()
+        options = (*options, *self.arguments.everwrite_options)
+        regions: list[Region] = []
+        for number, size in enumerate(sizes):
+            regions.append(Region(directory, size, *options, name=f"region{number}", beside=regions))
+            self._stack.callback(regions[-1].end)
+        for region in regions:
+            region.start()
+        return regions
+
+    def region(self, size: int, *options: str) -> Region:
+        """A cluster of one region."""
+        return self.regions([size], *options)[0]
+
+    def compare(self, targets: Sequence[Target], command: str, pipeline: int) -> list[Sample]:
+        """The medians of interleaved rounds, in the order of `targets`."""
+        arguments = self.arguments
+        return compare(targets, command, pipeline, arguments.keys, arguments.rounds, arguments.seconds)
+
+    def _directory(self) -> Path:
+        return Path(tempfile.mkdtemp(dir=self._root))
+
+
+def leader_first(region: Region) -> list[Node]:
+    """The nodes, those that lead most first, once every partition has a leader that has caught up."""
+
+    def settled() -> list[Node]:
+        led = {}
+        for node in region.nodes:
+            with node.client() as client:
+                info = client.info("replication")
+            if info["partitions_catching_up"] or info["partitions_without_leader"]:
+                return []
+            led[node] = info["partitions_led"]
+        return sorted(led, key=lambda node: -led[node])
+
+    return eventually(settled, seconds=60, what="every partition has a leader that has caught up")
+
+
+def server_of(node: Node) -> Server:
+    """The node as redis-benchmark addresses it."""
+    return Server(node.name, node.redis_port, node.process.pid)
+
+
+def pids(nodes: Sequence[Node]) -> list[int]:
+    """The process ids of the nodes."""
+    return [node.process.pid for node in nodes]
+
+
+def depth(pipeline: int) -> str:
+    """A pipeline depth in words."""
+    return "unpipelined" if pipeline == 1 else f"depth {pipeline}"
+
+
+def throughput(bench: Bench) -> Iterator[Row]:
+    """Requests per second of three nodes, at the leader and through a follower, against Redis."""
+    nodes = leader_first(bench.region(3))
+    targets = [
+        bench.redis(),
+        Target("at the leader", [server_of(nodes[0])], pids(nodes)),
+        Target("through a follower", [server_of(nodes[1])], pids(nodes)),
+    ]
+    for target in targets[:2]:
+        fill(target, bench.arguments.keys)
+    for (command, pipeline), required in THROUGHPUT_MIN.items():
+        if command not in bench.arguments.commands or pipeline not in bench.arguments.pipelines:
+            continue
+        base, *samples = bench.compare(targets, command, pipeline)
+        for target, sample, share in zip(targets[1:], samples, (1.0, FOLLOWER_SHARE), strict=True):
+            cpu = " + ".join(f"{each:.1f}" for each in sample.cpu_us_by_process)
+            yield Row(
+                f"3 nodes, {command} {target.name}, {depth(pipeline)}",
+                "requests/s",
+                sample.requests_per_second,
+                base.requests_per_second,
+                at_least=round(required * share, 2),
+                note=f"CPU {cpu} us, Redis {base.cpu_us:.1f}; p99 {sample.p99_ms:.1f} ms, Redis {base.p99_ms:.1f}",
+            )
+
+
+def spread(nodes: Sequence[Node]) -> Target:
+    """A region with the same number of clients at each node."""
+    return Target(f"{len(nodes)} nodes", [server_of(node) for node in nodes], pids(nodes), CLIENTS_PER_NODE)
+
+
+def cpu_row(figure: str, sample: Sample, base: Sample, limit: float) -> Row:
+    """CPU per request against a baseline."""
+    rates = f"{sample.requests_per_second:,.0f} requests/s, baseline {base.requests_per_second:,.0f}"
+    return Row(figure, "us", sample.cpu_us, base.cpu_us, at_most=limit, note=rates)
+
+
+def sharded(bench: Bench) -> Iterator[Row]:
+    """CPU of five nodes per SET against that of the three Redis servers."""
+    nodes = leader_first(bench.region(5))
+    targets = [bench.redis(), Target("one of 5 nodes", [server_of(nodes[0])], pids(nodes)), spread(nodes)]
+    for pipeline in bench.arguments.pipelines:
+        base, *samples = bench.compare(targets, "SET", pipeline)
+        for where, sample in zip(("one node", "all nodes"), samples, strict=True):
+            figure = f"5 nodes, CPU of all per SET, clients at {where}, {depth(pipeline)}"
+            yield cpu_row(figure, sample, base, SHARDED_CPU_MAX[pipeline])
+
+
+def scale(bench: Bench) -> Iterator[Row]:
+    """CPU per SET at nine nodes against five, with clients in proportion."""
+    targets = [spread(leader_first(bench.region(size))) for size in (5, 9)]
+    for pipeline in bench.arguments.pipelines:
+        five, nine = bench.compare(targets, "SET", pipeline)
+        yield cpu_row(f"9 nodes against 5, CPU of all per SET, {depth(pipeline)}", nine, five, SCALE_CPU_MAX)
+
+
+def shipping(bench: Bench) -> Iterator[Row]:
+    """CPU of a region of three nodes per SET, with two other regions against none."""
+    alone = leader_first(bench.region(3))
+    origin, *others = bench.regions([3, 1, 1])
+    nodes = leader_first(origin)
+    with nodes[0].client() as client:
+        eventually(lambda: client.set("shipped", "") and client.wait(2, 500) == 2, what="the regions are connected")
+    receivers = pids([node for region in others for node in region.nodes])
+    targets = [
+        Target("one region", [server_of(alone[0])], pids(alone)),
+        Target("three regions", [server_of(nodes[0])], pids(nodes), downstream=receivers),
+    ]
+    for pipeline in bench.arguments.pipelines:
+        base, sample = bench.compare(targets, "SET", pipeline)
+        figure = f"origin's CPU per SET, two other regions against none, {depth(pipeline)}"
+        yield cpu_row(figure, sample, base, SHIPPING_CPU_MAX)
+
+
+def sessions(bench: Bench) -> Iterator[Row]:
+    """CPU of three nodes per request, on connections with a session token against connections without."""
+    nodes = leader_first(bench.region(3))
+    fill(Target("leader", [server_of(nodes[0])], pids(nodes)), bench.arguments.keys)
+    with nodes[0].client() as client:
+        token = client.execute_command("EW.TOKEN")
+    for where, node in (("at the leader", nodes[0]), ("through a follower", nodes[1])):
+        targets = [
+            Target(f"{name} {where}", [server_of(node)], pids(nodes), token=each)
+            for name, each in (("no token", b"NONE"), ("token", token))
+        ]
+        for command in bench.arguments.commands:
+            base, sample = bench.compare(targets, command, 1)
+            yield cpu_row(f"CPU per {command} {where}, a session token against none", sample, base, SESSION_CPU_MAX)
+
+
+def idle(bench: Bench) -> Iterator[Row]:
+    """CPU of the busiest of three nodes without clients."""
+    processes = pids(leader_first(bench.region(3)))
+    time.sleep(bench.arguments.seconds)
+    before, began = [cpu_seconds(pid) for pid in processes], time.monotonic()
+    time.sleep(bench.arguments.seconds * bench.arguments.rounds)
+    seconds = time.monotonic() - began
+    percent = [100 * (cpu_seconds(pid) - was) / seconds for pid, was in zip(processes, before, strict=True)]
+    note = "leader first: " + ", ".join(f"{each:.2f}" for each in percent)
+    yield Row("CPU of an idle node", "% of a core", max(percent), at_most=IDLE_PERCENT_MAX, note=note)
+
+
+def stalled(bench: Bench) -> Iterator[Row]:
+    """The leader's memory under writes while a follower is stopped: the second half's peak against the first's."""
+    leader, _, follower = leader_first(bench.region(3, f"--memtable-bytes={STALLED_MEMTABLE_BYTES}"))
+    writes = max(1000, int(100_000 * bench.arguments.seconds))
+
+    def megabytes_after_writes() -> float:
+        run_benchmark(server_of(leader), "SET", 16, writes, bench.arguments.keys)
+        memory = leader.process.memory_info()
+        return float(memory.rss - memory.shared) / 1e6
+
+    healthy = megabytes_after_writes()
+    follower.process.send_signal(signal.SIGSTOP)
+    sizes = [megabytes_after_writes() for _ in range(STALLED_STEPS)]
+    half = STALLED_STEPS // 2
+    yield Row(
+        "leader's memory with a stalled follower, second half against first",
+        "MB",
+        max(sizes[half:]),
+        max(sizes[:half]),
+        at_most=STALLED_GROWTH_MAX,
+        note=f"{healthy:.0f} MB before; {writes * STALLED_STEPS * VALUE_BYTES / 1e6:,.0f} MB of values written",
     )
 
 
-def measure(setups: dict[str, list[Node]], arguments: argparse.Namespace) -> list[dict[str, Any]]:
-    """A row for each command and pipeline depth: the first node of each setup is asked, in interleaved rounds."""
-    rows = []
-    for pipeline in arguments.pipelines:
-        for command in COMMANDS:
-            samples: dict[str, list[Sample]] = {name: [] for name in setups}
-            requests = {}
-            for name, (asked, *others) in setups.items():
-                trial = sample(asked, others, command, pipeline, CALIBRATION_REQUESTS, arguments.keys)
-                requests[name] = max(CALIBRATION_REQUESTS, int(trial.requests_per_second * arguments.seconds))
-            for number in range(arguments.rounds):
-                for name in setups if number % 2 == 0 else reversed(setups):
-                    asked, *others = setups[name]
-                    run = sample(asked, others, command, pipeline, requests[name], arguments.keys)
-                    samples[name].append(run)
-                    print(f"-P {pipeline} {command} {name}: {run.requests_per_second:,.0f}/s", file=sys.stderr)
-            medians = {
-                name: {field: statistics.median(getattr(run, field) for run in runs) for field in asdict(runs[0])}
-                for name, runs in samples.items()
-            }
-            one = medians["one"]["requests_per_second"]
-            ratios = {name: figures["requests_per_second"] / one for name, figures in medians.items()}
-            rows.append({"pipeline": pipeline, "command": command, "median": medians, "ratio": ratios})
-    return rows
+def failover(bench: Bench) -> Iterator[Row]:
+    """Seconds from kill -9 of the leader to the next acknowledged write at a follower."""
+    region = bench.region(3)
+    pauses, errors = [], 0
+    for _ in range(bench.arguments.rounds):
+        # The random part keeps the kill from falling on the same phase of the lease renewals.
+        time.sleep(PROBATION_SECONDS + random.uniform(0, 0.2))
+        leader, follower, _ = leader_first(region)
+        with follower.client() as client:
+            client.set("failover", "before")
+            began = time.monotonic()
+            leader.end()
+            while True:
+                try:
+                    client.set("failover", "after")
+                    break
+                except redis.ResponseError:
+                    errors += 1
+                    if time.monotonic() - began > 60:
+                        raise
+            pauses.append(time.monotonic() - began)
+        leader.start()
+        region.wait_whole()
+    note = f"median {statistics.median(pauses):.2f} s; {errors} error replies"
+    figure = f"kill -9 of the leader to the next write, longest of {len(pauses)}"
+    yield Row(figure, "s", max(pauses), at_most=FAILOVER_SECONDS_MAX, note=note)
 
 
-def catch_up(nodes: list[Node], changes: int) -> float:
-    """Seconds from the start of a node that missed so many changes until it holds them all."""
-    asked, _, away = nodes
+def catch_up(bench: Bench) -> Iterator[Row]:
+    """Seconds from the start of a follower that missed `--catch-up` writes until it holds them all."""
+    leader, _, away = leader_first(bench.region(3))
+    changes = bench.arguments.catch_up
     away.end()
-    with asked.client() as client:
+    with leader.client() as client:
         for start in range(0, changes, 1000):
             pipeline = client.pipeline(transaction=False)
             for number in range(start, min(start + 1000, changes)):
-                pipeline.set(b"missed %d" % number, b"%0100d" % number)
+                pipeline.set(b"missed %d" % number, b"%0*d" % (VALUE_BYTES, number))
             pipeline.execute()
-        expected = client.dbsize()
     began = time.monotonic()
     away.start()
     with away.client() as client:
-        eventually(lambda: client.dbsize() >= expected, seconds=CATCH_UP_SECONDS_MAX, what="the node has caught up")
-    return time.monotonic() - began
+        eventually(lambda: client.dbsize() >= changes, seconds=CATCH_UP_SECONDS_MAX, what="the node has caught up")
+    yield Row(f"restart and catch-up of {changes:,} missed writes", "s", time.monotonic() - began)
 
 
-def run(durability: str, arguments: argparse.Namespace) -> dict[str, Any]:
-    """All figures at one durability."""
-    options = [f"--durability={durability}"]
-    with tempfile.TemporaryDirectory(dir=arguments.data) as folder:
-        (Path(folder) / "one").mkdir()
-        (Path(folder) / "region").mkdir()
-        with (
-            running_node(Path(folder) / "one", *options) as one,
-            running_region(Path(folder) / "region", 3, *options) as region,
-        ):
-            rows = measure({"one": [one], "three": region.nodes}, arguments)
-            region.nodes[2].end()
-            failed = measure({"one": [one], "two of three": region.nodes[:2]}, arguments)
-            region.nodes[2].start()
-            seconds = catch_up(region.nodes, arguments.catch_up)
-    return {
-        "durability": durability, "rows": rows, "one node failed": failed,
-        "catch_up": {"changes": arguments.catch_up, "seconds": seconds},
-    }  # fmt: skip
+SECTIONS: dict[str, Callable[[Bench], Iterator[Row]]] = {
+    section.__name__.replace("_", "-"): section
+    for section in (throughput, sharded, scale, shipping, sessions, idle, stalled, failover, catch_up)
+}
 
 
-def print_table(rows: list[dict[str, Any]], name: str) -> None:
-    """A table in Markdown."""
-    print(f"| -P | command | one/s | {name}/s | ratio | p50 ms | p99 ms | p99 ms, one | CPU us asked | CPU us others |")
-    print("|---|---|---|---|---|---|---|---|---|---|")
-    for row in rows:
-        one, other = row["median"]["one"], row["median"][name]
-        cells = [
-            str(row["pipeline"]), row["command"], f"{one['requests_per_second']:,.0f}",
-            f"{other['requests_per_second']:,.0f}", f"{row['ratio'][name]:.2f}", f"{other['latency_p50_ms']:.2f}",
-            f"{other['latency_p99_ms']:.2f}", f"{one['latency_p99_ms']:.2f}", f"{other['cpu_us_asked']:.1f}",
-            f"{other['cpu_us_others']:.1f}",
-        ]  # fmt: skip
-        print(f"| {' | '.join(cells)} |")
+def table_line(row: Row) -> str:
+    """A row in Markdown."""
+
+    def amount(value: float | None) -> str:
+        return "" if value is None else f"{value:,.{0 if value >= 100 else 2}f} {row.unit}"
+
+    ratio = "" if row.ratio is None else f"{row.ratio:.2f}"
+    limits = (("at least", row.at_least), ("at most", row.at_most))
+    required = "".join(f"{words} {limit:g}" for words, limit in limits if limit is not None)
+    met = {None: "", True: "yes", False: "NO"}[row.met]
+    return f"| {' | '.join([row.figure, amount(row.value), amount(row.baseline), ratio, required, met, row.note])} |"
+
+
+def some_of(choices: Sequence[Any]) -> Callable[[str], list[Any]]:
+    """An argument type: a comma-separated list of `choices`, in any case."""
+    by_name = {str(choice).lower(): choice for choice in choices}
+
+    def parse(text: str) -> list[Any]:
+        names = text.lower().split(",")
+        if unknown := [name for name in names if name not in by_name]:
+            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not one of {', '.join(by_name)}")
+        return [by_name[name] for name in names]
+
+    return parse
+
+
+def parse_arguments() -> argparse.Namespace:
+    """The command line."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--quick", action="store_true", help="only the throughput section, in short rounds")
+    parser.add_argument("--sections", type=some_of([*SECTIONS]), default=[*SECTIONS], help=",".join(SECTIONS))
+    parser.add_argument("--commands", type=some_of(["SET", "GET"]), default=["SET", "GET"])
+    parser.add_argument("--pipelines", type=some_of([1, 16]), default=[1, 16])
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=2.0, help="approximate length of one measurement")
+    parser.add_argument("--keys", type=int, default=100_000, help="number of different keys")
+    parser.add_argument("--catch-up", type=int, default=100_000, help="writes that a node misses")
+    parser.add_argument("--data", type=Path, default=None, help="directory for the data (default: temporary)")
+    parser.add_argument("--everwrite-options", type=str.split, default=[], help="more options for everwrite serve")
+    parser.add_argument("--output", choices=["table", "json"], default="table")
+    if parser.parse_args().quick:
+        parser.set_defaults(**QUICK)
+    return parser.parse_args()
 
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--durability", choices=["os", "always", "both"], default="both")
-    parser.add_argument("--pipelines", type=lambda text: [int(part) for part in text.split(",")], default=[1, 16])
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.0, help="length of one measurement, about")
-    parser.add_argument("--keys", type=int, default=100_000, help="how many different keys are used")
-    parser.add_argument("--catch-up", type=int, default=100_000, help="changes that a node misses")
-    parser.add_argument("--data", type=Path, default=None, help="folder for the data (default: temporary)")
-    parser.add_argument("--output", choices=["table", "json"], default="table")
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     about = environment(arguments.data or Path(tempfile.gettempdir()))
-    results = [
-        run(each, arguments)
-        for each in (["os", "always"] if arguments.durability == "both" else [arguments.durability])
-    ]
-    if arguments.output == "json":
-        json.dump({"environment": about, "results": results}, sys.stdout, indent=2)
-        print()
-        return
-    print("; ".join(f"{name}: {value}" for name, value in about.items()))
-    for result in results:
-        print(f"\ndurability {result['durability']}\n")
-        print_table(result["rows"], "three")
-        print("\none of the three ended\n")
-        print_table(result["one node failed"], "two of three")
-        caught = result["catch_up"]
-        rate = caught["changes"] / caught["seconds"]
-        print(f"\n{caught['changes']:,} missed changes were caught up in {caught['seconds']:.1f} s ({rate:,.0f}/s)")
+    rows: list[Row] = []
+    try:
+        for name in arguments.sections:
+            print(f"-- {name}", file=sys.stderr)
+            with ExitStack() as stack:
+                rows.extend(SECTIONS[name](Bench(arguments, stack)))
+    finally:
+        # A section that fails must not discard the earlier figures.
+        if arguments.output == "json":
+            shown = [asdict(row) | {"ratio": row.ratio, "met": row.met} for row in rows]
+            print(json.dumps({"environment": about, "rows": shown}, indent=2))
+        else:
+            print("; ".join(f"{name}: {value}" for name, value in about.items()))
+            print(f"{CLIENTS} clients, {VALUE_BYTES}-byte values; medians of {arguments.rounds} interleaved rounds\n")
+            print("| Figure | Measured | Baseline | Ratio | Required | Met | Notes |\n|---|---|---|---|---|---|---|")
+            print("\n".join(map(table_line, rows)))
 
 
 if __name__ == "__main__":

@@ -60,13 +60,15 @@ class Cell:
     pipeline: int
 
 
-def run_benchmark(server: Server, command: str, pipeline: int, requests: int, keys: int) -> Sample:
+def run_benchmark(
+    server: Server, command: str, pipeline: int, requests: int, keys: int, clients: int = CLIENTS
+) -> Sample:
     """One run; raises RuntimeError when redis-benchmark fails or an answer is an error."""
     cpu_before = cpu_seconds(server.pid)
     outcome = subprocess.run(
         [
             program("redis-benchmark"),
-            *("-h", HOST, "-p", str(server.port), "-c", str(CLIENTS), "-d", str(VALUE_BYTES), "-r", str(keys)),
+            *("-h", HOST, "-p", str(server.port), "-c", str(clients), "-d", str(VALUE_BYTES), "-r", str(keys)),
             *("-P", str(pipeline), "-n", str(requests), "-t", command.lower(), "--csv"),
         ],
         capture_output=True,
