@@ -97,6 +97,7 @@ CLIENT_BUFFER_BYTES: Final = 1 << 30
 CLIENT_BUFFER_BYTES_MIN: Final = 128 << 20  # the largest value must still fit
 CLOCK_INTERVAL_SECONDS: Final = 0.1
 # Together below the ten seconds that a service manager is promised.
+HANDOVER_SECONDS: Final = 2.0
 DRAIN_CLIENTS_SECONDS: Final = 3.0
 DRAIN_PEERS_SECONDS: Final = 2.0
 DRAIN_HTTP_SECONDS: Final = 5.0
@@ -154,6 +155,7 @@ class Node:
             on_answered=lambda token, received: self.coordination.answered(token, received),
             on_region_changed=lambda region: self.coordination.region_changed(region),
             on_ring_changed=lambda changed: self.coordination.ring_changed(changed),
+            on_leaders_changed=lambda changed: self.coordination.leadership.changed(changed),
             on_forward=lambda effect: self.remote.handle(effect),
             on_cache=lambda changed: self.coordination.cache_changed(changed),
             on_applied=arrivals.notice,
@@ -174,6 +176,7 @@ class Node:
             cache_ttl_ms=config.cache_ttl_ms,
             cache_unwell_factor=config.cache_unwell_factor,
         )
+        self.coordination.leases = self.replicator.leases
         if config.join or self.replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.ring = LocalRing(store, self.replicator, self.transport)
@@ -187,6 +190,7 @@ class Node:
             name_of=self.coordination.name_of,
             on_write=self.transport.local_write,
             choice=choice,
+            on_wait=self.coordination.notice_waits,
         )
 
         def reachable(kind: int | None = None) -> dict[str, list[str]]:
@@ -200,6 +204,7 @@ class Node:
             reach,
             joined=self.transport.local_write,
             patience=config.request_timeout_ms / 1000,
+            held=self.coordination.note_joined,
         )
         serial = Serial(
             store,
@@ -321,6 +326,7 @@ class Node:
             lambda: sync.reasons(trio.current_time()),
             self.health.disk_failures,
         )
+        self.replicator.leases.willing = self._may_lead
         self.failing = Failing(
             store,
             config.data,
@@ -390,6 +396,10 @@ class Node:
     def write_refusal(self) -> str:
         """Why the node refuses client writes; empty when it accepts them."""
         return self.clock.write_refusal()
+
+    def _may_lead(self) -> bool:
+        unwell = self.write_refusal() or self.store.read_only_because or self.health.disk_failures()
+        return self.state != "draining" and not unwell
 
     @property
     def forwarded(self) -> Mapping[str, int]:
@@ -591,6 +601,9 @@ class Node:
 
     async def _drain(self) -> None:
         assert self._nursery is not None
+        self.transport.review_leases()
+        with trio.move_on_after(HANDOVER_SECONDS if self.coordination.living_neighbours() else 0):
+            await self.coordination.leadership.handed_over()
         self.frontend.drain()
         self._nursery.start_soon(self._drain_http)
         with trio.move_on_after(DRAIN_HTTP_SECONDS):
@@ -616,7 +629,7 @@ class Node:
     async def _clients_gone(self, seconds: float) -> None:
         with trio.move_on_after(seconds):
             # The frontend counts natively, and nobody but this waits for the count.
-            while self.frontend.connected_clients:  # noqa: ASYNC110
+            while self.frontend.connected_clients or self.frontend.waiting:  # noqa: ASYNC110
                 await trio.sleep(0.01)
 
 

@@ -116,6 +116,11 @@ def renewed(Store store not None, bytes asked not None):
 
     Raises ProtocolError when it is malformed.
     """
+    return question(store, keys_in(asked))
+
+
+def keys_in(bytes asked not None):
+    """The keys of a question, a list. Raises ProtocolError when it is malformed."""
     cdef Reader r = reader_of(slice_of(<const uint8_t*>asked, len(asked)))
     cdef Item item
     keys = []
@@ -123,7 +128,7 @@ def renewed(Store store not None, bytes asked not None):
         if _next_item(&r, &item) != Status.OK:
             raise ProtocolError("a question to renew is malformed")
         keys.append(item.key.data[: item.key.size])
-    return question(store, keys)
+    return keys
 
 
 # ---- answering ----

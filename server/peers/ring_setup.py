@@ -29,7 +29,8 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     if store is not None and ring is not None:
         _fit_stored_rings(config, store, ring, *kept)
     lost = None if store is None else _check_ring_file(config.region, store, ring, *kept)
-    return RingSetup(None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost)
+    features = RingFile(config.data, "features") if store is not None else None
+    return RingSetup(None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost, features)
 
 
 def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, file: RingFile, votes: RingFile) -> None:

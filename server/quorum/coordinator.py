@@ -16,17 +16,21 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import trio
 
 from everwrite.crdt.digest import partition_of
-from everwrite.errors import ReadTimeout, Recovering, Unavailable, WriteTimeout
+from everwrite.crdt.tokens import positions_in
+from everwrite.errors import EverwriteError, ReadTimeout, Recovering, Unavailable, WriteTimeout
+from everwrite.replica.read_repair import keys_in
 from everwrite.server.peers.effects import CachesChanged, KeysChanged, RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.quorum.acknowledgements import AcknowledgementWaits, Quorum
 from everwrite.server.quorum.admission_queue import Gate
+from everwrite.server.quorum.leadership import Leadership
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
 from everwrite.server.reactor.hot_cache import HotCache
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.leases.machine import Leases
     from everwrite.server.placement.ring import Ring
     from everwrite.server.quorum.global_quorum import GlobalQuorum
     from everwrite.server.quorum.serial import Serial
@@ -83,6 +87,10 @@ class Coordination:
         self.across: GlobalQuorum | None = None
         # What SERIAL adds.
         self.serial: Serial | None = None
+        # Of a node that takes part in leases.
+        self.leases: Leases | None = None
+        self.leadership = Leadership(frontend)
+        self._nursery: trio.Nursery | None = None
         self._store = store
         self._frontend = frontend
         self._replicas = replicas
@@ -208,6 +216,8 @@ class Coordination:
         )
         routes = [[numbers[name] for name in ring.coordinators(each)] for each in partitions]
         self._frontend.set_routes(routes, moved=moved)
+        self._count()
+        self.leadership.place(members)
         self._place_cache(renumbered=moved is not None)
 
     def cache_changed(self, changed: CachesChanged | KeysChanged) -> None:
@@ -315,11 +325,16 @@ class Coordination:
         others = zip(region.members[1:], region.alive[1:], strict=True)
         return [name for name, living in others if living and (ring is None or name in ring.data_nodes())]
 
-    def coordinators_of(self, key: bytes) -> list[str]:
-        """The nodes that answer for a key and can be reached, in the order of preference."""
+    def coordinators_of(self, key: bytes, level: Level = Level.ONE) -> list[str]:
+        """The nodes that answer for a key at a level and can be reached, in the order of preference.
+
+        Above ONE that is the leader. While none is known they are the replicas, which refuse until one is elected.
+        """
         ring = self._ring
         if ring is None:
             return []
+        if level is not Level.ONE and (leader := self.leadership.leader_of(self.partition_of(key))) is not None:
+            return [leader]
         living = {name for name, living in zip(self.region.members, self.region.alive, strict=True) if living}
         return [
             name
@@ -372,12 +387,13 @@ class Coordination:
 
     async def run(self) -> None:
         """Give up what has waited for too long, until cancelled."""
-        while True:
-            if not self._frontend.waiting:
-                self._waits = trio.Event()
-                await self._waits.wait()
-            await trio.sleep(EXPIRE_INTERVAL_SECONDS)
-            self._frontend.expire()
+        async with trio.open_nursery() as self._nursery:
+            while True:
+                if not self._frontend.waiting:
+                    self._waits = trio.Event()
+                    await self._waits.wait()
+                await trio.sleep(EXPIRE_INTERVAL_SECONDS)
+                self._frontend.expire()
 
     def notice_waits(self) -> None:
         """Commands wait for other nodes: `run` has to look after them."""
@@ -568,7 +584,38 @@ class Coordination:
         return found[0]
 
     def _ask_for_tick(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
-        self._ask(parts, seconds, partial(self._go_on, number))
+        if self.leadership.shown.catching_up:
+            keys = [key for _, _, question in parts for key in keys_in(question)]
+            self._ask(parts, seconds, partial(self._asked_in_takeover, number, keys, trio.current_time() + seconds))
+        else:
+            self._ask(parts, seconds, partial(self._go_on, number))
+
+    def _asked_in_takeover(self, number: int, keys: list[bytes], deadline: float, outcome: _Outcome) -> None:
+        """What an earlier leader left on a minority is written back to a majority before any command sees it."""
+        assert self.leases is not None
+        assert self._nursery is not None
+        if outcome.received < outcome.required or self.leases.is_replicated(self._context_of(keys)):
+            self._go_on(number, outcome)
+        else:
+            self._nursery.start_soon(self._write_back, number, keys, deadline, outcome)
+
+    async def _write_back(self, number: int, keys: list[bytes], deadline: float, outcome: _Outcome) -> None:
+        assert self.across is not None
+        assert self.leases is not None
+        keys = [key for key in dict.fromkeys(keys) if not self.leases.is_replicated(self._context_of([key]))]
+        try:
+            await self.across.hold(keys, deadline - trio.current_time(), large=True)
+        except EverwriteError:
+            outcome.received = outcome.required - 1
+        self._go_on(number, outcome)
+
+    def note_joined(self, keys: Sequence[bytes]) -> None:
+        """This node's states of these keys count toward a quorum, although their logs may not have brought them."""
+        if self.leases is not None and self.leases.note_joined(self._context_of(keys)):
+            self._on_write()
+
+    def _context_of(self, keys: Sequence[bytes]) -> dict[int, int]:
+        return positions_in(self._store.question(keys))
 
     def _go_on(self, number: int, outcome: _Outcome) -> None:
         """Run what has waited for a question at once: another turn of the loop would cost more than it."""
@@ -578,6 +625,8 @@ class Coordination:
             self._on_write()
         if state & TICK_MORE:
             self._frontend.wake_up()
+        if self._frontend.waiting:
+            self.notice_waits()
 
 
 def _moved(before: Ring | None, ring: Ring | None) -> frozenset[int] | None:

@@ -150,7 +150,8 @@ class _Found(NamedTuple):
 class GlobalQuorum:
     """See the module.
 
-    `joined` is called after states were joined. For acknowledgements nobody waits longer than `patience` seconds,
+    `joined` is called after states were joined, `held` before they count toward a quorum.
+    For acknowledgements nobody waits longer than `patience` seconds,
     whatever a client says: a replica that is filled anew counts on that.
     """
 
@@ -163,6 +164,7 @@ class GlobalQuorum:
         joined: Callable[[], object],
         patience: float,
         dispute_ms: int = DISPUTE_MS,
+        held: Callable[[Sequence[bytes]], object] = lambda keys: None,
     ) -> None:
         self._store = store
         self._local = local
@@ -170,6 +172,7 @@ class GlobalQuorum:
         self._states = KeyStates(store, joined)
         self._patience = patience
         self._dispute_ms = dispute_ms
+        self._held = held
         self._shown = Shown(SHOWN_SECONDS)
         self._calls = RegionCalls(
             REGION,
@@ -469,16 +472,16 @@ class GlobalQuorum:
 
     # -- replicas of this region ------------------------------------------------------------------
 
-    async def hold(self, keys: Sequence[bytes], seconds: float) -> None:
+    async def hold(self, keys: Sequence[bytes], seconds: float, *, large: bool = False) -> None:
         """Have a majority of the replicas of each key in this region hold what this store has of it.
 
-        Large states are left out: the log brings those. Raises `ReadTimeout`.
+        Unless `large`, large states are left out: the log brings those. Raises `ReadTimeout`.
         """
         deadline = trio.current_time() + seconds
         together: defaultdict[Sequence[Sequence[str]], list[_Held]] = defaultdict(list)
         sizes: Counter[bytes] = Counter()
         for key in dict.fromkeys(keys):
-            states = self._store.answer_piece(question_about(key, {}), 0, {})[0]
+            states = self._store.answer_piece(question_about(key, {}), 0, None if large else {})[0]
             pieces = together[self._write_sets([key])]
             if not pieces or sizes[pieces[-1].key] > HELD_BYTES:
                 pieces.append(_Held(key, [], b""))
@@ -501,6 +504,7 @@ class GlobalQuorum:
         if not held.states:
             return []
         keys, own = [held.key, *held.others], self._local.node
+        self._held(keys)
         request = Request(self._call, HOLD, msgspec.msgpack.encode(held), _STATES.decode)
 
         def thresholds() -> list[Threshold]:
@@ -530,6 +534,7 @@ class GlobalQuorum:
         self._states.join_soon(held.states)
         # Before anything else can come that would hide what reads get.
         states += self._judge(held)
+        self._held([held.key, *held.others])
         await self._states.kept()
         return msgspec.msgpack.encode(states)
 

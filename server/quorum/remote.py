@@ -23,6 +23,7 @@ from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
+from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination
@@ -61,7 +62,9 @@ class Remote:
         name_of: Callable[[int], str],
         on_write: Callable[[], object],
         choice: NodeChoice,
+        on_wait: Callable[[], object] = lambda: None,
     ) -> None:
+        self._on_wait = on_wait
         self.choice = choice
         self.servers: dict[int, Server] = {}
         # Commands of the tick that were sent, by node.
@@ -172,12 +175,14 @@ class Remote:
             self._on_write()
         if state & TICK_MORE:
             self._frontend.wake_up()
+        if self._frontend.waiting:
+            self._on_wait()
 
     def _send_batch(
-        self, number: int, member: int, level: int, protocol: int, timeout_ns: int, count: int, text: bytes
+        self, number: int, member: int, level: int, protocol: int, timeout_ns: int, count: int, text: bytes, flags: int
     ) -> None:
         timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
-        forward = Forward(number, COMMANDS, level, protocol, timeout_ms, count, text)
+        forward = Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags)
         node = self._name_of(member)
         self.forwarded[node] += count
         self._carrier.forward(node, forward)
@@ -218,7 +223,12 @@ class Remote:
         token = next(self._tokens)
         self._serving[token] = lambda replies, more, refused, _wrote_at: answer(replies, more, refused)
         taken = self._frontend.serve_forward(
-            token, forward.level, forward.protocol, forward.timeout_ms * 1_000_000, forward.requests
+            token,
+            forward.level,
+            forward.protocol,
+            forward.timeout_ms * 1_000_000,
+            forward.requests,
+            flags=forward.flags,
         )
         if not taken:
             del self._serving[token]
@@ -248,12 +258,20 @@ class Remote:
 
 
 async def ask_for_key(
-    coordination: Coordination, remote: Remote, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float
+    coordination: Coordination,
+    remote: Remote,
+    key: bytes,
+    kind: int,
+    payload: bytes,
+    *,
+    writes: bool,
+    seconds: float,
+    level: Level = Level.ONE,
 ) -> bytes:
     """Have a coordinator of the key in this region execute a request. Raises what `call_one` raises."""
     try:
         return await call_one(
-            Request(remote.ask, kind, payload, bytes), lambda: coordination.coordinators_of(key),
+            Request(remote.ask, kind, payload, bytes), lambda: coordination.coordinators_of(key, level),
             writes=writes, seconds=seconds, lacking="no node that answers for the key can be reached",
         )  # fmt: skip
     finally:

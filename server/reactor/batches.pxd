@@ -22,6 +22,7 @@ cdef struct Batch:
     int member                      # negative: nobody, or one that is none any more
     int level
     int protocol
+    int flags
     int64_t deadline_ns             # monotonic, of its commands, within a few milliseconds
     Buffer text                     # the commands, one after the other
     size_t accounted

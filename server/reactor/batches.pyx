@@ -20,6 +20,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
     while batch != NULL:
         if batch.state == state and (state == BATCH_PARKED or (
             batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
+            and batch.flags == slot.flags
             and -SAME_DEADLINE_NS < batch.deadline_ns - slot.deadline_ns < SAME_DEADLINE_NS
             # One connection's commands stay together: at the target those of two batches may overtake each other.
             and (batch.text.size + size <= BATCH_BYTES_MAX or batch.newest == slot.connection)
@@ -36,6 +37,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
         batch.member = member
         batch.level = slot.level
         batch.protocol = slot.protocol
+        batch.flags = slot.flags
         batch.deadline_ns = slot.deadline_ns
         batch.next = first[0]
         first[0] = batch

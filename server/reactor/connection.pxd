@@ -8,13 +8,14 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from everwrite.server.reactor.quorums cimport Lack
 from everwrite.server.redis.resp cimport Parser
-from everwrite.util.coding cimport Buffer
+from everwrite.util.coding cimport Buffer, Slice
 
 
 cdef enum SourceKind:
     SOURCE_CLIENT = 0
     SOURCE_LISTENER = 1
     SOURCE_WAKE = 2
+    SOURCE_SYNCER = 3
 
 
 cdef enum ConnectionState:
@@ -30,6 +31,13 @@ cdef enum:
     KEPT_BUFFER_BYTES = 16 << 10        # larger buffers are given back when they are empty
     LINGER_BYTES_MAX = 1 << 20
     ADDRESS_BYTES = 64
+
+
+cdef enum RequestFlag:
+    # As in util/request_flags.py.
+    FLAG_LEADERLESS = 1
+    FLAG_ASK = 2
+    FLAG_RELAY = 4
 
 
 cdef struct Source:
@@ -49,6 +57,7 @@ cdef struct Slot:
     uint32_t lease              # for what it is answered to be cached, 0: it isn't
     int level
     int protocol
+    int flags                   # of RequestFlag
     int partition               # of its key, PARTITION_ANY when it has several
     bint writes
     bint overtaken              # a read that must not be run any more
@@ -77,19 +86,18 @@ cdef struct Connection:
     size_t accounted            # of its buffers, in the frontend's total
     uint64_t last_write_timestamp
     int level                   # consistency level, 0: the frontend's
-    int shared_level            # of the command that may run: see LeveledConnections.shared_level
+    int flags                   # of RequestFlag, for all its commands
     int bypass                  # whether its reads go past the cache: see caching.Bypass
     bint asking                 # the commands at its head wait until other replicas have answered
-    bint held                   # its replies wait until other replicas have acknowledged its writes
+    bint held                   # its replies wait until the writes that they tell of are durable
     int refusal                 # why the commands of `credit` are refused, 0: they run
     uint64_t ask_number         # of the question that it waits for
     size_t credit               # commands at its head that the replicas have answered for
     Lack lack                   # of what, for which they are refused
     bint anew                   # it has asked before, under another ring: its deadline stays
-    uint64_t held_timestamp     # up to which its replies tell of updates that are to be acknowledged, 0: none
-    int held_level              # at which
-    Buffer spans                # of `output`, the replies to writes that wait: of levels.Span
-    size_t spans_reached        # so many of them, from the first on, are acknowledged
+    Buffer spans                # of held_replies.Span: the replies in `output` that wait
+    size_t spans_reached        # so many of them, from the first on, wait no longer
+    Buffer repeatable           # the commands of those that changed nothing
     Slot* first_slot            # the commands that other nodes run, up to the last that it may send for now
     Slot* last_slot
     size_t ahead                # bytes of the commands behind the one being run that are forwarded with it
@@ -152,6 +160,8 @@ cdef bint socket_ended(int descriptor) noexcept nogil          # the peer is gon
 cdef bint socket_broken(int descriptor) noexcept nogil         # nothing can be sent to the peer any more
 # Drop `used` bytes at the front of the input, and the memory of a large one that is empty.
 cdef void input_drop(Connection* c, size_t used) noexcept nogil
+# Put whole commands in front of the input, between two turns. -1: out of memory.
+cdef int input_prepend(Connection* c, Slice commands) noexcept nogil
 
 cdef int listener_accept(int listener) noexcept nogil          # a non-blocking descriptor, or -1 with errno
 cdef void socket_tune(int descriptor) noexcept nogil

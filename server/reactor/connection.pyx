@@ -8,8 +8,8 @@ from libc.string cimport memmove, memset, strlen
 from posix.time cimport CLOCK_MONOTONIC, CLOCK_REALTIME, clock_gettime, timespec
 from posix.unistd cimport close
 
-from everwrite.server.redis.resp cimport Slice, parser_free, parser_init
-from everwrite.util.coding cimport buffer_free, buffer_init
+from everwrite.server.redis.resp cimport parser_free, parser_init, parser_restart
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes
 
 
 cdef extern from "<sys/socket.h>" nogil:
@@ -85,6 +85,7 @@ cdef Connection* connection_new(int descriptor, uint64_t id) noexcept nogil:
     buffer_init(&c.input)
     buffer_init(&c.output)
     buffer_init(&c.spans)
+    buffer_init(&c.repeatable)
     return c
 
 
@@ -93,6 +94,7 @@ cdef void connection_free(Connection* c) noexcept nogil:
     buffer_free(&c.input)
     buffer_free(&c.output)
     buffer_free(&c.spans)
+    buffer_free(&c.repeatable)
     slots_leave(c)
     free(c)
 
@@ -117,7 +119,7 @@ cdef void slots_leave(Connection* c) noexcept nogil:
 
 cdef size_t connection_bytes(const Connection* c) noexcept nogil:
     return (
-        c.input.capacity + c.output.capacity + c.spans.capacity + c.slot_bytes
+        c.input.capacity + c.output.capacity + c.spans.capacity + c.repeatable.capacity + c.slot_bytes
         + c.parser.words.capacity + c.parser.capacity * sizeof(Slice)
     )
 
@@ -202,6 +204,18 @@ cdef void input_drop(Connection* c, size_t used) noexcept nogil:
     c.input.size -= used
     if c.input.size == 0 and c.input.capacity > KEPT_BUFFER_BYTES:
         buffer_free(&c.input)
+
+
+cdef int input_prepend(Connection* c, Slice commands) noexcept nogil:
+    cdef Buffer joined
+    buffer_init(&joined)
+    if put_bytes(&joined, commands.data, commands.size) | put_bytes(&joined, c.input.data, c.input.size):
+        buffer_free(&joined)
+        return -1
+    buffer_free(&c.input)
+    c.input = joined
+    parser_restart(&c.parser)
+    return 0
 
 
 cdef int listener_accept(int listener) noexcept nogil:

@@ -4,10 +4,16 @@ Invariants: a connection is in each of the lists at most once, and `reap` frees 
 all lists have room for all connections, so that adding one can't fail.
 """
 
+cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.reactor.client cimport Client
 from everwrite.server.reactor.connection cimport Connection, ConnectionList, ConnectionState, Source, list_push
+from everwrite.server.redis.resp cimport Reply
+
+
+cdef enum:
+    REPLY_BYTES_MIN = 1 << 20           # room for a reply that is left even when all buffers are full
 
 
 cdef struct Traffic:
@@ -16,6 +22,7 @@ cdef struct Traffic:
     uint64_t bytes_sent
 
 
+@cython.final
 cdef class Connections:
     cdef dict clients_by_id
     cdef dict listeners_by_fd
@@ -37,10 +44,12 @@ cdef class Connections:
     cdef ConnectionList held            # those whose replies wait for acknowledgements, in order
     cdef ConnectionList served          # those without a socket that may have replies to hand out
     cdef size_t without_socket
+    cdef size_t slots_waiting           # commands that other nodes run
+    cdef Reply reply_writer
     cdef Traffic traffic
     cdef size_t lingering
     cdef bint draining
-    cdef readonly bint ticking          # `tick` is at work; it must not be called from within
+    cdef bint ticking                   # `tick` is at work; it must not be called from within
     cdef bint closed
     cdef int64_t now_ns                 # monotonic, of the round
 
@@ -52,6 +61,8 @@ cdef class Connections:
             c.replies = 0
             list_push(&self.touched, c)
 
+    # The writer of replies, set up for one of this connection.
+    cdef Reply* begin_reply(self, Connection* c) noexcept nogil
     cdef void accept(self, Source* listener) noexcept nogil
     cdef void make_ready(self, Connection* c) noexcept nogil
     cdef void flush(self, Connection* c) noexcept nogil
@@ -61,7 +72,6 @@ cdef class Connections:
     cdef void drop_idle(self) noexcept nogil
     cdef void append(self, Connection* c, bytes data)
     cdef Client client_of(self, Connection* c)
-    cdef object woken(self)
     cdef object reap(self)
     cdef void collect(self, Connection* c) noexcept nogil
     cdef bint make_room(self) noexcept nogil

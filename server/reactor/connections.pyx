@@ -3,6 +3,7 @@
 Thread safety: none; everything is called from the thread of the trio loop.
 """
 
+cimport cython
 from libc.errno cimport EMFILE, ENFILE, errno
 from posix.fcntl cimport O_CLOEXEC, O_RDONLY, open as open_file
 from posix.unistd cimport close, write
@@ -30,6 +31,7 @@ from everwrite.server.reactor.connection cimport (
     socket_tune,
     unix_ms,
 )
+from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply
 from everwrite.server.util.poller cimport Interest, poller_add, poller_change, poller_open, poller_remove
 from everwrite.util.coding cimport put_bytes
 
@@ -40,13 +42,14 @@ cdef enum:
     LINGERING_MAX = 64
 
 
+@cython.final
 cdef class Connections:
     """The clients' sockets and listeners of a `Frontend`, which says what the bytes mean.
 
     `clients_max` bounds the connections; `buffer_bytes_max` the memory of all their buffers together.
     """
 
-    def __cinit__(self, *serving, clients_max=10000, buffer_bytes_max=1 << 30):
+    def __cinit__(self, size_t clients_max, size_t buffer_bytes_max):
         self.clients_by_id = {}
         self.listeners_by_fd = {}
         self.clients_max = clients_max
@@ -83,7 +86,7 @@ cdef class Connections:
         list_free(&self.held)
         list_free(&self.served)
 
-    # -- what the shell calls
+    # -- for the frontend
 
     def add_listener(self, sock):
         """Accept clients from a listening socket, which the frontend owns from now on."""
@@ -99,10 +102,6 @@ cdef class Connections:
             raise OSError(errno, f"can't watch the listening socket: {os.strerror(errno)}")
         self.listeners_by_fd[listener.source.descriptor] = listener
 
-    def fileno(self):
-        """The descriptor that is readable while `tick` has something to do."""
-        return self.poller
-
     def reply(self, uint64_t client_id, bytes data not None):
         """Give the answer that the handler owed to a client. False when the client is gone or is owed none."""
         cdef Client client = self.clients_by_id.get(client_id)
@@ -112,7 +111,6 @@ cdef class Connections:
         self.append(client.connection, data)
         self.flush(client.connection)
         self.make_ready(client.connection)
-        self.woken()
         return True
 
     def wake_up(self):
@@ -132,11 +130,6 @@ cdef class Connections:
                 return True
             c = c.next
         return False
-
-    @property
-    def is_draining(self):
-        """Whether `drain` or `close_all` has been called."""
-        return self.draining
 
     def drain(self):
         """Stop accepting. The following ticks answer what was received and close each connection that is quiet."""
@@ -161,11 +154,6 @@ cdef class Connections:
         close(self.poller)
         self.poller = -1
 
-    @property
-    def connected_clients(self):
-        """Number of open connections; 0 ends a drain."""
-        return self.connected
-
     def clients(self):
         """The connected clients, a list."""
         cdef Connection* c = self.first
@@ -177,6 +165,17 @@ cdef class Connections:
         return found
 
     # -- connections
+
+    cdef Reply* begin_reply(self, Connection* c) noexcept nogil:
+        cdef Reply* reply = &self.reply_writer
+        cdef size_t room = self.buffer_bytes_max - self.buffer_bytes if self.buffer_bytes < self.buffer_bytes_max else 0
+        reply.out = &c.output
+        reply.protocol = c.protocol
+        reply.failed = 0
+        if room > REPLY_BYTES_MAX:
+            room = REPLY_BYTES_MAX
+        reply.limit = c.output.size + (room if room > REPLY_BYTES_MIN else REPLY_BYTES_MIN)
+        return reply
 
     cdef void accept(self, Source* listener) noexcept nogil:
         cdef int descriptor, _i
@@ -349,13 +348,6 @@ cdef class Connections:
             self.drop(c)
         else:
             self.account(c)
-
-    cdef object woken(self):
-        """Outside of a tick, connections may have become ready: let there be one."""
-        if not self.ticking:
-            if self.ready.size or self.draining:
-                self.wake_up()
-            self.reap()
 
     cdef object reap(self):
         """Free the connections that died, when no list holds them any more."""

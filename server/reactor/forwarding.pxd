@@ -1,7 +1,7 @@
-"""Commands of keys that other nodes of the region answer for: taken here, run there, answered here.
+"""Commands that another node of the region runs: taken here, run there, answered here.
 
-A command whose keys all lie in partitions that this node doesn't coordinate is gathered, as it was received, with
-those of other connections for the same node, level and version of the protocol; a tick sends one batch to each. At the
+Such a command (see routes.pxd) is gathered, as it was received, with those of other connections for the same node and
+context; a tick sends one batch to each. While there is no node for it, as during an election, it is *parked*. At the
 target a connection without a socket runs them like a client's. The replies come back in the order of the batch, and
 each goes to the place, the *slot*, that its connection keeps for it.
 
@@ -15,13 +15,18 @@ whatever is sent again, commands of one key never overtake each other. That hold
 whole and those of one key go the same way; a command of several keys is a run of its own.
 """
 
+cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.server.reactor.batches cimport Batch
 from everwrite.server.reactor.caching cimport Caching
 from everwrite.server.reactor.connection cimport Connection, Slot
+from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.leaders cimport Leaders
+from everwrite.server.reactor.levels cimport Levels
+from everwrite.server.reactor.quorum_reads cimport QuorumReads
 from everwrite.server.reactor.routes cimport Routes
-from everwrite.server.reactor.slots cimport SlottedConnections
+from everwrite.server.redis.commands cimport Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 
@@ -39,23 +44,36 @@ cdef struct ForwardCounters:
     uint64_t unknown                # writes whose node was lost before it answered
     uint64_t unreachable            # commands refused because nobody can be reached
     uint64_t expired
+    uint64_t served                 # batches of other nodes
 
 
-cdef class ForwardingConnections(SlottedConnections):
-    cdef object forwarder
+@cython.final
+cdef class Forwarder:
+    cdef Connections connections
+    cdef Levels levels
+    cdef Leaders leaders
     cdef Routes routes
-    cdef uint64_t reachable             # bit mask of the members that commands can be sent to
+    cdef QuorumReads reads
+    cdef object send_batch
+    cdef object on_served
+    cdef Parser scout                   # looks at the commands that may go together
     cdef Parser rereader                # of commands that are sent again
     cdef Batch* batches
     cdef int64_t retry_ns               # when what is parked is tried again
-    cdef ForwardCounters forward_counters
-    cdef readonly Caching caching
+    cdef ForwardCounters counters
+    cdef Caching caching
 
     # What is to become of the command that the connection's parser holds, which begins at `data`.
-    cdef int detour(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
+    cdef int detour(self, Connection* c, const Command* command, const uint8_t* data, size_t size) noexcept nogil
     # Enter the run of commands that begins at `data` and may go out at once: those of keys elsewhere and, behind or
     # before them, of this node's own. The connection's `ahead` says how far it goes behind the first command.
     cdef void gather(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
+    # Hand out the replies of connections without a socket, and send the batches that were gathered.
+    cdef int send(self) except -1
+    # Routes have changed: look for another place for what is parked, and for reads at members that are unreachable.
+    cdef void reroute(self) noexcept nogil
+    cdef int expire(self, int64_t now) except -1
+
     cdef bint _enter(self, Slot* slot, const uint8_t* text, size_t size, int member) noexcept nogil
     cdef void _account_batch(self, Batch* batch) noexcept nogil
     cdef void _free_batch(self, Batch* batch) noexcept nogil
@@ -63,14 +81,13 @@ cdef class ForwardingConnections(SlottedConnections):
     cdef void _reply_now(self, Connection* c, Slice reply) noexcept nogil
     cdef void _again(self, Batch* batch, bint sent, bint elsewhere) noexcept nogil
     cdef void _route_again(self, Batch* batch, Slot* slot) noexcept nogil
+    cdef void _take_back(self, Slot* slot, const uint8_t* text) noexcept nogil
     cdef size_t _mark_writes(self, const Batch* batch, size_t first) noexcept nogil
     cdef bint _is_marked(self, const Slot* slot) noexcept nogil
     cdef void _note_overtaken(self, Batch* batch) noexcept nogil
     cdef void _refuse_batch(self, Batch* batch, const char* text) noexcept nogil
-    cdef int _renumber(self, list moved) except -1
     cdef int _take_replies(self, Batch* batch) noexcept nogil
     cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil
     cdef int _send(self, Batch* batch) except -1
-    cdef int send_forwards(self) except -1

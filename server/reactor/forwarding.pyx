@@ -1,5 +1,6 @@
 """Commands of keys that other nodes of the region answer for; forwarding.pxd says how."""
 
+cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memmove, memset, strlen
@@ -10,37 +11,27 @@ from everwrite.server.reactor.batches cimport (
     BATCH_OPEN, BATCH_PARKED, BATCH_SENT, Batch, batch_add, batch_bytes, batch_find, batch_for, batch_free,
     batch_unlink,
 )
-from everwrite.server.reactor.caching cimport CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching
-from everwrite.server.reactor.connection cimport (
-    Connection,
-    ConnectionState,
-    Slot,
-    monotonic_ns,
-    slots_leave,
+from everwrite.server.reactor.caching cimport (
+    BYPASS_ALWAYS, CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
+from everwrite.server.reactor.connection cimport (
+    FLAG_RELAY, Connection, ConnectionState, Slot, input_prepend, monotonic_ns, slots_leave,
+)
+from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.levels cimport Levels
+from everwrite.server.reactor.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, PARTITION_ANY
 from everwrite.server.reactor.routes cimport (
-    TARGET_GONE,
-    TARGET_HERE,
-    TARGET_LATER,
-    TARGET_SPLIT,
-    route_of,
-    route_of_key,
-    routes_free,
-    routes_set,
+    TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
 )
-from everwrite.server.reactor.slots cimport SlottedConnections
+from everwrite.server.reactor.slots cimport add_slot, answer, deliver, flush_waiting, new_slot, run_begins
+from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.redis.commands cimport Command, find_command
 from everwrite.server.redis.resp cimport (
-    REPLY_BYTES_MAX,
-    Parsed,
-    parser_free,
-    parser_init,
-    parser_next,
-    parser_restart,
-    reply_scan,
+    REPLY_BYTES_MAX, Parsed, parser_free, parser_init, parser_next, parser_restart, reply_scan,
 )
-from everwrite.util.coding cimport Slice, put_bytes, slice_of
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
 
 from everwrite.errors import ProtocolError
 
@@ -87,21 +78,24 @@ cdef uint64_t _moved_mask(list moved, uint64_t members) except? 0:
     return found
 
 
-cdef class ForwardingConnections(SlottedConnections):
-    """Connections whose commands run where their keys are.
+# `__dealloc__` needs the connections.
+@cython.no_gc_clear
+@cython.final
+cdef class Forwarder:
+    """Sends commands to the nodes that run them, and serves other nodes' batches; see `Frontend.set_forwarding`."""
 
-    `forwarder(number, member, level, protocol, timeout_ns, count, text)` is called for each batch and sends it to
-    the member of that number; later `forwarded` and at last `forwarded(..., more=False)`, or `forward_lost`, is
-    called for it. Member 0 is this node, which then serves its own batch.
-    """
-
-    def __cinit__(self, *serving, **limits):
+    def __cinit__(self, Connections connections, Levels levels, Routes routes, QuorumReads reads):
+        self.connections = connections
+        self.levels = levels
+        self.leaders = routes.leaders
+        self.routes = routes
+        self.reads = reads
+        parser_init(&self.scout)
         parser_init(&self.rereader)
         self.caching = Caching()
-        self.reachable = 0
 
     def __dealloc__(self):
-        cdef Connection* c = self.first
+        cdef Connection* c = self.connections.first
         cdef Batch* batch
         while c != NULL:
             slots_leave(c)
@@ -111,53 +105,27 @@ cdef class ForwardingConnections(SlottedConnections):
             self.batches = batch.next
             self._free_batch(batch)
         parser_free(&self.rereader)
-        routes_free(&self.routes)
+        parser_free(&self.scout)
 
-    # -- what the shell calls
+    # -- for the frontend
 
-    def set_forwarding(self, forwarder, on_served):
-        """Say who carries batches, and who is told what other nodes' batches were answered."""
-        self.forwarder = forwarder
-        self.on_served = on_served
+    def serve(self, uint64_t token, int level, int protocol, int flags, int64_t timeout_ns, bytes text, bint roams,
+              bint bypass):
+        """Run commands on a connection without a socket; see `Frontend.serve_forward`."""
+        cdef Connection* c
+        if self.connections.draining or self.connections.closed or self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+            return False
+        c = open_virtual(self.connections, token, level, protocol, flags, timeout_ns, bytes_slice(text))
+        if c == NULL:
+            return False
+        c.roams = roams or flags & FLAG_RELAY
+        if bypass:
+            c.bypass = BYPASS_ALWAYS
+        self.counters.served += not roams
+        return True
 
-    def set_routes(self, list coordinators not None, *, list moved=None):
-        """Say who coordinates each partition: members' numbers in the order of preference; after `set_ring`.
-
-        `moved`: members have other numbers than before: the new one of each by its old one, -1 of who is none any more.
-        """
-        routes_set(&self.routes, coordinators)
-        if moved is not None:
-            self._renumber(moved)
-        with nogil:
-            self._move_reads()
-            self._retry_parked()
-        self.woken()
-
-    def set_reachable(self, uint64_t members):
-        """Say to which members (a bit mask) commands can be sent now."""
-        cdef uint64_t before = self.reachable
-        self.reachable = members & ~<uint64_t>1
-        if self.reachable != before:
-            with nogil:
-                self._move_reads()
-                self._retry_parked()
-            self.woken()
-
-    def targets(self, list keys not None):
-        """For each key the number of the member that its commands go to now: 0 this node, -1 when there is none."""
-        cdef Slice key
-        found = []
-        for each in keys:
-            key = slice_of(<const uint8_t*>PyBytes_AS_STRING(each), PyBytes_GET_SIZE(each))
-            found.append(route_of_key(&self.routes, self.quorums, key, self.reachable))
-        return found
-
-    def forwarded(self, uint64_t number, bytes replies not None, *, bint more=False, str refused=""):
-        """Replies to the batch `number` have come, in order; the last ones unless `more`.
-
-        `refused`: why the target has not run those without a reply; they go elsewhere. A number that isn't under way is
-        ignored. Raises `ProtocolError` when this isn't what a node answers; the batch is lost then.
-        """
+    def answered(self, uint64_t number, bytes replies not None, bint more, str refused):
+        """Take replies to a batch; see `Frontend.forwarded`."""
         cdef Batch* batch = batch_find(self.batches, number)
         cdef int status
         if batch == NULL:
@@ -170,18 +138,16 @@ cdef class ForwardingConnections(SlottedConnections):
             status = -1
         if status == 0 and more:
             self._account_batch(batch)
-            self.woken()
             return
-        self.forward_counters.refused += len(refused) > 0
+        self.counters.refused += len(refused) > 0
         batch_unlink(&self.batches, batch)
         with nogil:
             # What it has not refused may have been run.
             self._again(batch, status != 0, status == 0)
-        self.woken()
         if status != 0:
             raise ProtocolError("the replies to forwarded commands aren't whole replies, one for each command")
 
-    def forward_lost(self, uint64_t number, *, bint sent):
+    def lost(self, uint64_t number, bint sent):
         """The batch `number` gets no answer (any more). `sent`: its commands may have been run."""
         cdef Batch* batch = batch_find(self.batches, number)
         if batch == NULL:
@@ -189,31 +155,25 @@ cdef class ForwardingConnections(SlottedConnections):
         batch_unlink(&self.batches, batch)
         with nogil:
             self._again(batch, sent, True)
-        self.woken()
 
-    def expire(self):
-        """Give up what has waited for too long; to be called every few hundredths of a second."""
-        cdef int64_t now = monotonic_ns()
+    cdef int expire(self, int64_t now) except -1:
         cdef Batch* batch = self.batches
         while batch != NULL:
             self._expire_batch(batch, now)
             batch = batch.next
         if self.retry_ns and self.retry_ns <= now:
             self._retry_parked()
-        if self.caching.written.size:
-            self.caching.tell()
-        if self.slots_waiting:
-            self.flush_waiting()
-        SlottedConnections.expire(self)
+        if self.connections.slots_waiting:
+            flush_waiting(self.connections)
+        return 0
 
-    @property
-    def waiting(self):
-        """Number of connections whose commands wait for other replicas, and of commands that other nodes run."""
-        return self.asking.size + self.held.size + self.slots_waiting
+    cdef void reroute(self) noexcept nogil:
+        self._move_reads()
+        self._retry_parked()
 
-    def forward_statistics(self):
+    def statistics(self):
         """Counters and gauges of forwarding, by name."""
-        cdef ForwardCounters* counters = &self.forward_counters
+        cdef ForwardCounters* counters = &self.counters
         return {
             "forwarded": counters.commands,
             "forward_batches": counters.batches,
@@ -222,33 +182,39 @@ cdef class ForwardingConnections(SlottedConnections):
             "forwards_unknown": counters.unknown,
             "forwards_unreachable": counters.unreachable,
             "forwards_expired": counters.expired,
-            "forwards_waiting": self.slots_waiting,
-            "forwards_served": self.batches_served,
+            "forwards_waiting": self.connections.slots_waiting,
+            "forwards_served": counters.served,
             **self.caching.statistics(),
         }
 
     # -- where commands run
 
-    cdef int detour(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil:
-        cdef const Command* command = find_command(c.parser.args[0])
+    cdef int detour(self, Connection* c, const Command* command, const uint8_t* data, size_t size) noexcept nogil:
+        cdef char text[REFUSAL_BYTES]
         cdef Slice known
-        cdef int partition = 0
-        cdef int target = route_of(&self.routes, self.quorums, command, &c.parser, self.reachable, 0, &partition)
+        cdef int level = self.levels.level_of(c, command, &c.parser)
+        cdef int target = self.routes.route(command, &c.parser, level, c.flags, 0)
         if target == TARGET_HERE:
             return DETOUR_NONE
-        if c.token and not c.roams and not self.caching.takes(command, &c.parser, self.level_of(c, command, &c.parser)):
-            if command.first_key == 0:
-                return DETOUR_NONE
+        if c.token and not c.roams and command.first_key == 0:
+            return DETOUR_NONE
+        if c.credit:
+            # The lease has lapsed since the quorum read.
+            c.credit = 0
+            c.anew = True
+        if target == TARGET_NO_QUORUM:
+            self.reads.describe(REFUSAL_UNAVAILABLE, self.routes.lack, text)
+            self._refuse_now(c, text)
+        elif c.token and not c.roams and not self.caching.takes(command, &c.parser, level):
             c.refused = True
             c.state = ConnectionState.CONNECTION_CLOSING
-            return DETOUR_TAKEN
-        if target == TARGET_SPLIT:
+        elif target == TARGET_SPLIT:
             return DETOUR_SPLIT
-        if target == TARGET_GONE:
-            known = self.caching.last_known(c, command, &c.parser, data, size, self.level_of(c, command, &c.parser))
-            self.forward_counters.unreachable += known.size == 0
+        elif target == TARGET_GONE:
+            known = self.caching.last_known(c, command, &c.parser, data, size, level)
+            self.counters.unreachable += known.size == 0
             self._reply_now(c, known if known.size else slice_of(<const uint8_t*>GONE, strlen(GONE)))
-        elif self.buffer_bytes > self.buffer_bytes_max:
+        elif self.connections.buffer_bytes > self.connections.buffer_bytes_max:
             self._refuse_now(c, b"-ERR the node's memory for requests is used up; try again later\r\n")
         else:
             self.gather(c, data, size)
@@ -260,21 +226,22 @@ cdef class ForwardingConnections(SlottedConnections):
     cdef void _reply_now(self, Connection* c, Slice reply) noexcept nogil:
         """Answer the command that the connection's parser holds."""
         c.limit_ns = 0
+        c.anew = False
         c.commands += 1
         c.replies += 1
         if put_bytes(&c.output, reply.data, reply.size) < 0:
-            self.drop(c)
+            self.connections.drop(c)
 
     cdef void gather(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil:
         """Enter the run of commands that begins at `data` and may go out at once, or refuse the first one."""
         cdef size_t at = 0, consumed = 0, first = 0
         cdef int64_t deadline_ns = c.deadline_ns if c.anew and c.deadline_ns else (
-            monotonic_ns() + (c.limit_ns if c.limit_ns else self.patience(c))
+            monotonic_ns() + (c.limit_ns if c.limit_ns else self.levels.patience(c))
         )
         cdef const Command* command
         cdef Slot* slot
-        cdef int target, level, begun, partition = 0, commands = 0, elsewhere = 0
-        cdef int commands_max = self.run_begins(c)
+        cdef int target, level, begun, partition, commands = 0, elsewhere = 0, first_target = 0, first_level = 0
+        cdef int commands_max = run_begins(c)
         self.caching.begin_run()
         while commands < commands_max and at < size:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
@@ -282,30 +249,38 @@ cdef class ForwardingConnections(SlottedConnections):
             if commands and at + consumed > RUN_BYTES_MAX:
                 break
             command = find_command(self.scout.args[0])
-            target = route_of(&self.routes, self.quorums, command, &self.scout, self.reachable, 0, &partition)
+            level = self.levels.level_of(c, command, &self.scout)
+            target = self.routes.route(command, &self.scout, level, c.flags, 0)
+            partition = self.routes.partition
             # One of several keys may have another target, or level, than those that name one of them: it goes alone.
             if partition == PARTITION_ANY and commands:
                 break
             if target == TARGET_HERE:
                 target = 0
-            level = self.level_of(c, command, &self.scout)
-            if target < 0 or (commands and level > LEVEL_ALL):
+            if commands == 0:
+                first_target, first_level = target, level
+                if target < 0:
+                    target = TARGET_LATER   # also if the route has changed since `detour`
+            elif (target < 0 and target != TARGET_LATER) or level > LEVEL_ALL:
+                break
+            elif not self.routes.quorums.sharded and (target != first_target or level != first_level):
+                # Where every node holds every key, a pipeline runs in its order.
                 break
             level = min(level, LEVEL_ALL)   # the first one Python runs, at its own level, or it is refused
             begun = self.caching.begin_command(
-                c, command, &self.scout, slice_of(data + at, consumed), level, self.reachable, &target
+                c, command, &self.scout, slice_of(data + at, consumed), level, self.routes.reachable, &target
             )
             if begun == CACHED_BREAK:
                 break
             if begun != CACHED_REPLIED:
-                slot = self.new_slot(c, command, level, partition, deadline_ns)
+                slot = new_slot(c, command, level, partition, deadline_ns)
                 if slot == NULL or (begun != CACHED_HELD and not self._enter(slot, data + at, consumed, target)):
                     free(slot)
                     break
                 slot.lease = self.caching.lease
-                self.add_slot(c, slot)
+                add_slot(self.connections, c, slot)
                 if begun == CACHED_HELD:
-                    self.deliver(slot, self.caching.reply.data, self.caching.reply.size)
+                    deliver(self.connections, slot, self.caching.reply.data, self.caching.reply.size)
             c.last_command = command.index
             if commands == 0:
                 first = consumed
@@ -325,13 +300,15 @@ cdef class ForwardingConnections(SlottedConnections):
         c.limit_ns = 0
         c.ahead = at - first
         c.commands += commands
-        self.forward_counters.commands += elsewhere
+        self.counters.commands += elsewhere
 
     cdef bint _enter(self, Slot* slot, const uint8_t* text, size_t size, int member) noexcept nogil:
-        """Put a command and its slot into the batch that is gathered for a member. False: out of memory."""
+        """Put a command and its slot into the batch of a member; negative: park it. False: out of memory."""
         cdef Batch* batch = batch_for(&self.batches, slot, member, size)
         if batch == NULL or not batch_add(batch, slot, text, size):
             return False
+        if member < 0 and not self.retry_ns:
+            self.retry_ns = monotonic_ns() + RETRY_NS
         if slot.writes and slot.connection != NULL and member >= 0:
             slot.connection.wrote_at |= <uint64_t>1 << member
         self._account_batch(batch)
@@ -339,18 +316,25 @@ cdef class ForwardingConnections(SlottedConnections):
 
     cdef void _account_batch(self, Batch* batch) noexcept nogil:
         cdef size_t now = batch_bytes(batch)
-        self.buffer_bytes += now - batch.accounted
+        self.connections.buffer_bytes += now - batch.accounted
         batch.accounted = now
 
     cdef void _free_batch(self, Batch* batch) noexcept nogil:
-        self.buffer_bytes -= batch.accounted
+        self.connections.buffer_bytes -= batch.accounted
         batch_free(batch)
 
     # -- sending, and what comes back
 
-    cdef int send_forwards(self) except -1:
-        """Send what was gathered. What comes back at once (from a member that is gone) is sent elsewhere, too."""
-        cdef Batch* batch = self.batches
+    cdef int send(self) except -1:
+        cdef Batch* batch
+        while (found := next_replies(self.connections)) is not None:
+            loops, token, replies, more, refused, wrote_at = found
+            if loops:
+                self.answered(token, replies, more, refused)
+            else:
+                self.on_served(token, replies, more, refused, wrote_at)
+        # What comes back at once, from a member that is gone, is sent elsewhere too.
+        batch = self.batches
         while batch != NULL:
             if batch.state == BATCH_OPEN:
                 self._send(batch)
@@ -361,20 +345,29 @@ cdef class ForwardingConnections(SlottedConnections):
 
     cdef int _send(self, Batch* batch) except -1:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
+        cdef int flags = batch.flags & ~FLAG_RELAY
+        cdef Connection* c
         batch.state = BATCH_SENT
         # The target gives up first: it can say more than that it hasn't answered.
         left = left - left // 10 if left > 1_000_000 else 1_000_000
-        self.forward_counters.batches += 1
+        self.counters.batches += 1
         if batch.member == 0:
-            if not self.serve_text(batch.number, batch.level, batch.protocol, left, batch.text.data, batch.text.size,
-                                   False, True, False):
+            c = open_virtual(
+                self.connections, batch.number, batch.level, batch.protocol, flags, left, buffer_slice(&batch.text)
+            )
+            if c != NULL:
+                c.loops = True
+            else:
                 self._refuse_batch(batch, NO_MEMORY)
             return 0
         if batch.member == MEMBER_GONE:
-            self.forward_lost(batch.number, sent=False)
+            self.lost(batch.number, False)
             return 0
         text = PyBytes_FromStringAndSize(<const char*>batch.text.data, batch.text.size)
-        self.forwarder(batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text)
+        # What was relayed to this node is not relayed again.
+        if self.leaders.relays >> batch.member & 1 and self.leaders.governs(batch.level, flags):
+            flags |= FLAG_RELAY & ~batch.flags
+        self.send_batch(batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text, flags)
         return 0
 
     cdef void _refuse_batch(self, Batch* batch, const char* text) noexcept nogil:
@@ -386,12 +379,8 @@ cdef class ForwardingConnections(SlottedConnections):
             slot = batch.slots[i]
             if slot != NULL:
                 batch.slots[i] = NULL
-                self.answer(slot, text)
+                answer(self.connections, slot, text)
         self._free_batch(batch)
-
-    cdef int take_served(self, uint64_t number, bytes replies, bint more, str refused) except -1:
-        self.forwarded(number, replies, more=more, refused=refused)
-        return 0
 
     cdef int _take_replies(self, Batch* batch) noexcept nogil:
         """Give the whole replies that have come to their slots. Negative: these are no replies to the batch."""
@@ -410,7 +399,7 @@ cdef class ForwardingConnections(SlottedConnections):
             if slot != NULL:
                 if slot.lease or (slot.writes and self.caching.active):
                     self.caching.answered(batch, slot, slice_of(batch.replies.data + at, batch.scan.at))
-                self.deliver(slot, batch.replies.data + at, batch.scan.at)
+                deliver(self.connections, slot, batch.replies.data + at, batch.scan.at)
             at += batch.scan.at
             memset(&batch.scan, 0, sizeof(batch.scan))
         if at:
@@ -470,13 +459,13 @@ cdef class ForwardingConnections(SlottedConnections):
                 continue
             batch.slots[i] = NULL
             if sent and slot.writes:
-                self.forward_counters.unknown += 1
+                self.counters.unknown += 1
                 if self.caching.active:
                     self.caching.answered(batch, slot, slice_of(NULL, 0))
-                self.answer(slot, WRITE_UNKNOWN)
+                answer(self.connections, slot, WRITE_UNKNOWN)
                 continue
             if slot.overtaken:
-                self.answer(slot, READ_OVERTAKEN)
+                answer(self.connections, slot, READ_OVERTAKEN)
                 continue
             if batch.member > 0 and elsewhere:
                 slot.tried |= <uint64_t>1 << batch.member
@@ -486,31 +475,47 @@ cdef class ForwardingConnections(SlottedConnections):
     cdef void _route_again(self, Batch* batch, Slot* slot) noexcept nogil:
         cdef const uint8_t* text = batch.text.data + slot.start
         cdef size_t consumed = 0
-        cdef int target, partition = 0
+        cdef char refusal[REFUSAL_BYTES]
+        cdef int target
         if slot.connection == NULL:
-            self.answer(slot, b"")
+            answer(self.connections, slot, b"")
             return
         parser_next(&self.rereader, text, slot.size, &consumed)
-        target = route_of(
-            &self.routes, self.quorums, find_command(self.rereader.args[0]), &self.rereader, self.reachable, slot.tried,
-            &partition,
+        self.leaders.check()
+        target = self.routes.route(
+            find_command(self.rereader.args[0]), &self.rereader, slot.level, slot.flags, slot.tried
         )
         parser_restart(&self.rereader)
+        if target == TARGET_NO_QUORUM:
+            self.reads.describe(REFUSAL_UNAVAILABLE, self.routes.lack, refusal)
+            answer(self.connections, slot, refusal)
+            return
+        if target == TARGET_SPLIT and slot.connection.first_slot == slot == slot.connection.last_slot:
+            # It is a run of its own, so it can begin again and be divided.
+            self._take_back(slot, text)
+            return
         if target == TARGET_GONE or target == TARGET_SPLIT:
-            self.forward_counters.unreachable += 1
-            self.answer(slot, GONE if target == TARGET_GONE else SCATTERED)
+            self.counters.unreachable += 1
+            answer(self.connections, slot, GONE if target == TARGET_GONE else SCATTERED)
             return
         if target == TARGET_LATER:
             slot.tried = 0
-            if not self.retry_ns:
-                self.retry_ns = monotonic_ns() + RETRY_NS
-            target = -1
         else:
-            self.forward_counters.retried += 1
+            self.counters.retried += 1
             if target == TARGET_HERE:
                 target = 0
         if not self._enter(slot, text, slot.size, target):
-            self.answer(slot, NO_MEMORY)
+            answer(self.connections, slot, NO_MEMORY)
+
+    cdef void _take_back(self, Slot* slot, const uint8_t* text) noexcept nogil:
+        """Put the command of a connection's only slot back into its input."""
+        cdef Connection* c = slot.connection
+        c.anew = True
+        c.deadline_ns = slot.deadline_ns
+        if input_prepend(c, slice_of(text, slot.size)) < 0:
+            answer(self.connections, slot, NO_MEMORY)
+        else:
+            answer(self.connections, slot, b"")
 
     cdef void _move_reads(self) noexcept nogil:
         """Send what was to be read at a member that can't be reached any more to another one; it may be long silent.
@@ -522,7 +527,7 @@ cdef class ForwardingConnections(SlottedConnections):
         cdef size_t i, end
         while batch != NULL:
             if batch.state == BATCH_SENT and batch.member != 0 and (
-                batch.member == MEMBER_GONE or not self.reachable >> batch.member & 1
+                batch.member == MEMBER_GONE or not self.routes.reachable >> batch.member & 1
             ):
                 end = 0
                 for i in range(batch.count):
@@ -545,15 +550,15 @@ cdef class ForwardingConnections(SlottedConnections):
             batch_unlink(&self.batches, batch)
             self._again(batch, False, False)
 
-    cdef int _renumber(self, list moved) except -1:
+    def renumber(self, list moved not None):
         """Let what is under way know the members by their new numbers."""
-        cdef Connection* c = self.first
+        cdef Connection* c = self.connections.first
         cdef Batch* batch = self.batches
         cdef size_t i
         while c != NULL:
             c.wrote_at = _moved_mask(moved, c.wrote_at)
             c = c.next
-        self.reachable = _moved_mask(moved, self.reachable)
+        self.routes.reachable = _moved_mask(moved, self.routes.reachable)
         while batch != NULL:
             if batch.member > 0:
                 batch.member = moved[batch.member] if batch.member < len(moved) else MEMBER_GONE
@@ -561,7 +566,6 @@ cdef class ForwardingConnections(SlottedConnections):
                 if batch.slots[i] != NULL:
                     batch.slots[i].tried = _moved_mask(moved, batch.slots[i].tried)
             batch = batch.next
-        return 0
 
     cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil:
         cdef size_t i
@@ -573,26 +577,9 @@ cdef class ForwardingConnections(SlottedConnections):
                 batch.slots[i] = NULL
                 if self.caching.active and slot.writes and batch.state == BATCH_SENT:
                     self.caching.answered(batch, slot, slice_of(NULL, 0))
-                self.forward_counters.expired += 1
+                self.counters.expired += 1
                 if batch.state != BATCH_SENT:
                     text = UNSERVED
                 else:
                     text = WRITE_EXPIRED if slot.writes else READ_EXPIRED
-                self.answer(slot, text)
-
-    # -- rounds
-
-    cdef int send_questions(self) except -1:
-        SlottedConnections.send_questions(self)
-        self.hand_served()
-        self.send_forwards()
-        return 0
-
-    cdef object woken(self):
-        if self.caching.written.size:
-            # Before a client that was told so can ask for what it has written.
-            self.caching.tell()
-        if not self.ticking:
-            self.hand_served()
-            self.send_forwards()
-        SlottedConnections.woken(self)
+                answer(self.connections, slot, text)

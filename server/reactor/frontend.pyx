@@ -1,70 +1,44 @@
-"""The tick: all client sockets of a node, served natively.
+"""The native request path of a node, assembled, as trio sees it.
 
-One call of `Frontend.tick` runs a few rounds. A round takes the sockets that are ready, receives, parses and executes
-under one lock of the store, commits once, and only then sends the replies. Commands that need Python end the round;
-they are handed up in order, and a connection whose command is up there waits with its later ones.
+One call of `Frontend.tick` runs a few rounds (rounds.pxd). Commands that need Python end a round; they are handed up
+in order, and a connection whose command is up there waits with its later ones.
 
 Thread safety: none; everything is called from the thread of the trio loop. Others may use the store meanwhile.
 """
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.stdlib cimport free, malloc
-from libc.string cimport memset, strlen
-from posix.unistd cimport read
-
-from cpython.bytes cimport PyBytes_FromStringAndSize
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.replica.store cimport Store
-from everwrite.server.reactor.connection cimport (
-    KEPT_BUFFER_BYTES, LINGER_BYTES_MAX, OUTPUT_SOFT_BYTES_MAX, RECEIVE_BYTES, ConnectionState, Source, SourceKind,
-    connection_receive, input_drop, list_push, monotonic_ns, must_wait, output_waiting,
-    socket_broken, socket_ended, unix_ms, unix_ns,
-)
-from everwrite.server.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT
-from everwrite.server.reactor.latency cimport latency_note
-from everwrite.server.reactor.levels cimport ASK_MIXED, ASK_UNDER_WAY, REPLY_BYTES_MIN
-from everwrite.server.reactor.lookahead cimport Lookahead, look_ahead
+from everwrite.server.reactor.connection cimport Connection, ConnectionState, monotonic_ns
+from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.executor cimport Executor
+from everwrite.server.reactor.forwarding cimport Forwarder
+from everwrite.server.reactor.held_replies cimport HeldReplies
+from everwrite.server.reactor.latency cimport latency_shown, latency_sums_shown
+from everwrite.server.reactor.leaders cimport Leaders
+from everwrite.server.reactor.levels cimport Levels
+from everwrite.server.reactor.python_commands cimport PythonCommands
+from everwrite.server.reactor.quorum_reads cimport QuorumReads
+from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_ONE, Quorums, count_bits
+from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
+from everwrite.server.reactor.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO_QUORUM, Routes
 from everwrite.server.reactor.shedding cimport Shedding
-from everwrite.server.reactor.statistics cimport TalliedConnections
-from everwrite.server.redis.commands cimport arity_fits, check_call, find_command, reply_unknown, run_command
-from everwrite.server.redis.cursors cimport cursors_free, cursors_init
-from everwrite.server.redis.replies cimport is_word, reply_status
-from everwrite.server.redis.resp cimport (
-    REPLY_BYTES_MAX, REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_error, reply_raw,
-)
-from everwrite.server.util.poller cimport Interest, poller_pause, poller_take
-from everwrite.util.coding cimport (
-    Reader, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, get_slice, get_varint, put_bytes, put_slice,
-    put_u8, put_varint, reader_of,
-)
-from everwrite.util.status cimport Status
+from everwrite.util.arguments cimport bytes_slice
 
-import logging
-
-from everwrite.server.redis.resp import Error, encode
+from everwrite.server.redis.commands import TABLE as _TABLE
 
 cdef enum:
     ROUNDS_MAX = 32
-    TICK_NS_MAX = 2000000
-    # A client that was just answered asks again at once, or not at all. Waiting here for this long costs less
-    # than the outer loop's turn, which takes about as much of the processor as five requests.
-    PAUSE_NS = 50000
-    COMMANDS_PER_TURN_MAX = 1024        # of one connection, before the others get theirs
-    GATHERS_MAX = 4
-    # What a round runs commands for, and as long again as a commit has just taken, but not more than so long; then its
-    # replies go out. The clock is looked at after so many commands, and after each that may take long.
-    ROUND_NS_MAX = 2000000
-    COMMIT_NS_MAX = 50000000
-    COMMANDS_PER_LOOK = 16
-    HANDED_BYTES_MAX = 1 << 20          # arguments of one command that goes up to Python
+    # How long commands wait, instead of being refused, after a replica is lost: another may be about to connect.
+    RECONNECT_NS = 500_000_000
 
 TICK_WROTE = 1
 TICK_MORE = 2
 
 
 @cython.final
-cdef class Frontend(TalliedConnections):
+cdef class Frontend:
     """Serves Redis clients from a store.
 
     `handler(client, args)` answers the commands that need Python: it gets the command's
@@ -75,502 +49,369 @@ cdef class Frontend(TalliedConnections):
     `clients_max` bounds the connections; `buffer_bytes_max` the memory of all their buffers together.
     """
 
-    def __cinit__(self, Store store not None, handler, **limits):
-        self.store = store
-        self.handler = handler
+    cdef readonly Quorums quorums
+    cdef readonly Shedding shedding
+    cdef Connections connections
+    cdef Levels levels
+    cdef Leaders leaders
+    cdef Routes routes
+    cdef QuorumReads reads
+    cdef HeldReplies replies
+    cdef Forwarder forwarder
+    cdef PythonCommands python
+    cdef Executor executor
+    cdef Rounds rounds
+    cdef uint64_t ticks
+
+    def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
+        self.quorums = Quorums()
         self.shedding = Shedding()
-        self.log = logging.getLogger("everwrite.frontend")
-        buffer_init(&self.handed_args)
-        buffer_init(&self.scratch)
-        self.received = <uint8_t*>malloc(RECEIVE_BYTES)
-        if self.received == NULL or cursors_init(&self.cursors, unix_ms()) < 0:
-            raise MemoryError("out of memory")
+        self.connections = Connections(clients_max, buffer_bytes_max)
+        self.levels = Levels()
+        self.leaders = Leaders(self.quorums, store.clock)
+        self.routes = Routes(self.quorums, self.leaders)
+        self.reads = QuorumReads(store, self.connections, self.levels, self.leaders)
+        self.replies = HeldReplies(store, self.connections, self.levels, self.leaders)
+        self.forwarder = Forwarder(self.connections, self.levels, self.routes, self.reads)
+        self.python = PythonCommands(self.connections, handler)
+        self.executor = Executor(self.replies, self.forwarder, self.python, self.shedding)
+        self.rounds = Rounds(self.executor)
 
-    def __dealloc__(self):
-        buffer_free(&self.handed_args)
-        buffer_free(&self.scratch)
-        cursors_free(&self.cursors)
-        free(self.received)
+    # -- running
 
-    # -- what the shell calls
+    def fileno(self):
+        """The descriptor that is readable while `tick` has something to do."""
+        return self.connections.poller
+
+    def wake_up(self):
+        """Make `fileno` readable, so that there is a tick."""
+        self.connections.wake_up()
 
     def tick(self):
         """Serve what is ready. Returns a bit mask: TICK_WROTE, TICK_MORE (call again without waiting)."""
         cdef int left = ROUNDS_MAX
         cdef int64_t began
-        cdef bint more = True
-        if self.closed:
+        cdef bint more = True, wrote
+        if self.connections.closed:
             return 0
-        if self.ticking:
+        if self.connections.ticking:
             raise RuntimeError("tick called from within a tick")
-        self.ticking = True
-        self.wrote = False
-        self.counters.ticks += 1
-        self.call.partition_bits = self.quorums.ring_bits
-        self.call.serving = self.quorums.serving
+        self.connections.ticking = True
+        self.ticks += 1
         try:
             began = monotonic_ns()
             while more and left > 0 and monotonic_ns() - began <= TICK_NS_MAX:
                 with nogil:
-                    more = self._rounds(&left)
-                if self.handed.size:
-                    self._answer_handed()
+                    more = self.rounds.run(&left)
+                if self.connections.handed.size:
+                    self.python.answer(&self.rounds.latencies)
                     more = True
-                self.send_questions()
+                self.reads.send()
+                self.forwarder.send()
         finally:
-            self.ticking = False
-            self.reap()
-        return (TICK_WROTE if self.wrote else 0) | (TICK_MORE if more or self.ready.size else 0)
+            self.connections.ticking = False
+            self.connections.reap()
+        wrote, self.rounds.wrote = self.rounds.wrote, False
+        return (TICK_WROTE if wrote else 0) | (TICK_MORE if more or self.connections.ready.size else 0)
 
-    # -- rounds
+    def expire(self):
+        """Give up what has waited for too long; to be called every few hundredths of a second while `waiting`."""
+        cdef int64_t now = monotonic_ns()
+        self.forwarder.expire(now)
+        self.reads.expire(now)
+        self.replies.expire(now)
+        self.replies.release()
+        self._settle()
 
-    cdef bint _rounds(self, int* left) noexcept nogil:
-        """Run rounds until nothing is ready (False), or the limits are reached or Python is needed (True)."""
-        cdef int64_t start = monotonic_ns()
-        cdef bint served = False
-        while left[0] > 0:
-            left[0] -= 1
-            if self._round() == 0:
-                if self.draining:
-                    self.drop_idle()
-                    return False
-                # Other replicas are waited for longer than clients: what is for them goes out first.
-                if not served or self.members > 1 or not poller_pause(self.poller, PAUSE_NS):
-                    return False
-                served = False
-                continue
-            served = True
-            if self.handed.size or self.now_ns - start > TICK_NS_MAX:
-                return True
-        return True
+    cdef object _settle(self):
+        """After an event outside a tick: send what it has led to, and have a tick for connections that can go on."""
+        if self.forwarder.caching.written.size:
+            # Before a client that was told so can ask for what it has written.
+            self.forwarder.caching.tell()
+        if not self.connections.ticking:
+            self.forwarder.send()
+            if self.connections.ready.size or self.connections.draining:
+                self.connections.wake_up()
+            self.connections.reap()
 
-    cdef int _round(self) noexcept nogil:
-        """Receive, execute, commit, send. Returns how many sources had work."""
-        cdef int count, more, gathered = 0
-        cdef size_t r, resumed
-        cdef Connection* c
-        count = poller_take(self.poller, self.events, POLL_EVENTS_MAX)
-        count = max(count, 0)
-        resumed = self.ready.size
-        if count == 0 and resumed == 0:
-            return 0
-        self.counters.rounds += 1
-        self.now_ns = monotonic_ns()
-        self.round_over = False
-        memset(self.round_calls, 0, sizeof(self.round_calls))
-        # Those that become ready again in this round are for a later one, behind those that it has no time for.
-        for r in range(resumed):
-            if self._is_over():
-                resumed = r
-                break
-            c = self.ready.items[r]
-            c.ready = False
-            if c.state == ConnectionState.CONNECTION_OPEN and not must_wait(c):
-                self._run(c, c.input.data, c.input.size)
-        if resumed:
-            for r in range(resumed, self.ready.size):
-                self.ready.items[r - resumed] = self.ready.items[r]
-            self.ready.size -= resumed
-        self._serve(count)
-        # A commit costs far more than a look at the poller: let those join it that have become ready meanwhile.
-        while gathered < GATHERS_MAX and self.locked and self.store.keyspace.last_timestamp() != self.round_timestamp:
-            if self.round_over:
-                break
-            more = poller_take(self.poller, self.events, POLL_EVENTS_MAX)
-            if more <= 0:
-                break
-            self._serve(more)
-            count += more
-            gathered += 1
-        self._finish_round()
-        return count + <int>resumed
+    @property
+    def ticking(self):
+        """Whether `tick` is at work; it must not be called from within."""
+        return self.connections.ticking
 
-    cdef bint _is_over(self) noexcept nogil:
-        """Whether the round has run commands for as long as it may."""
-        if not self.round_over:
-            self.round_over = monotonic_ns() - self.now_ns > ROUND_NS_MAX + min(self.commit_ns, COMMIT_NS_MAX)
-        return self.round_over
+    @property
+    def waiting(self):
+        """Number of connections that wait for other replicas or the disk, and of commands that other nodes run."""
+        return self.connections.asking.size + self.connections.held.size + self.connections.slots_waiting
 
-    cdef void _serve(self, int count) noexcept nogil:
-        """Handle the first `count` events that the poller reported."""
-        cdef int i
-        cdef Source* source
-        cdef Connection* c
-        cdef char drained[64]
-        for i in range(count):
-            source = <Source*>self.events[i].owner
-            if source.kind == SourceKind.SOURCE_CLIENT:
-                c = <Connection*>source
-                if self.events[i].broken and c.each_ns:
-                    self.drop(c)  # its client has given up what is left to read, and sent it elsewhere
-                if self.events[i].writable:
-                    self.touch(c)
-                if self.events[i].readable:
-                    self._receive(c)
-            elif source.kind == SourceKind.SOURCE_LISTENER:
-                self.accept(source)
-            else:
-                while read(source.descriptor, drained, sizeof(drained)) == <ssize_t>sizeof(drained):
-                    pass
+    # -- clients
 
-    cdef void _finish_round(self) noexcept nogil:
-        """Commit what the round wrote, then send its replies."""
-        cdef size_t i
-        cdef uint64_t _n
-        cdef int family, status = Status.OK
-        cdef int64_t elapsed
-        cdef Connection* c
-        cdef bint wrote
-        if self.locked:
-            wrote = self.store.keyspace.last_timestamp() != self.round_timestamp
-            self.commit_ns = 0
-            self.store.unlock()
-            self.locked = False
-            if wrote:
-                self.wrote = True
-                self.counters.commits += 1
-                elapsed = monotonic_ns()
-                status = self.store.committer.commit()
-                self.commit_ns = monotonic_ns() - elapsed
-                if status < 0:
-                    # Without space the log gets it later: this round is answered as failed, but not those to come.
-                    self.store_failed = self.store.errors.failed != 0 or self.store.errors.refused == Status.ERR_FAILED
-                    status = Status.ERR_FAILED
-        for i in range(self.touched.size):
-            c = self.touched.items[i]
-            c.touched = False
-            if c.state == ConnectionState.CONNECTION_DEAD:
-                continue
-            if status < 0 and c.replies:
-                # Reads of this round may have seen what is not durable: none of its replies goes out.
-                c.output.size = c.mark
-                self.reply_writer.out = &c.output
-                self.reply_writer.failed = 0
-                self.reply_writer.limit = c.output.size + REPLY_BYTES_MAX
-                self.counters.commands_failed += c.replies
-                for _n in range(c.replies):
-                    reply_status(&self.reply_writer, status)
-                self.let_go(c)
-                if self.reply_writer.failed:
-                    self.drop(c)
-                    continue
-            self.hold(c)
-            self.flush(c)
-        self.touched.size = 0
-        elapsed = monotonic_ns() - self.now_ns
-        for family in range(<int>Family.FAMILY_CONTROL):
-            if self.round_calls[family]:
-                latency_note(&self.latencies, family, self.round_calls[family], elapsed)
+    def add_listener(self, sock):
+        """Accept clients from a listening socket, which the frontend owns from now on."""
+        self.connections.add_listener(sock)
 
-    # -- bytes in, commands, bytes out
+    def clients(self):
+        """The connected clients, a list."""
+        return self.connections.clients()
 
-    cdef void _receive(self, Connection* c) noexcept nogil:
-        cdef int64_t count
-        cdef uint8_t* place = self.received
-        if c.state == ConnectionState.CONNECTION_DEAD or c.ready:
-            return
-        if c.deferred and socket_ended(c.source.descriptor):
-            self.drop(c)
-            return
-        # One that has only ended its own half still gets its replies, within the time that they may wait.
-        if must_wait(c) and socket_broken(c.source.descriptor):
-            self.drop(c)
-            return
-        if must_wait(c) or c.paused or c.state == ConnectionState.CONNECTION_CLOSING:
-            # With output waiting, a peer that is gone shows when it is written to.
-            self.watch(c, c.interest & ~Interest.WATCH_READ)
-            return
-        if c.state == ConnectionState.CONNECTION_OPEN and c.input.size:
-            # An incomplete command goes on where its beginning lies.
-            if self.buffer_bytes > self.buffer_bytes_max:
-                self._break_off(c, b"ERR the node's memory for requests is used up; try again later")
-                return
-            if buffer_reserve(&c.input, RECEIVE_BYTES) < 0:
-                self._break_off(c, b"OOM out of memory for the request")
-                return
-            place = c.input.data + c.input.size
-        self.shedding.watch(c)
-        count = connection_receive(c, place, RECEIVE_BYTES)
-        if count == 0:
-            return
-        if c.state == ConnectionState.CONNECTION_LINGERING:
-            c.discarded += <size_t>count if count > 0 else 0
-            if count < 0 or c.discarded > LINGER_BYTES_MAX:
-                self.drop(c)
-            return
-        if count < 0:
-            if output_waiting(c) == 0:
-                self.drop(c)
-            else:
-                c.state = ConnectionState.CONNECTION_CLOSING
-                self.touch(c)
-            return
-        self.counters.bytes_received += <uint64_t>count
-        c.active_ns = self.now_ns
-        if place != self.received:
-            c.input.size += <size_t>count
-            self._run(c, c.input.data, c.input.size)
-        else:
-            self._run(c, place, <size_t>count)
+    @property
+    def connected_clients(self):
+        """Number of open connections; 0 ends a drain."""
+        return self.connections.connected
 
-    cdef void _run(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil:
-        """Execute the commands at the start of `data`, and keep what is left of it."""
-        cdef size_t at = 0, consumed = 0
-        cdef int turns = 0, look_at = 0, parsed
-        cdef bint buffered = data == c.input.data, stopped = False
-        cdef Lookahead ahead
-        ahead.executed = ahead.seen = ahead.at = 0
-        self.touch(c)
-        if c.stamped:
-            c.age_ns = unix_ns() - c.arrived_ns if c.arrived_ns else 0
-        while c.state == ConnectionState.CONNECTION_OPEN and not must_wait(c) and at < size:
-            if output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
-                c.paused = True
-                break
-            if turns == COMMANDS_PER_TURN_MAX or ((turns >= look_at or self.took_long) and self._is_over()):
-                stopped = True
-                break
-            if turns >= look_at:
-                look_at += COMMANDS_PER_LOOK
-            self.took_long = False
-            parsed = parser_next(&c.parser, data + at, size - at, &consumed)
-            at += consumed
-            if parsed == Parsed.PARSE_COMMAND:
-                turns += 1
-                if c.stamped and c.credit == 0 and self._overdue(c):
-                    continue
-                if at < size and self.locked:
-                    look_ahead(&ahead, self.store, data, size, at)
-                if (c.session or self.wants_regions(c)) and self._of_session(c):
-                    self._split(c)
-                elif self.alone or self._may_run(c, data + at - consumed, size - at + consumed):
-                    self._execute(c)
-                elif c.asking:
-                    # Once the replicas have answered it begins anew, and then it runs.
-                    at -= consumed
-                else:
-                    at += c.ahead
-                    c.ahead = 0
-                continue
-            if parsed == Parsed.PARSE_ERROR:
-                self._break_off(c, NULL)
-            elif parsed == Parsed.PARSE_MEMORY:
-                self._break_off(c, b"OOM out of memory for the request")
-            break
-        if c.state == ConnectionState.CONNECTION_OPEN:
-            if buffered:
-                input_drop(c, at)
-            elif at < size and put_bytes(&c.input, data + at, size - at) < 0:
-                self._break_off(c, b"OOM out of memory for the request")
-            if stopped:
-                self.make_ready(c)
-        if c.state != ConnectionState.CONNECTION_DEAD:
-            self.account(c)
+    def reply(self, uint64_t client_id, bytes data not None):
+        """Give the answer that the handler owed to a client. False when the client is gone or is owed none."""
+        owed = self.connections.reply(client_id, data)
+        self._settle()
+        return owed
 
-    cdef bint _overdue(self, Connection* c) noexcept nogil:
-        """Refuse the command that the connection's parser holds if it has waited too long to be worth running."""
-        cdef const char* why = self.shedding.refusal(c)
-        if why == NULL:
-            return False
-        self.begin_reply(c)
-        reply_error(&self.reply_writer, why)
-        self.counters.commands_overdue += 1
-        self._refused(c)
-        return True
+    def close_client(self, uint64_t client_id):
+        """Close a connection at once. False when there is none with this id."""
+        return self.connections.close_client(client_id)
 
-    cdef void _refused(self, Connection* c) noexcept nogil:
-        """Count a command that was answered without being run."""
-        self.counters.commands_processed += 1
-        self.counters.commands_failed += 1
-        c.limit_ns = 0
-        c.deadline_ns = 0 if c.anew else c.deadline_ns
-        c.anew = False
-        c.commands += 1
-        c.replies += 1
-        if self.reply_writer.failed:
-            self.drop(c)
+    def drain(self):
+        """Stop accepting. The following ticks answer what was received and close each connection that is quiet."""
+        self.connections.drain()
 
-    cdef bint _of_session(self, Connection* c) noexcept nogil:
-        """Whether the command that the connection's parser holds has to wait for what its session has seen."""
-        cdef const Command* command = find_command(c.parser.args[0])
-        return (
-            command != NULL and command.first_key > 0 and command.run != NULL and arity_fits(command, c.parser.count)
-        )
+    @property
+    def is_draining(self):
+        """Whether `drain` or `close_all` has been called."""
+        return self.connections.draining
 
-    cdef bint _may_run(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil:
-        """Whether the command at the start of `data` may run now; else it was refused, or other replicas are asked."""
-        cdef int asked
-        cdef int detour = self.detour(c, data, size) if self.quorums.sharded and c.credit == 0 else DETOUR_NONE
-        if detour != DETOUR_NONE:
-            if detour == DETOUR_SPLIT:
-                self._split(c)
-            return False
-        c.shared_level = self.shared_level(c, find_command(c.parser.args[0]), &c.parser)
-        if c.shared_level == 0:
-            return True
-        if c.credit and c.refusal == 0:
-            c.credit -= 1
-            return True
-        self.begin_reply(c)
-        if c.credit:
-            c.credit -= 1
-            self.refuse(c, c.refusal)
-            if c.credit == 0:
-                c.refusal = 0
-                c.deadline_ns = 0
-        else:
-            self.lock()
-            asked = self.ask(c, c.shared_level, data, size)
-            if asked == ASK_MIXED:
-                self.gather(c, data, size)
-                return False
-            if asked == ASK_UNDER_WAY:
-                # Without a key that it could be asked for, it is going to be refused.
-                c.credit -= not c.asking
-                return not c.asking
-        self._refused(c)
-        return False
+    def close_all(self):
+        """Close every connection and listener at once. Idempotent; the descriptor of `fileno` goes with it."""
+        self.connections.close_all()
+        if self.replies.syncer is not None:
+            self.replies.syncer.close()
 
-    cdef void _execute(self, Connection* c) noexcept nogil:
-        """Run the command that the connection's parser holds, or hand it up."""
-        cdef const Command* command
-        cdef Reply* reply = self.begin_reply(c)
-        cdef size_t start = c.output.size
-        cdef uint64_t timestamp
-        cdef int shared_level = 0 if self.alone else c.shared_level
-        cdef bint changed
-        self.counters.commands_processed += 1
-        c.commands += 1
-        c.replies += 1
-        self.call.args = c.parser.args
-        self.call.count = c.parser.count
-        self.call.reply = reply
-        self.call.cursors = &self.cursors
-        self.call.scratch = &self.scratch
-        command = find_command(c.parser.args[0])
-        if command == NULL:
-            if is_word(c.parser.args[0], b"POST") or is_word(c.parser.args[0], b"HOST:"):
-                c.replies -= 1
-                self._break_off(c, b"ERR this is not an HTTP port")
-            else:
-                reply_unknown(&self.call)
-        else:
-            c.last_command = command.index
-            self.counters.calls[command.index] += 1
-            if command.family == Family.FAMILY_CONTROL:
-                if check_call(command, &self.call):
-                    c.replies -= 1
-                    self._hand_up(c, HANDED_BYTES_MAX, False)
-                return
-            self.round_calls[command.family] += 1
-            if command.family == Family.FAMILY_CONNECTION:
-                run_command(self.store, command, &self.call)
-                self.take_limit(c, &self.call)
-            elif self.store_failed:
-                self.counters.commands_failed += 1
-                reply_status(reply, Status.ERR_FAILED)
-            else:
-                self.lock()
-                run_command(self.store, command, &self.call)
-                self.took_long = command.long_
-                if self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ:
-                    c.output.size = start
-                    c.replies -= 1
-                    self._hand_up(c, HANDED_BYTES_MAX, True)
-                    return
-                if command.family == Family.FAMILY_WRITE:
-                    timestamp = self.store.keyspace.last_timestamp()
-                    changed = timestamp != self.seen_timestamp
-                    # "It is there already" promises as much as "it is there now"; an error promises nothing.
-                    if changed or (shared_level and c.output.size > start and c.output.data[start] != b"-"):
-                        self.seen_timestamp = c.last_write_timestamp = timestamp
-                        if shared_level:
-                            self.note_write(c, command, shared_level, start, timestamp)
-                c.limit_ns = 0
-        if reply.failed:
-            # Not even an error reply could be written: the connection would be out of step.
-            self.drop(c)
+    @property
+    def resolves(self):
+        """Whether reads of keys with several values go up to the handler."""
+        return self.executor.resolves
 
-    cdef void _split(self, Connection* c) noexcept nogil:
-        """Let Python see to a command: no single node answers for all that it is about, or a session has asked."""
-        self.begin_reply(c)
-        self.counters.commands_processed += 1
-        c.commands += 1
-        self._hand_up(c, REQUEST_BYTES_MAX, False)
+    @resolves.setter
+    def resolves(self, bint resolves):
+        self.executor.resolves = resolves
 
-    cdef void _hand_up(self, Connection* c, size_t bytes_max, bint unresolved) noexcept nogil:
-        """Keep a copy of the command for Python, as its slices go with this turn. `unresolved`: begin with a NUL."""
-        cdef size_t i, mark = self.handed_args.size
-        cdef int failed = put_varint(&self.handed_args, c.parser.count + unresolved)
-        if unresolved:
-            failed |= put_varint(&self.handed_args, 1) | put_u8(&self.handed_args, 0)
-        for i in range(c.parser.count):
-            failed |= put_slice(&self.handed_args, c.parser.args[i])
-            if failed or self.handed_args.size - mark > bytes_max:
-                self.handed_args.size = mark
-                c.replies += 1
-                if failed:
-                    reply_error(&self.reply_writer, b"OOM out of memory; the command was not run")
-                else:
-                    reply_error(&self.reply_writer, b"ERR the arguments are longer than this command takes")
-                return
-        c.deferred = c.handed = True
-        list_push(&self.handed, c)
+    # -- levels and quorums
 
-    cdef void _break_off(self, Connection* c, const char* error) noexcept nogil:
-        """Answer with an error (the parser's when NULL) and close: what follows can't be understood."""
-        self.touch(c)
-        self.counters.protocol_errors += 1
-        c.replies += 1
-        self.reply_writer.out = &c.output
-        self.reply_writer.failed = 0
-        self.reply_writer.limit = c.output.size + REPLY_BYTES_MIN
-        if error != NULL:
-            reply_error(&self.reply_writer, error)
-        else:
-            reply_raw(&self.reply_writer, b"-ERR ", 5)
-            self.reply_writer.failed |= put_bytes(&c.output, c.parser.error, strlen(c.parser.error))
-            reply_raw(&self.reply_writer, b"\r\n", 2)
-        buffer_free(&c.input)
-        c.state = ConnectionState.CONNECTION_CLOSING
-        if self.reply_writer.failed:
-            self.reply_writer.failed = 0
-            self.drop(c)
+    def set_levels(self, asker, *, consistency, double timeout_seconds, buckets=None):
+        """Say whom to ask, the level of commands that name none, and how long a command may wait (seconds).
 
-    # -- Python's part
+        `buckets`: the level of such commands by prefix of their keys. `asker(number, level, parts, seconds)` is called
+        once a tick and level for quorum reads. Each part (mask, answers, question) is sent to `answers` other members
+        of the mask; `answered` is called for all of them, once, within so many seconds.
+        """
+        self.reads.asker = asker
+        self.levels.configure(consistency, buckets or {}, timeout_seconds)
 
-    cdef int _answer_handed(self) except -1:
-        """Let the handler answer the commands that were handed up, in order, and send the answers."""
-        cdef Reader reader = reader_of(buffer_slice(&self.handed_args))
-        cdef Connection* c
-        cdef Slice arg
-        cdef size_t i
-        for i in range(self.handed.size):
-            c = self.handed.items[i]
-            args = []
-            for _ in range(get_varint(&reader)):
-                arg = get_slice(&reader)
-                args.append(PyBytes_FromStringAndSize(<const char*>arg.data, arg.size))
-            if c.state == ConnectionState.CONNECTION_DEAD:
-                continue
-            try:
-                answer = self.handler(self.client_of(c), args)
-            except Exception:
-                self.log.exception("command %s failed", args[0])
-                answer = encode(Error("ERR internal error: see the node's log"))
-            c.handed = False
-            if answer is None or c.state == ConnectionState.CONNECTION_DEAD:
-                continue
-            latency_note(&self.latencies, Family.FAMILY_CONTROL, 1, monotonic_ns() - self.now_ns)
-            c.deferred = False
-            self.append(c, answer)
-            if c.state != ConnectionState.CONNECTION_DEAD:
-                self.flush(c)
-                self.make_ready(c)
-        self.handed.size = 0
-        self.handed_args.size = 0
-        if self.handed_args.capacity > KEPT_BUFFER_BYTES:
-            buffer_free(&self.handed_args)
-        if self.scratch.capacity > KEPT_BUFFER_BYTES:
-            buffer_free(&self.scratch)
-        return 0
+    def set_homes(self, homes):
+        """Say which keys are written in which region; see `Levels.set_homes`."""
+        self.levels.set_homes(homes)
+
+    def level_of_keys(self, keys):
+        """The level of a command on these keys that names none: the strongest that one of them asks for."""
+        return self.levels.level_of_keys(keys)
+
+    def set_members(self, uint64_t alive, acked, *, bint recovering=False):
+        """Say who is alive, and how far each member durably holds this node's updates; see `Quorums.set_members`.
+
+        `recovering`: this node may lack what it once acknowledged. Without other members every level is ONE.
+        """
+        if self.quorums.alive & ~alive:
+            self.leaders.be_patient(RECONNECT_NS)
+        self.quorums.set_members(alive, acked)
+        self.quorums.recovering = recovering
+        with nogil:
+            self.replies.release()
+        self._settle()
+
+    def set_ring(self, epoch, bits, serving, read, writes, joint):
+        """Say which quorums each partition's operations need; see `Quorums.set_ring`. `set_members` has to follow.
+
+        What has asked under another ring asks anew.
+        """
+        if self.quorums.set_ring(epoch, bits, serving, read, writes, joint):
+            self.reads.ask_anew()
+
+    def answered(self, uint64_t number, int received, int required):
+        """The question `number` is over; see `QuorumReads.answered`.
+
+        The next `tick` goes on with the commands that waited: call it soon, nothing else makes `fileno` readable.
+        """
+        self.reads.answered(number, received, required)
+        self.connections.reap()
+
+    # -- leaders
+
+    def set_leaders(self, bint leased, masks, leaders, relays):
+        """Say who leads each partition; see `Leaders.assign`. Call it after `set_ring` and `set_routes`."""
+        # What is acknowledged by now still counts.
+        self.replies.take_sync()
+        self.replies.release()
+        if self.leaders.assign(leased, masks, leaders, relays):
+            self.reads.ask_anew()
+        self.replies.depose()
+        self.replies.release()
+        self.forwarder.reroute()
+        self.rounds.wrote = True  # the syncer's wake-up may have been taken here
+        self.connections.wake_up()
+        self._settle()
+
+    def renew_lease(self, int64_t until_ns, ceiling):
+        """This node's lease ends at this time of `time.monotonic_ns`, and allows timestamps below `ceiling`."""
+        cdef bint lapsed = self.leaders.until_ns <= monotonic_ns()
+        self.leaders.renew(until_ns, ceiling)
+        self.replies.release()
+        if lapsed:
+            self.forwarder.reroute()
+        self._settle()
+
+    def executes(self, bytes key not None, int level):
+        """Whether this node answers a command on a key at this level now, if only to say that it has no quorum."""
+        cdef int target
+        self.leaders.check()
+        target = self.routes.route_key(bytes_slice(key), min(level, LEVEL_ALL))
+        if target == TARGET_GONE or target == TARGET_NO_QUORUM:
+            return self.quorums.serves(key)
+        return target == TARGET_HERE
+
+    def targets(self, list keys not None, int level=LEVEL_ONE):
+        """For each key the number of the member that its commands go to now: 0 this node, -1 when there is none."""
+        cdef int target
+        self.leaders.check()
+        found = []
+        for key in keys:
+            target = self.routes.route_key(bytes_slice(key), min(level, LEVEL_ALL))
+            found.append(0 if target == TARGET_HERE else max(target, -1))
+        return found
+
+    # -- forwarding
+
+    def set_forwarding(self, send_batch, on_served):
+        """Say who carries batches, and who is told what other nodes' batches were answered.
+
+        `send_batch(number, member, level, protocol, timeout_ns, count, text, flags)` sends a batch to the member of
+        that number; later `forwarded` and at last `forwarded(..., more=False)`, or `forward_lost`, is called for it.
+        For `on_served` see `serve_forward`.
+        """
+        self.forwarder.send_batch = send_batch
+        self.forwarder.on_served = on_served
+
+    def set_routes(self, list coordinators not None, *, list moved=None):
+        """Say who coordinates each partition: members' numbers in the order of preference; after `set_ring`.
+
+        `moved`: members have other numbers than before: the new one of each by its old one, -1 of who is none any more.
+        """
+        self.routes.set_coordinators(coordinators)
+        if moved is not None:
+            self.leaders.renumber(moved)
+            self.forwarder.renumber(moved)
+        self.forwarder.reroute()
+        self._settle()
+
+    def set_reachable(self, uint64_t members):
+        """Say to which members (a bit mask) commands can be sent now."""
+        members &= ~<uint64_t>1
+        if members != self.routes.reachable:
+            self.routes.reachable = members
+            self.forwarder.reroute()
+            self._settle()
+
+    def forwarded(self, uint64_t number, bytes replies not None, *, bint more=False, str refused=""):
+        """Replies to the batch `number` have come, in order; the last ones unless `more`.
+
+        `refused`: why the target has not run those without a reply; they go elsewhere. A number that isn't under way is
+        ignored. Raises `ProtocolError` when this isn't what a node answers; the batch is lost then.
+        """
+        try:
+            self.forwarder.answered(number, replies, more, refused)
+        finally:
+            self._settle()
+
+    def forward_lost(self, uint64_t number, *, bint sent):
+        """The batch `number` gets no answer (any more). `sent`: its commands may have been run."""
+        self.forwarder.lost(number, sent)
+        self._settle()
+
+    def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
+                      bint roams=False, bint bypass=False, int flags=0):
+        """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
+
+        `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
+        the last time with `more` False. `refused` isn't empty when the commands without a reply were not run.
+        `wrote_at` is the mask of the members that ran forwarded writes among them.
+
+        With `roams` commands of keys elsewhere are forwarded; else they, and those after them, are refused. With
+        `bypass` nothing is answered from the cache. `flags`: see util/request_flags.py. Returns False when nothing can
+        be taken on now. A `tick` does the work: call it soon.
+        """
+        return self.forwarder.serve(token, level, protocol, flags, timeout_ns, text, roams, bypass)
+
+    @property
+    def caching(self):
+        """What this node remembers of other nodes' answers."""
+        return self.forwarder.caching
+
+    # -- figures
+
+    @property
+    def failed(self):
+        """Whether a commit failed: from then on data commands are answered with MISCONF."""
+        return self.replies.store_failed
+
+    def statistics(self):
+        """Counters and gauges: integers by name, and `commands`, calls by command name (those called only)."""
+        cdef Connections connections = self.connections
+        cdef Executor executor = self.executor
+        cdef Connection* c = connections.first
+        blocked = 0
+        while c != NULL:
+            blocked += c.deferred and not c.handed and c.state == ConnectionState.CONNECTION_OPEN
+            c = c.next
+        calls = [(info.name, executor.counters.calls[index]) for index, info in enumerate(_TABLE)]
+        return {
+            "connected_clients": connections.connected,
+            "blocked_clients": blocked,
+            "clients_max": connections.clients_max,
+            "failed": int(self.replies.store_failed),
+            "connections_received": connections.traffic.connections_received,
+            "connections_rejected": connections.traffic.connections_rejected,
+            "commands_processed": executor.counters.commands_processed,
+            "commands_failed": executor.counters.commands_failed + self.replies.commit_failures,
+            "commands_overdue": executor.counters.commands_overdue,
+            "protocol_errors": executor.counters.protocol_errors,
+            "bytes_received": self.rounds.bytes_received,
+            "bytes_sent": connections.traffic.bytes_sent,
+            "buffer_bytes": connections.buffer_bytes,
+            "keyspace_hits": executor.call.hits,
+            "keyspace_misses": executor.call.misses,
+            "scan_cursors": executor.cursors.used,
+            "ticks": self.ticks,
+            "rounds": self.rounds.count,
+            "commits": self.rounds.commits,
+            "region_replicas": self.quorums.members,
+            "region_alive": count_bits(self.quorums.alive),
+            "clients_asking": connections.asking.size,
+            "clients_held": connections.held.size,
+            "questions": self.reads.questions_sent,
+            "commands_asked": self.reads.commands_asked,
+            "replies_held": self.replies.replies_held,
+            "unavailable": self.reads.unavailable,
+            "read_timeouts": self.reads.read_timeouts + self.replies.read_timeouts,
+            "write_timeouts": self.replies.write_timeouts,
+            **self.forwarder.statistics(),
+            "commands": {name: count for name, count in calls if count},
+        }
+
+    def latency(self):
+        """Time from a command's readiness on the socket to the end of its round, by family of commands.
+
+        Returns (bounds, counts): upper bounds of the buckets in seconds, and per family ("read", "write", "connection",
+        "control") a list of counts, one more than bounds (the last is open). A round's commands share its time.
+        """
+        return latency_shown(&self.rounds.latencies)
+
+    def latency_sums(self):
+        """Total seconds by family of commands, to go with `latency`."""
+        return latency_sums_shown(&self.rounds.latencies)

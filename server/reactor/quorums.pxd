@@ -62,8 +62,10 @@ cdef class Quorums:
     cdef uint64_t acked[MEMBERS_MAX]    # up to where each durably holds this node's own updates
     cdef readonly uint64_t epoch
     cdef readonly bint sharded
-    cdef int bits                       # of a key's hash that say its partition; 0 when not sharded
-    cdef int ring_bits                  # the same, sharded or not; 0 without a ring
+    cdef bint alone                     # this node serves every key, and nobody else has to be asked for any
+    cdef bint recovering                # this node may lack what it once acknowledged
+    cdef int bits                       # of a key's hash that say its placement; 0 when not sharded
+    cdef int ring_bits                  # that say its partition, sharded or not; 0 without a ring
     cdef bytearray placed               # the memory of `placements`
     cdef Placement* placements          # by partition
     cdef bytes served                   # the memory of `serving`
@@ -75,11 +77,14 @@ cdef class Quorums:
     cdef int required[LEVELS]           # when not sharded: how many of the read set a level needs
     cdef bint short_of[LEVELS]          # and whether too few are alive for a write
 
+    cdef inline int ring_partition(self, Slice key) noexcept nogil:
+        return <int>partition_of_slice(key, self.ring_bits) if self.ring_bits else 0
+
     cdef inline int partition_of(self, Slice key) noexcept nogil:
-        return <int>partition_of_slice(key, self.bits) if self.sharded else 0
+        return self.ring_partition(key) if self.sharded else 0
 
     cdef inline const Placement* placement(self, int partition) noexcept nogil:
-        return &self.placements[partition]
+        return &self.placements[partition if self.sharded else 0]
 
     cdef inline bint coordinates(self, int partition) noexcept nogil:
         return not self.sharded or self.serving[partition >> 3] >> (partition & 7) & 1

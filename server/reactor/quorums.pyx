@@ -45,6 +45,7 @@ cdef class Quorums:
             raise ValueError(f"a region has 1 to {MEMBERS_MAX} data nodes, not {len(acked)}")
         self.members = len(acked)
         self.alive = alive
+        self.alone = self.members == 1 and not self.sharded
         for i in range(self.members):
             self.acked[i] = acked[i]
         if self.epoch == 0:
@@ -82,6 +83,7 @@ cdef class Quorums:
         self.ring_bits = bits
         self.read_masks = list(numbers)
         self.sharded = not alike
+        self.alone = self.members == 1 and alike
         self._replace(placements, 0 if alike else bits, serving)
         self.quorum_held = self.all_held = 0
         return again
@@ -142,7 +144,7 @@ cdef class Quorums:
         return False
 
     cdef bint lacks_alive(self, int partition, int level, bint writes, Lack* lack) noexcept nogil:
-        cdef const Placement* placement = &self.placements[partition]
+        cdef const Placement* placement = self.placement(partition)
         if _too_few(self.alive, placement.read, level, lack):
             return True
         return writes and (

@@ -1,15 +1,16 @@
-"""Which node runs a command: the coordinators of its keys' partitions, by the ring."""
+"""Which node runs a command: the leader of its keys, or else one of their coordinators by the ring."""
 
+cimport cython
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
-from everwrite.server.reactor.quorums cimport Quorums
+from everwrite.server.reactor.leaders cimport Leaders
+from everwrite.server.reactor.quorums cimport Lack, Quorums
 from everwrite.server.redis.commands cimport Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 
 cdef enum:
     COORDINATORS_MAX = 8            # of a partition, that are considered
-    NO_MEMBER = 255
 
 
 cdef enum Target:
@@ -17,24 +18,31 @@ cdef enum Target:
     TARGET_HERE = -1
     TARGET_SPLIT = -2               # no single node has all of its keys: Python takes it apart
     TARGET_GONE = -3                # nobody who could run it can be reached
-    TARGET_LATER = -4               # those who could have been tried
+    TARGET_LATER = -4               # there is no leader yet, or those who could run it have been tried
+    TARGET_NO_QUORUM = -5           # too few replicas are alive; see `Routes.lack`
 
 
-cdef struct Routes:
-    size_t partitions
-    uint8_t* members                # COORDINATORS_MAX of each partition, NO_MEMBER behind the last
-    uint32_t* marks                 # by partition, to compare with `mark`; scratch of whoever walks over slots
-    uint32_t mark
+@cython.final
+cdef class Routes:
+    cdef Quorums quorums
+    cdef Leaders leaders
+    cdef uint64_t reachable         # bit mask of the members that commands can be sent to
+    cdef size_t partitions
+    cdef uint8_t* members           # COORDINATORS_MAX of each partition, NO_MEMBER behind the last
+    cdef uint32_t* marks            # by partition, to compare with `mark`; scratch of whoever walks over slots
+    cdef uint32_t mark
+    # Of the command that was routed last: the partition of its only key, or else PARTITION_ANY; at a leader, whether
+    # any of its keys needs a quorum read; and what it lacks for a quorum.
+    cdef int partition
+    cdef bint catching_up
+    cdef Lack lack
 
+    # The member that runs a command, or a Target. `tried`: bit mask of the members that have refused it. What is going
+    # to be refused for its form stays here. `Leaders.check` has to precede it.
+    cdef int route(self, const Command* command, const Parser* p, int level, int flags, uint64_t tried) noexcept nogil
+    # The same for a read of one key.
+    cdef int route_key(self, Slice key, int level) noexcept nogil
 
-# Take over what Python says; see ForwardingConnections.set_routes.
-cdef int routes_set(Routes* routes, list coordinators) except -1
-cdef void routes_free(Routes* routes) noexcept nogil
-# The member that runs a command, or a Target; `reachable` and `tried` are bit masks of members. What is going to be
-# refused for its form stays here. `partition` becomes that of its only key, or else PARTITION_ANY.
-cdef int route_of(
-    const Routes* routes, Quorums quorums, const Command* command, const Parser* p, uint64_t reachable,
-    uint64_t tried, int* partition,
-) noexcept nogil
-# The member that runs commands of a key: 0 this node, -1 nobody who can be reached.
-cdef int route_of_key(const Routes* routes, Quorums quorums, Slice key, uint64_t reachable) noexcept nogil
+    cdef int _to_coordinator(self, const Command* command, const Parser* p, uint64_t tried) noexcept nogil
+    cdef int _to_leader(self, const Command* command, const Parser* p, int level, uint64_t tried) noexcept nogil
+    cdef int _leader_of(self, int partition, int level, bint writes, uint64_t tried) noexcept nogil

@@ -1,46 +1,144 @@
 """Which node runs a command; routes.pxd says what holds."""
 
+cimport cython
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memset
 
+from everwrite.server.reactor.connection cimport monotonic_ns
+from everwrite.server.reactor.leaders cimport NO_MEMBER, ROLE_CATCHING_UP, Leaders
+from everwrite.server.reactor.levels cimport is_data_command, keys_end
 from everwrite.server.reactor.quorums cimport MEMBERS_MAX, PARTITION_ANY, Quorums
-from everwrite.server.redis.commands cimport KEY_BYTES_MAX, Command, arity_fits
+from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, arity_fits
 from everwrite.server.redis.key_commands cimport run_dbsize, run_scan
+from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 
 
-cdef int routes_set(Routes* routes, list coordinators) except -1:
-    cdef size_t partition, count = len(coordinators)
-    cdef int i
-    cdef uint8_t* members
-    cdef uint32_t* marks
-    if any(not 0 <= member < MEMBERS_MAX for each in coordinators for member in each):
-        raise ValueError(f"a region has at most {MEMBERS_MAX} nodes")
-    members = <uint8_t*>malloc(count * COORDINATORS_MAX)
-    marks = <uint32_t*>calloc(count, sizeof(uint32_t))
-    if members == NULL or marks == NULL:
-        free(members)
-        free(marks)
-        raise MemoryError("out of memory")
-    memset(members, NO_MEMBER, count * COORDINATORS_MAX)
-    for partition in range(count):
-        for i, member in enumerate(coordinators[partition][:COORDINATORS_MAX]):
-            members[partition * COORDINATORS_MAX + i] = member
-    routes_free(routes)
-    routes.partitions = count
-    routes.members = members
-    routes.marks = marks
-    routes.mark = 0
-    return 0
+@cython.final
+cdef class Routes:
+    """The coordinators of each partition, and the choice between them and the leaders."""
 
+    def __cinit__(self, Quorums quorums not None, Leaders leaders not None):
+        self.quorums = quorums
+        self.leaders = leaders
 
-cdef void routes_free(Routes* routes) noexcept nogil:
-    free(routes.members)
-    free(routes.marks)
-    routes.members = NULL
-    routes.marks = NULL
-    routes.partitions = 0
+    def __dealloc__(self):
+        free(self.members)
+        free(self.marks)
+
+    def set_coordinators(self, list coordinators not None):
+        """Set the members that coordinate each partition, in the order of preference."""
+        cdef size_t partition, count = len(coordinators)
+        cdef int i
+        cdef uint8_t* members
+        cdef uint32_t* marks
+        if any(not 0 <= member < MEMBERS_MAX for each in coordinators for member in each):
+            raise ValueError(f"a region has at most {MEMBERS_MAX} nodes")
+        members = <uint8_t*>malloc(count * COORDINATORS_MAX)
+        marks = <uint32_t*>calloc(count, sizeof(uint32_t))
+        if members == NULL or marks == NULL:
+            free(members)
+            free(marks)
+            raise MemoryError("out of memory")
+        memset(members, NO_MEMBER, count * COORDINATORS_MAX)
+        for partition in range(count):
+            for i, member in enumerate(coordinators[partition][:COORDINATORS_MAX]):
+                members[partition * COORDINATORS_MAX + i] = member
+        free(self.members)
+        free(self.marks)
+        self.partitions = count
+        self.members = members
+        self.marks = marks
+        self.mark = 0
+
+    cdef int route(self, const Command* command, const Parser* p, int level, int flags, uint64_t tried) noexcept nogil:
+        cdef bint split
+        self.partition = PARTITION_ANY
+        self.catching_up = False
+        if command == NULL:
+            return TARGET_HERE
+        if command.first_key == 0:
+            split = command.run == run_scan or (command.run == run_dbsize and not self.quorums.serves_all)
+            return TARGET_SPLIT if split and self.quorums.sharded else TARGET_HERE
+        if not arity_fits(command, p.count):
+            return TARGET_HERE
+        if self.leaders.governs(level, flags) and is_data_command(command, p):
+            return self._to_leader(command, p, level, tried)
+        return self._to_coordinator(command, p, tried)
+
+    cdef int route_key(self, Slice key, int level) noexcept nogil:
+        cdef int partition = self.quorums.ring_partition(key)
+        if self.leaders.governs(level, 0):
+            return self._leader_of(partition, level, False, 0)
+        if self.quorums.coordinates(partition):
+            return TARGET_HERE
+        if <size_t>partition >= self.partitions:
+            return TARGET_GONE
+        return _first(self.members + partition * COORDINATORS_MAX, self.reachable)
+
+    cdef int _to_coordinator(self, const Command* command, const Parser* p, uint64_t tried) noexcept nogil:
+        cdef size_t key = command.first_key, end = keys_end(command, p), keys = 0
+        cdef uint64_t able = self.reachable, members
+        cdef bint here = True
+        cdef int i, each, target
+        cdef const uint8_t* at = NULL
+        while key < end:
+            if p.args[key].size > KEY_BYTES_MAX:
+                return TARGET_HERE
+            each = self.quorums.partition_of(p.args[key])
+            if <size_t>each >= self.partitions:
+                return TARGET_GONE if self.quorums.sharded else TARGET_HERE
+            self.partition = each if keys == 0 else PARTITION_ANY
+            here = here and self.quorums.coordinates(each)
+            at = self.members + each * COORDINATORS_MAX
+            members = 0
+            for i in range(COORDINATORS_MAX):
+                if at[i] != NO_MEMBER:
+                    members |= <uint64_t>1 << at[i]
+            able &= members
+            keys += 1
+            key += command.key_step
+        if here:
+            return TARGET_HERE
+        target = _first(at, able & ~tried)
+        if target != TARGET_GONE or able == 0:
+            return TARGET_SPLIT if target == TARGET_GONE and keys > 1 else target
+        return TARGET_LATER
+
+    cdef int _to_leader(self, const Command* command, const Parser* p, int level, uint64_t tried) noexcept nogil:
+        cdef size_t key = command.first_key, end = keys_end(command, p), keys = 0
+        cdef int each, partition, target = TARGET_HERE
+        cdef bint split = False, later = False
+        while key < end:
+            if p.args[key].size > KEY_BYTES_MAX:
+                return TARGET_HERE
+            partition = self.quorums.ring_partition(p.args[key])
+            each = self._leader_of(partition, level, command.family == FAMILY_WRITE, tried)
+            if each == TARGET_GONE or each == TARGET_NO_QUORUM:
+                return each
+            self.partition = partition if keys == 0 else PARTITION_ANY
+            self.catching_up |= self.leaders.roles[partition] == ROLE_CATCHING_UP
+            later |= each == TARGET_LATER
+            split |= keys > 0 and each != target
+            target = each
+            keys += 1
+            key += command.key_step
+        return TARGET_LATER if later else TARGET_SPLIT if split else target
+
+    cdef int _leader_of(self, int partition, int level, bint writes, uint64_t tried) noexcept nogil:
+        cdef int member = self.leaders.members[partition]
+        if <size_t>partition >= self.partitions:
+            return TARGET_GONE
+        if member != NO_MEMBER and (self.reachable & ~tried) >> member & 1:
+            return member
+        if not self.quorums.lacks_alive(partition, level, writes, &self.lack):
+            if self.leaders.roles[partition] >= ROLE_CATCHING_UP and self.leaders.may_run():
+                return TARGET_HERE
+            return TARGET_LATER
+        if monotonic_ns() < self.leaders.patient_until_ns:
+            return TARGET_LATER
+        return TARGET_NO_QUORUM if self.lack.received else TARGET_GONE
 
 
 cdef int _first(const uint8_t* members, uint64_t able) noexcept nogil:
@@ -50,56 +148,3 @@ cdef int _first(const uint8_t* members, uint64_t able) noexcept nogil:
         if members[i] != NO_MEMBER and able >> members[i] & 1:
             return members[i]
     return TARGET_GONE
-
-
-cdef int route_of_key(const Routes* routes, Quorums quorums, Slice key, uint64_t reachable) noexcept nogil:
-    cdef size_t partition = quorums.partition_of(key)
-    if quorums.coordinates(<int>partition):
-        return 0
-    if partition >= routes.partitions:
-        return -1
-    return max(-1, _first(routes.members + partition * COORDINATORS_MAX, reachable))
-
-
-cdef int route_of(
-    const Routes* routes, Quorums quorums, const Command* command, const Parser* p, uint64_t reachable,
-    uint64_t tried, int* partition,
-) noexcept nogil:
-    cdef size_t key, last, keys = 0
-    cdef int each
-    cdef uint64_t able = reachable, members
-    cdef bint here = True, split
-    cdef int i, target
-    cdef const uint8_t* at = NULL
-    partition[0] = PARTITION_ANY
-    if command == NULL:
-        return TARGET_HERE
-    if command.first_key == 0:
-        split = command.run == run_scan or (command.run == run_dbsize and not quorums.serves_all)
-        return TARGET_SPLIT if split else TARGET_HERE
-    if not arity_fits(command, p.count):
-        return TARGET_HERE
-    last = command.last_key if command.last_key >= 0 else p.count + command.last_key
-    key = command.first_key
-    while key <= last and key < p.count:
-        if p.args[key].size > KEY_BYTES_MAX:
-            return TARGET_HERE
-        each = quorums.partition_of(p.args[key])
-        if <size_t>each >= routes.partitions:
-            return TARGET_GONE
-        partition[0] = each if keys == 0 else PARTITION_ANY
-        here = here and quorums.coordinates(each)
-        at = routes.members + each * COORDINATORS_MAX
-        members = 0
-        for i in range(COORDINATORS_MAX):
-            if at[i] != NO_MEMBER:
-                members |= <uint64_t>1 << at[i]
-        able &= members
-        keys += 1
-        key += command.key_step
-    if here:
-        return TARGET_HERE
-    target = _first(at, able & ~tried)
-    if target != TARGET_GONE or able == 0:
-        return TARGET_SPLIT if target == TARGET_GONE and keys > 1 else target
-    return TARGET_LATER

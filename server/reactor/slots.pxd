@@ -10,22 +10,16 @@ Invariant: what is in front of the first slot that isn't done is in the connecti
 from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.server.reactor.connection cimport Connection, Slot
-from everwrite.server.reactor.virtual_connections cimport ServedConnections
+from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.redis.commands cimport Command
 
-
-cdef class SlottedConnections(ServedConnections):
-    cdef size_t slots_waiting
-
-    # How many slots the run that begins may have.
-    cdef int run_begins(self, Connection* c) noexcept nogil
-    # A slot for a command of the connection, which isn't in its run yet; NULL: out of memory.
-    cdef Slot* new_slot(
-        self, Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
-    ) noexcept nogil
-    cdef void add_slot(self, Connection* c, Slot* slot) noexcept nogil
-    # Put a reply in its place, and go on with the connection when it was the last one that lacked.
-    cdef void deliver(self, Slot* slot, const uint8_t* data, size_t size) noexcept nogil
-    cdef void answer(self, Slot* slot, const char* text) noexcept nogil
-    # Let no client wait for the replies that have come because those behind them are long in coming.
-    cdef void flush_waiting(self) noexcept nogil
+# How many slots the run that begins may have.
+cdef int run_begins(Connection* c) noexcept nogil
+# A slot for a command of the connection, which isn't in its run yet; NULL: out of memory.
+cdef Slot* new_slot(Connection* c, const Command* command, int level, int partition, int64_t deadline_ns) noexcept nogil
+cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil
+# Put a reply in its place, and go on with the connection when it was the last one that lacked.
+cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size_t size) noexcept nogil
+cdef void answer(Connections connections, Slot* slot, const char* text) noexcept nogil
+# Let no client wait for the replies that have come because those behind them are long in coming.
+cdef void flush_waiting(Connections connections) noexcept nogil

@@ -13,7 +13,7 @@ from everwrite.server.reactor.connection cimport (
     output_waiting,
     slot_free,
 )
-from everwrite.server.reactor.virtual_connections cimport ServedConnections
+from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.redis.commands cimport Command, Family
 from everwrite.util.coding cimport buffer_init, put_bytes
 
@@ -25,88 +25,91 @@ cdef enum:
 cdef const char* REPLY_NO_MEMORY = b"-OOM out of memory for the reply of another node; the command was run\r\n"
 
 
-cdef class SlottedConnections(ServedConnections):
-    """Connections that owe replies which come in another order than that of the commands."""
+cdef int run_begins(Connection* c) noexcept nogil:
+    c.run_reply_bytes = 0
+    if c.run_commands_max == 0:
+        c.run_commands_max = RUN_COMMANDS_FIRST
+    return c.run_commands_max
 
-    cdef int run_begins(self, Connection* c) noexcept nogil:
-        c.run_reply_bytes = 0
-        if c.run_commands_max == 0:
-            c.run_commands_max = RUN_COMMANDS_FIRST
-        return c.run_commands_max
 
-    cdef Slot* new_slot(
-        self, Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
-    ) noexcept nogil:
-        cdef Slot* slot = <Slot*>calloc(1, sizeof(Slot))
-        if slot != NULL:
-            slot.connection = c
-            slot.deadline_ns = deadline_ns
-            slot.level = level
-            slot.protocol = c.protocol
-            slot.partition = partition
-            slot.writes = command.family == Family.FAMILY_WRITE
-            buffer_init(&slot.reply)
-        return slot
+cdef Slot* new_slot(
+    Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
+) noexcept nogil:
+    cdef Slot* slot = <Slot*>calloc(1, sizeof(Slot))
+    if slot != NULL:
+        slot.connection = c
+        slot.deadline_ns = deadline_ns
+        slot.level = level
+        slot.protocol = c.protocol
+        slot.flags = c.flags
+        slot.partition = partition
+        slot.writes = command.family == Family.FAMILY_WRITE
+        buffer_init(&slot.reply)
+    return slot
 
-    cdef void add_slot(self, Connection* c, Slot* slot) noexcept nogil:
-        if c.last_slot != NULL:
-            c.last_slot.next = slot
+
+cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil:
+    if c.last_slot != NULL:
+        c.last_slot.next = slot
+    else:
+        c.first_slot = slot
+    c.last_slot = slot
+    connections.slots_waiting += 1
+
+
+cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size_t size) noexcept nogil:
+    cdef Connection* c = slot.connection
+    connections.slots_waiting -= 1
+    if c == NULL:
+        slot_free(slot)
+        return
+    if size > KEPT_BUFFER_BYTES and connections.buffer_bytes > connections.buffer_bytes_max:
+        data = <const uint8_t*>REPLY_NO_MEMORY
+        size = strlen(REPLY_NO_MEMORY)
+    slot.done = True
+    c.run_reply_bytes += size
+    if c.first_slot != slot:
+        if put_bytes(&slot.reply, data, size) < 0:
+            connections.drop(c)
+            return
+        c.slot_bytes += slot.reply.capacity
+        connections.account(c)
+        return
+    if put_bytes(&c.output, data, size) < 0:
+        connections.drop(c)
+        return
+    while True:
+        c.first_slot = slot.next
+        c.slot_bytes -= slot.reply.capacity
+        slot_free(slot)
+        slot = c.first_slot
+        if slot == NULL or not slot.done:
+            break
+        if put_bytes(&c.output, slot.reply.data, slot.reply.size) < 0:
+            connections.drop(c)
+            return
+    if slot == NULL:
+        c.last_slot = NULL
+        # As many at a time as bring about as much as may wait in one piece for the client.
+        if c.run_reply_bytes > OUTPUT_SOFT_BYTES_MAX:
+            c.run_commands_max = max(RUN_COMMANDS_MIN, c.run_commands_max // 2)
         else:
-            c.first_slot = slot
-        c.last_slot = slot
-        self.slots_waiting += 1
+            c.run_commands_max = min(RUN_COMMANDS_MAX, 2 * c.run_commands_max)
+        connections.account(c)
+        connections.flush(c)
+        connections.make_ready(c)
+    elif output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
+        connections.account(c)
+        connections.flush(c)
 
-    cdef void deliver(self, Slot* slot, const uint8_t* data, size_t size) noexcept nogil:
-        cdef Connection* c = slot.connection
-        self.slots_waiting -= 1
-        if c == NULL:
-            slot_free(slot)
-            return
-        if size > KEPT_BUFFER_BYTES and self.buffer_bytes > self.buffer_bytes_max:
-            data = <const uint8_t*>REPLY_NO_MEMORY
-            size = strlen(REPLY_NO_MEMORY)
-        slot.done = True
-        c.run_reply_bytes += size
-        if c.first_slot != slot:
-            if put_bytes(&slot.reply, data, size) < 0:
-                self.drop(c)
-                return
-            c.slot_bytes += slot.reply.capacity
-            self.account(c)
-            return
-        if put_bytes(&c.output, data, size) < 0:
-            self.drop(c)
-            return
-        while True:
-            c.first_slot = slot.next
-            c.slot_bytes -= slot.reply.capacity
-            slot_free(slot)
-            slot = c.first_slot
-            if slot == NULL or not slot.done:
-                break
-            if put_bytes(&c.output, slot.reply.data, slot.reply.size) < 0:
-                self.drop(c)
-                return
-        if slot == NULL:
-            c.last_slot = NULL
-            # As many at a time as bring about as much as may wait in one piece for the client.
-            if c.run_reply_bytes > OUTPUT_SOFT_BYTES_MAX:
-                c.run_commands_max = max(RUN_COMMANDS_MIN, c.run_commands_max // 2)
-            else:
-                c.run_commands_max = min(RUN_COMMANDS_MAX, 2 * c.run_commands_max)
-            self.account(c)
-            self.flush(c)
-            self.make_ready(c)
-        elif output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
-            self.account(c)
-            self.flush(c)
 
-    cdef void answer(self, Slot* slot, const char* text) noexcept nogil:
-        self.deliver(slot, <const uint8_t*>text, strlen(text))
+cdef void answer(Connections connections, Slot* slot, const char* text) noexcept nogil:
+    deliver(connections, slot, <const uint8_t*>text, strlen(text))
 
-    cdef void flush_waiting(self) noexcept nogil:
-        cdef Connection* c = self.first
-        while c != NULL:
-            if c.first_slot != NULL and output_waiting(c) and c.state != ConnectionState.CONNECTION_DEAD:
-                self.flush(c)
-            c = c.next
+
+cdef void flush_waiting(Connections connections) noexcept nogil:
+    cdef Connection* c = connections.first
+    while c != NULL:
+        if c.first_slot != NULL and output_waiting(c) and c.state != ConnectionState.CONNECTION_DEAD:
+            connections.flush(c)
+        c = c.next

@@ -106,7 +106,7 @@ class Sessions:
         coordination: Coordination,
         remote: Remote,
         *,
-        take_apart: Callable[[list[bytes]], tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]],
+        take_apart: Callable[[list[bytes], int], tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]],
         timeout_seconds: float,
         arrivals: Arrivals,
         watermarks: Watermarks,
@@ -265,7 +265,7 @@ class Sessions:
         level = Level(level or client.across or client.level or self._frontend.level_of_keys(keys_of(args)))
         if level is Level.SERIAL and (refusal := refusal_of(args, keys_of(args))) is not None:
             return refusal
-        parts, put_together = self._parts(args)
+        parts, put_together = self._parts(args, level)
         answers = await _together(
             [
                 partial(self._run_part, _Asked(part, level, protocol, client.positions, within_ms), seconds)
@@ -279,17 +279,17 @@ class Sessions:
             client.positions = self._merged(client.positions, *(answer.positions for answer in answers))
         return put_together([answer.reply for answer in answers]) if failure is None else failure
 
-    def _parts(self, args: list[bytes]) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
+    def _parts(self, args: list[bytes], level: int) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
         keys = keys_of(args)
         homes = {self._homes.home_of(key) for key in keys} if self._homes is not None and _writes(args) else {None}
-        if len(keys) < 2 or (len(set(self._frontend.targets(keys))) < 2 and len(homes) < 2):
+        if len(keys) < 2 or (len(set(self._frontend.targets(keys, level))) < 2 and len(homes) < 2):
             return [args], lambda replies: replies[0]
-        return self._take_apart(args)
+        return self._take_apart(args, level)
 
     async def _run_part(self, asked: _Asked, seconds: float) -> _Answer:
         keys = keys_of(asked.words)
         try:
-            if all(self._frontend.quorums.serves(key) for key in keys):
+            if all(self._frontend.executes(key, _routed_at(asked)) for key in keys):
                 answer = await self._carry_out(asked, seconds)
                 if answer is not None:
                     return answer
@@ -301,6 +301,7 @@ class Sessions:
                 msgspec.msgpack.encode(self._bounded(asked, seconds)),
                 writes=_writes(asked.words),
                 seconds=seconds,
+                level=_routed_at(asked),
             )
         except EverwriteError as error:
             return _Answer(error_reply(error), {})
@@ -334,7 +335,7 @@ class Sessions:
     async def _carry_out(self, asked: _Asked, seconds: float) -> _Answer | None:
         """Run a command here, once what its session has seen is here. None: it wasn't run, as it isn't served here."""
         keys = keys_of(asked.words)
-        if not all(self._frontend.quorums.serves(key) for key in keys):
+        if not all(self._frontend.executes(key, _routed_at(asked)) for key in keys):
             return None
         if self._homes is not None and self.home_of(asked.words) is not None:
             return await self._carry_out_at_home(asked, keys, seconds)
@@ -375,7 +376,7 @@ class Sessions:
     async def _serve_region(self, payload: bytes, seconds: float) -> bytes:
         """Carry out another region's command, at whichever nodes of this one answer for its keys."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
-        parts, put_together = self._parts(asked.words)
+        parts, put_together = self._parts(asked.words, asked.level)
         answers = await _together(
             [partial(self._run_part, msgspec.structs.replace(asked, words=part), seconds) for part in parts]
         )
@@ -405,6 +406,11 @@ class Sessions:
             writes=_writes(asked.words),
             overwrites=_overwrites(asked.words),
         )
+
+
+def _routed_at(asked: _Asked) -> Level:
+    """The level that decides which node runs a command. SERIAL orders its operations without a leader."""
+    return Level.ONE if asked.level == Level.SERIAL else Level(asked.level).within_region
 
 
 def _writes(words: Sequence[bytes]) -> bool:

@@ -109,33 +109,33 @@ class Scatter:
 
     # -- keys -------------------------------------------------------------------------------------
 
-    def take_apart(self, args: list[bytes]) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
+    def take_apart(self, args: list[bytes], level: int) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
         """A command of several keys as one for each node that answers for some; and what makes one reply of theirs."""
         step = _step_of(args)
-        groups = self._groups(args[1:], step, writes=args[0].lower() in _WRITES)
+        groups = self._groups(args[1:], step, level, writes=args[0].lower() in _WRITES)
         parts = [
             [args[0], *(word for at in group for word in args[1 + at * step : 1 + (at + 1) * step])] for group in groups
         ]
         return parts, partial(_PUT_TOGETHER[args[0].lower()], groups)
 
-    def _groups(self, arguments: Sequence[bytes], step: int, *, writes: bool) -> list[list[int]]:
+    def _groups(self, arguments: Sequence[bytes], step: int, level: int, *, writes: bool) -> list[list[int]]:
         """The places of the keys among them, by where each goes; of whom nobody can be reached, each by itself."""
         keys = list(arguments[::step])
         groups: dict[tuple[int, int, str | None], list[int]] = {}
-        for place, (key, target) in enumerate(zip(keys, self._frontend.targets(keys), strict=True)):
+        for place, (key, target) in enumerate(zip(keys, self._frontend.targets(keys, level), strict=True)):
             home = self.home_of(key) if writes else None
             groups.setdefault((target, place if target < 0 else -1, home), []).append(place)
         return list(groups.values())
 
     def _keyed(self, client: Client, args: list[bytes]) -> None:
-        parts, put_together = self.take_apart(args)
+        # One level for all parts: the strongest that a key asks for.
+        level = client.level or self._frontend.level_of_keys(args[1 :: _step_of(args)])
+        parts, put_together = self.take_apart(args, level)
         replies: list[bytes | None] = [None] * len(parts)
         number = client.id
         seconds = client.take_patience(self._timeout_seconds)
         client.use_bypass()
         writes = args[0].lower() in _WRITES
-        # One level for all parts: the strongest that a key asks for.
-        level = client.level or self._frontend.level_of_keys(args[1 :: _step_of(args)])
 
         def done(index: int, reply: bytes, wrote_at: int) -> None:
             replies[index] = reply

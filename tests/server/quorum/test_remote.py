@@ -31,7 +31,7 @@ def links_that_break() -> Links:
 def test_an_operation_at_serial_that_was_passed_on_is_passed_on_once() -> None:
     links = links_that_break()
     coordination: Any = SimpleNamespace(
-        serves=lambda _key: False, coordinators_of=lambda _key: ["us-1", "us-2"], wrote=lambda _key: None,
+        serves=lambda _key: False, coordinators_of=lambda *_: ["us-1", "us-2"], wrote=lambda _key: None,
         partition_of=lambda _key: 0,
     )  # fmt: skip
     reach = Reach("us", dict, links.remote.ask, partial(ask_for_key, coordination, links.remote), links.remote.choice)

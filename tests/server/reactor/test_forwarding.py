@@ -37,6 +37,7 @@ class Batch(NamedTuple):
     timeout_ns: int
     count: int
     text: bytes
+    flags: int
 
 
 def bitmap(partitions: set[int]) -> bytes:

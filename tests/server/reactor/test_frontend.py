@@ -60,7 +60,7 @@ def ask(host: Serving, peer: Peer, *args: bytes | str | int) -> bytes:
     """One command through ticks of this thread."""
     peer.send(request(*args))
     before = host.frontend.statistics()["commands_processed"]
-    run(host, lambda: host.frontend.statistics()["commands_processed"] > before)
+    run(host, lambda: host.frontend.statistics()["commands_processed"] > before and not host.frontend.waiting)
     return peer.reply()
 
 
@@ -343,7 +343,7 @@ def test_quit_closes_after_its_reply(host: Serving) -> None:
     assert b"a" not in host.store
 
 
-def test_a_failed_commit_answers_no_write_and_no_read_of_its_round() -> None:
+def test_a_failed_commit_answers_no_write_and_no_read_that_saw_it() -> None:
     files = MemoryFiles()
     with everwrite.open("/db", files=files, background=False) as store:
         host = Serving(store)
@@ -352,10 +352,11 @@ def test_a_failed_commit_answers_no_write_and_no_read_of_its_round() -> None:
             files.fail("sync", errno.EIO)
             writer.send(request("SET", "k", "new") + request("PING"))
             reader.send(request("GET", "k"))
-            run(host, lambda: host.frontend.statistics()["commands_processed"] == 4)
-            assert [writer.reply()[:9], writer.reply()[:9], reader.reply()[:9]] == [b"-MISCONF "] * 3
+            run(host, lambda: host.frontend.statistics()["commands_processed"] == 4 and not host.frontend.waiting)
+            assert [writer.reply()[:9], reader.reply()[:9]] == [b"-MISCONF "] * 2
+            assert writer.reply() == b"+PONG\r\n"
             assert host.frontend.failed
-            assert host.frontend.statistics()["commands_failed"] == 3
+            assert host.frontend.statistics()["commands_failed"] == 2
             # It stays so: what the device holds is unknown, and the read may show what was not acknowledged.
             assert ask(host, reader, "GET", "k").startswith(b"-MISCONF Errors writing to the log")
             assert ask(host, reader, "PING") == b"+PONG\r\n"
@@ -395,8 +396,8 @@ def test_one_sync_for_all_that_a_round_wrote(tmp_path: Path) -> None:
         before = host.store.statistics()["syncs"]
         for number, peer in enumerate(peers):
             peer.send(request("SET", f"k{number}", 1) * 10)
-        run(host, lambda: host.frontend.statistics()["commands_processed"] == 200)
-        assert host.store.statistics()["syncs"] - before == host.frontend.statistics()["commits"] < 20
+        run(host, lambda: host.frontend.statistics()["commands_processed"] == 200 and not host.frontend.waiting)
+        assert 0 < host.store.statistics()["syncs"] - before <= host.frontend.statistics()["commits"] < 20
         for peer in peers:
             peer.sock.close()
 

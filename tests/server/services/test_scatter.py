@@ -74,7 +74,7 @@ class Cluster:
         if not self.postpones:
             self.waiting.pop()()
 
-    def targets(self, keys: list[bytes]) -> list[int]:
+    def targets(self, keys: list[bytes], _level: int) -> list[int]:
         return [key[0] - ord("a") for key in keys]
 
     def level_of_keys(self, keys: list[bytes]) -> int:

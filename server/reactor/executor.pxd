@@ -1,0 +1,76 @@
+"""The path of one command: parse, route, ask a quorum if need be, execute, and note what its reply waits for."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from everwrite.replica.store cimport Store
+from everwrite.server.reactor.connection cimport Connection
+from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.forwarding cimport Forwarder
+from everwrite.server.reactor.held_replies cimport HeldReplies
+from everwrite.server.reactor.leaders cimport Leaders
+from everwrite.server.reactor.levels cimport Levels
+from everwrite.server.reactor.python_commands cimport PythonCommands
+from everwrite.server.reactor.quorum_reads cimport QuorumReads
+from everwrite.server.reactor.quorums cimport Quorums
+from everwrite.server.reactor.shedding cimport Shedding
+from everwrite.server.redis.commands cimport COMMANDS_MAX, Call, Command
+from everwrite.server.redis.cursors cimport Cursors
+from everwrite.util.coding cimport Buffer, Slice
+
+
+cdef struct Counters:
+    uint64_t protocol_errors
+    uint64_t commands_overdue   # refused because their clients no longer wait for them
+    uint64_t commands_processed
+    uint64_t commands_failed
+    uint64_t calls[COMMANDS_MAX]
+
+
+@cython.final
+cdef class Executor:
+    cdef Store store
+    cdef Connections connections
+    cdef Levels levels
+    cdef Quorums quorums
+    cdef Leaders leaders
+    cdef QuorumReads reads
+    cdef HeldReplies replies
+    cdef Forwarder forwarder
+    cdef PythonCommands python
+    cdef Shedding shedding
+    cdef bint resolves                  # reads of keys with several values go up to Python
+    cdef Call call
+    cdef Cursors cursors
+    cdef Buffer scratch
+    cdef Counters counters
+    # Of the round:
+    cdef bint locked                    # the store
+    cdef uint64_t round_timestamp       # of the store, when it was locked
+    cdef uint64_t round_calls[4]        # by family
+    cdef int64_t ends_ns                # monotonic, when it has no time for more commands
+    cdef bint over
+    cdef bint took_long                 # the last command may have
+
+    # Begin a round that runs commands until the monotonic time `ends_ns`.
+    cdef void begin_round(self, int64_t ends_ns) noexcept nogil
+    cdef bint is_over(self) noexcept nogil
+    # Whether the round has written to the log.
+    cdef bint wrote(self) noexcept nogil
+    # Unlock the store, if the round has locked it.
+    cdef void end_round(self) noexcept nogil
+    # Execute the commands at the start of `data`, and keep what is left of it.
+    cdef void run(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
+    # Answer with an error (the parser's when NULL) and close: what follows can't be understood.
+    cdef void break_off(self, Connection* c, const char* error) noexcept nogil
+
+    cdef void _lock(self) noexcept nogil
+    cdef bint _overdue(self, Connection* c) noexcept nogil
+    cdef void _refused(self, Connection* c) noexcept nogil
+    cdef bint _may_run(
+        self, Connection* c, const Command* command, int level, const uint8_t* data, size_t size
+    ) noexcept nogil
+    cdef void _execute(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil
+    cdef void _run_on_store(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil
+    cdef void _take_limit(self, Connection* c) noexcept nogil
+    cdef void _split(self, Connection* c) noexcept nogil

@@ -1,0 +1,41 @@
+"""Rounds: receive from the sockets that are ready, execute under one lock of the store, commit, send the replies."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from everwrite.server.reactor.connection cimport Connection
+from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.executor cimport Executor
+from everwrite.server.reactor.held_replies cimport HeldReplies
+from everwrite.server.reactor.latency cimport Latency
+from everwrite.server.util.poller cimport POLL_EVENTS_MAX, PollEvent
+
+
+cdef enum:
+    TICK_NS_MAX = 2000000
+
+
+@cython.final
+cdef class Rounds:
+    cdef Connections connections
+    cdef Executor executor
+    cdef HeldReplies replies
+    cdef uint8_t* received              # RECEIVE_BYTES, shared by all connections
+    cdef PollEvent events[POLL_EVENTS_MAX]
+    cdef Latency latencies
+    cdef bint wrote                     # there is more in the log to replicate; the frontend resets it
+    cdef bint synced                    # the syncer has finished a commit during this round
+    cdef int64_t commit_ns              # what the last inline commit took
+    cdef uint64_t bytes_received
+    cdef uint64_t count
+    cdef uint64_t commits
+
+    # Run at most `left` rounds: until nothing is ready (False), or a limit is reached or Python is needed (True).
+    cdef bint run(self, int* left) noexcept nogil
+
+    cdef bint _may_pause(self) noexcept nogil
+    cdef int _round(self) noexcept nogil
+    cdef void _serve(self, int count) noexcept nogil
+    cdef int _commit(self) noexcept nogil
+    cdef void _finish_round(self) noexcept nogil
+    cdef void _receive(self, Connection* c) noexcept nogil

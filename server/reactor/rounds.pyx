@@ -1,0 +1,245 @@
+"""Rounds of the tick; see rounds.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdlib cimport free, malloc
+from posix.unistd cimport read
+
+from everwrite.server.reactor.connection cimport (
+    LINGER_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive, monotonic_ns,
+    must_wait, output_waiting, socket_broken, socket_ended,
+)
+from everwrite.server.reactor.executor cimport Executor
+from everwrite.server.reactor.latency cimport latency_note
+from everwrite.server.redis.commands cimport Family
+from everwrite.server.redis.replies cimport reply_status
+from everwrite.server.redis.resp cimport REPLY_BYTES_MAX
+from everwrite.server.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
+from everwrite.util.coding cimport buffer_reserve
+from everwrite.util.status cimport Status
+
+cdef enum:
+    # A client that was just answered asks again at once, or not at all. Waiting here for this long costs less
+    # than the outer loop's turn, which takes about as much of the processor as five requests.
+    PAUSE_NS = 50000
+    GATHERS_MAX = 4
+    # What a round runs commands for, and as long again as a commit has just taken, but not more than so long; then its
+    # replies go out.
+    ROUND_NS_MAX = 2000000
+    COMMIT_NS_MAX = 50000000
+
+
+@cython.final
+cdef class Rounds:
+    """Feeds `executor` from its connections' sockets."""
+
+    def __cinit__(self, Executor executor):
+        self.executor = executor
+        self.connections = executor.connections
+        self.replies = executor.replies
+        self.received = <uint8_t*>malloc(RECEIVE_BYTES)
+        if self.received == NULL:
+            raise MemoryError("out of memory")
+
+    def __dealloc__(self):
+        free(self.received)
+
+    cdef bint run(self, int* left) noexcept nogil:
+        cdef int64_t start = monotonic_ns()
+        cdef bint served = False
+        while left[0] > 0:
+            left[0] -= 1
+            if self._round() == 0:
+                if self.connections.draining:
+                    self.connections.drop_idle()
+                    return False
+                if not served or not self._may_pause() or not poller_pause(self.connections.poller, PAUSE_NS):
+                    return False
+                served = False
+                continue
+            served = True
+            if self.connections.handed.size or self.connections.now_ns - start > TICK_NS_MAX:
+                return True
+        return True
+
+    cdef bint _may_pause(self) noexcept nogil:
+        """Whether nothing is waiting to go to other nodes, or for them: that comes before more clients."""
+        return self.executor.quorums.members == 1 or not (
+            self.wrote or self.connections.held.size or self.connections.asking.size or self.connections.slots_waiting or self.connections.served.size
+        )
+
+    cdef int _round(self) noexcept nogil:
+        """Receive, execute, commit, send. Returns how many sources had work."""
+        cdef int count, more, gathered = 0
+        cdef size_t r, resumed
+        cdef Connection* c
+        count = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
+        count = max(count, 0)
+        resumed = self.connections.ready.size
+        if count == 0 and resumed == 0:
+            return 0
+        self.count += 1
+        self.connections.now_ns = monotonic_ns()
+        self.executor.begin_round(self.connections.now_ns + ROUND_NS_MAX + min(self.commit_ns, COMMIT_NS_MAX))
+        # Those that become ready again in this round are for a later one, behind those that it has no time for.
+        for r in range(resumed):
+            if self.executor.is_over():
+                resumed = r
+                break
+            c = self.connections.ready.items[r]
+            c.ready = False
+            if c.state == ConnectionState.CONNECTION_OPEN and not must_wait(c):
+                self.executor.run(c, c.input.data, c.input.size)
+        if resumed:
+            for r in range(resumed, self.connections.ready.size):
+                self.connections.ready.items[r - resumed] = self.connections.ready.items[r]
+            self.connections.ready.size -= resumed
+        self._serve(count)
+        # A commit costs far more than a look at the poller: let those join it that have become ready meanwhile.
+        while gathered < GATHERS_MAX and self.executor.wrote() and not self.executor.over:
+            more = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
+            if more <= 0:
+                break
+            self._serve(more)
+            count += more
+            gathered += 1
+        self._finish_round()
+        return count + <int>resumed
+
+    cdef void _serve(self, int count) noexcept nogil:
+        """Handle the first `count` events that the poller reported."""
+        cdef int i
+        cdef Source* source
+        cdef Connection* c
+        cdef char drained[64]
+        for i in range(count):
+            source = <Source*>self.events[i].owner
+            if source.kind == SourceKind.SOURCE_CLIENT:
+                c = <Connection*>source
+                if self.events[i].broken and c.each_ns:
+                    self.connections.drop(c)  # its client has given up what is left to read, and sent it elsewhere
+                if self.events[i].writable:
+                    self.connections.touch(c)
+                if self.events[i].readable:
+                    self._receive(c)
+            elif source.kind == SourceKind.SOURCE_LISTENER:
+                self.connections.accept(source)
+            elif source.kind == SourceKind.SOURCE_SYNCER:
+                self.replies.take_sync()
+                self.synced = True
+            else:
+                while read(source.descriptor, drained, sizeof(drained)) == <ssize_t>sizeof(drained):
+                    pass
+
+    cdef int _commit(self) noexcept nogil:
+        """End the round and commit what it wrote, or have the syncer do so. A Status."""
+        cdef bint wrote = self.executor.wrote()
+        cdef int64_t began
+        cdef int status
+        if wrote and self.replies.syncer is not None:
+            # So that replication can read it during the fsync. The commit reports a failure.
+            self.executor.store.log.wal.flush()
+        self.executor.end_round()
+        self.commit_ns = 0
+        self.wrote |= wrote
+        self.commits += wrote
+        if self.replies.syncer is not None:
+            if wrote or self.replies.wants_sync:
+                self.replies.syncer.request()
+            self.replies.wants_sync = False
+            return Status.OK
+        if not wrote:
+            return Status.OK
+        began = monotonic_ns()
+        status = self.executor.store.committer.commit()
+        self.commit_ns = monotonic_ns() - began
+        if status < 0:
+            self.replies.commit_failed()
+            return Status.ERR_FAILED
+        return Status.OK
+
+    cdef void _finish_round(self) noexcept nogil:
+        """Commit what the round wrote, then send the replies that need not wait."""
+        cdef size_t i
+        cdef uint64_t _n
+        cdef int family, status = self._commit()
+        cdef int64_t elapsed
+        cdef Connection* c
+        for i in range(self.connections.touched.size):
+            c = self.connections.touched.items[i]
+            c.touched = False
+            if c.state == ConnectionState.CONNECTION_DEAD:
+                continue
+            if status < 0 and c.replies:
+                # Reads of this round may have seen what is not durable: none of its replies goes out.
+                c.output.size = c.mark
+                self.connections.reply_writer.out = &c.output
+                self.connections.reply_writer.failed = 0
+                self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MAX
+                self.executor.counters.commands_failed += c.replies
+                for _n in range(c.replies):
+                    reply_status(&self.connections.reply_writer, status)
+                self.replies.let_go(c)
+                if self.connections.reply_writer.failed:
+                    self.connections.drop(c)
+                    continue
+            self.replies.hold(c)
+            self.connections.flush(c)
+        self.connections.touched.size = 0
+        if self.synced:
+            self.synced = False
+            self.wrote = True
+            self.replies.release()
+        elapsed = monotonic_ns() - self.connections.now_ns
+        for family in range(<int>Family.FAMILY_CONTROL):
+            if self.executor.round_calls[family]:
+                latency_note(&self.latencies, family, self.executor.round_calls[family], elapsed)
+
+    cdef void _receive(self, Connection* c) noexcept nogil:
+        cdef int64_t count
+        cdef uint8_t* place = self.received
+        if c.state == ConnectionState.CONNECTION_DEAD or c.ready:
+            return
+        if c.deferred and socket_ended(c.source.descriptor):
+            self.connections.drop(c)
+            return
+        # One that has only ended its own half still gets its replies, within the time that they may wait.
+        if must_wait(c) and socket_broken(c.source.descriptor):
+            self.connections.drop(c)
+            return
+        if must_wait(c) or c.paused or c.state == ConnectionState.CONNECTION_CLOSING:
+            # With output waiting, a peer that is gone shows when it is written to.
+            self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+            return
+        if c.state == ConnectionState.CONNECTION_OPEN and c.input.size:
+            # An incomplete command goes on where its beginning lies.
+            if self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+                self.executor.break_off(c, b"ERR the node's memory for requests is used up; try again later")
+                return
+            if buffer_reserve(&c.input, RECEIVE_BYTES) < 0:
+                self.executor.break_off(c, b"OOM out of memory for the request")
+                return
+            place = c.input.data + c.input.size
+        self.executor.shedding.watch(c)
+        count = connection_receive(c, place, RECEIVE_BYTES)
+        if count == 0:
+            return
+        if c.state == ConnectionState.CONNECTION_LINGERING:
+            c.discarded += <size_t>count if count > 0 else 0
+            if count < 0 or c.discarded > LINGER_BYTES_MAX:
+                self.connections.drop(c)
+            return
+        if count < 0:
+            if output_waiting(c) == 0:
+                self.connections.drop(c)
+            else:
+                c.state = ConnectionState.CONNECTION_CLOSING
+                self.connections.touch(c)
+            return
+        self.bytes_received += <uint64_t>count
+        c.active_ns = self.connections.now_ns
+        if place != self.received:
+            c.input.size += <size_t>count
+            self.executor.run(c, c.input.data, c.input.size)
+        else:
+            self.executor.run(c, place, <size_t>count)
