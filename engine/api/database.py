@@ -552,9 +552,9 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
     def __reduce__(self) -> NoReturn:
         raise TypeError("a store can't be copied or pickled: open its folder where it is needed, or take a backup")
 
-    def system_set(self, name: bytes, value: bytes) -> None:
-        """Write a system register; the last writer wins."""
-        access.system_set(self, name, value)
+    def system_set(self, name: bytes, value: bytes, *, wait: bool = True) -> None:
+        """Write a system register; the last writer wins. Without `wait`, the next commit makes it durable."""
+        access.system_set(self, name, value, wait=wait)
 
     def system_items(self, prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
         """System registers whose name begins with `prefix`."""

@@ -330,8 +330,8 @@ def system_get(Store store not None, bytes name not None):
     return found
 
 
-def system_set(Store store not None, bytes name not None, bytes value not None):
-    """Write a system register (last writer wins)."""
+def system_set(Store store not None, bytes name not None, bytes value not None, *, bint wait=True):
+    """Write a system register (last writer wins). Without `wait`, the next commit makes it durable."""
     cdef Slice key = bytes_slice(name)
     cdef Slice text = bytes_slice(value)
     cdef int status
@@ -345,7 +345,11 @@ def system_set(Store store not None, bytes name not None, bytes value not None):
             status = delta_begin(store.keyspace) | put_register(&store.keyspace.delta, 0, store.keyspace.head.dot, text)
         if status == Status.OK:
             status = delta_end(store.keyspace)
-        committed = store.committer.commit_held()
+        if wait or not store.committer.sync_always:
+            committed = store.committer.commit_held()
+        else:
+            committed = Status.OK
+            store.unlock()
     store.committer.settle(status, committed)
 
 

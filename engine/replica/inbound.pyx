@@ -35,6 +35,9 @@ FRAME_STATES_BYTES = 240 << 20
 RESYNCS_OPEN = 64
 """Resyncs whose batches are remembered until their claim; the oldest are forgotten."""
 
+cdef enum:
+    PREFETCHED_GROUPS = 16
+
 
 cdef class Receiver:
     """Applies the batches of other stores to a keyspace."""
@@ -358,8 +361,11 @@ cdef class Receiver:
     cdef int _apply_fitting(self, Reader* r, Slice* body) noexcept nogil:
         """Apply groups whose guards hold on what is stored. ERR_GUARD: *body, the last one, needs a closer look."""
         cdef Reader group
+        cdef Reader ahead = r[0]
         cdef int status
         while reader_left(r):
+            if r.at == ahead.at:
+                _prefetch_groups(self.keys, &ahead)
             body[0] = get_slice(r)
             if self._group_applied(body[0]):
                 continue
@@ -489,6 +495,22 @@ cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t c
             if states or reader_left(&group) == 0:
                 break
     return Status.OK if seen == count and not r.failed else Status.ERR_DECODE
+
+
+cdef void _prefetch_groups(Keyspace keys, Reader* r) noexcept nogil:
+    """Overlap the cache misses of looking up the first keys of the next groups of a valid body."""
+    cdef uint64_t hashes[PREFETCHED_GROUPS]
+    cdef Reader group
+    cdef Change change
+    cdef int count = 0
+    cdef int i
+    while count < PREFETCHED_GROUPS and reader_left(r):
+        group = reader_of(get_slice(r))
+        change_parse(get_slice(&group), &change)
+        hashes[count] = keys.lsm.prefetch(change.key)
+        count += 1
+    for i in range(count):
+        keys.lsm.prefetch_entry(hashes[i])
 
 
 cdef list _keys_of_group(Slice body):

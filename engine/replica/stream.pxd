@@ -27,6 +27,7 @@ cdef class Stream:
     cdef readonly uint64_t body_bytes   # of their bodies before compression
     cdef readonly uint64_t last_timestamp
     cdef bint closed
+    cdef bint eager                     # see `set_eager`
     cdef object failure                 # what went wrong while the GIL was held within
     cdef dict shown                     # keys whose states went ahead of a change: the contexts of these
     cdef bint pushed                    # a state is in `body`
@@ -41,5 +42,6 @@ cdef class Stream:
     cdef int _hold_back(self, const Buffer* group, size_t* taken) noexcept with gil
     cdef bint _builds_on_more(self, const Change* change) noexcept nogil
     cdef int _push_state(self, const Change* change, Buffer* group) except -1
+    cdef bint _has_all(self) noexcept nogil
     cdef dict _held(self)
     cdef uint64_t _limit(self) noexcept nogil

@@ -45,6 +45,8 @@ SHOWN_MAX = 256
 cdef enum Tuning:
     # Changes that the receiver doesn't want, until it is told to move on.
     SKIPPED_MAX = 4096
+    # Log that an idle stream leaves unread: far less than a segment, so that it is not cut meanwhile.
+    UNREAD_BYTES_MAX = 256 << 10
 
 
 cdef list _guards(const Change* change):
@@ -112,8 +114,14 @@ cdef class Stream:
         return False
 
     cdef uint64_t _limit(self) noexcept nogil:
-        # Nothing leaves that a crash of this node could take back (with durability `always`).
-        return self.store.log.wal.durable if self.store.committer.sync_always else self.store.log.wal.written
+        if not self.store.committer.sync_always:
+            return self.store.log.wal.written
+        if not self.eager:
+            # Nothing leaves that a crash of this node could take back.
+            return self.store.log.wal.durable
+        # The store remembers a failure, and its commit reports it.
+        self.store.keyspace.write_log(False)
+        return self.store.log.wal.written
 
     cdef int _take(self, Slice payload, size_t* taken) noexcept nogil:
         """Append what the receiver lacks of one log frame to the body, as one group."""
@@ -266,15 +274,18 @@ cdef class Stream:
             del self.shown[next(iter(self.shown))]
         return len(parts) == 1
 
-    def next_batch(self, size_t max_changes=100, size_t max_bytes=1 << 20, bint empty=True, uint64_t log_bytes=0):
+    def next_batch(
+        self, size_t max_changes=100, size_t max_bytes=1 << 20, bint empty=True, uint64_t log_bytes=0,
+        size_t raw_bytes=0,
+    ):
         """The next batch for the receiver, or None when it has all that may leave this store.
 
         A batch ends with the first atomic group that reaches `max_changes` changes or `max_bytes`
         bytes before compression. Of a stream of some partitions it may hold no change: it tells the receiver
         to move on, at the log's end or behind many changes that were skipped; unless `empty`, only for many.
         `log_bytes`: stop after about so much of the log (0: at its end), so that others get their turn. When there was
-        nothing for the receiver in it, None comes though `caught_up` is false. Raises LogCutError when the log no
-        longer holds what comes next, ClosedError after `close`.
+        nothing for the receiver in it, None comes though `caught_up` is false. A body below `raw_bytes` is not
+        compressed. Raises LogCutError when the log no longer holds what comes next, ClosedError after `close`.
         """
         cdef Slice payload
         cdef size_t taken
@@ -338,7 +349,7 @@ cdef class Stream:
         self.skipped = 0
         self.told = after
         self.body_bytes += self.body.size
-        return encode_batch(kind, spans, count, self.body.data[: self.body.size])
+        return encode_batch(kind, spans, count, self.body.data[: self.body.size], compress=self.body.size >= raw_bytes)
 
     @property
     def sent(self):
@@ -359,14 +370,58 @@ cdef class Stream:
 
     def caught_up(self):
         """Whether nothing is waiting to be handed out."""
-        return not self.waiting and self.reader.position >= self._limit()
+        cdef uint64_t limit
+        with nogil:
+            limit = self._limit()
+        return not self.waiting and self.reader.position >= limit
 
     def pending(self):
         """About how many changes lie between the cursor and the log's end; 0 exactly when caught up."""
-        cdef uint64_t limit = self._limit()
+        cdef uint64_t limit
+        with nogil:
+            limit = self._limit()
         if self.reader.position >= limit:
             return len(self.waiting)
         return max(1, (limit - self.reader.position) // self.store.average_change_bytes())
+
+    def idle(self):
+        """Whether reading can wait: the stream has caught up, or the little that is unread is not for the receiver.
+
+        It compares version vectors and reads no log.
+        """
+        cdef uint64_t unread_max = min(<uint64_t>UNREAD_BYTES_MAX, self.store.log.wal._segment_bytes // 4)
+        cdef uint64_t limit
+        cdef bint idle
+        if self.waiting or self.skipped:
+            return False
+        with nogil:
+            limit = self._limit()
+            idle = self.reader.position >= limit or (limit - self.reader.position <= unread_max and self._has_all())
+        return idle
+
+    cdef bint _has_all(self) noexcept nogil:
+        """Whether the receiver has every wanted update that the store has applied."""
+        cdef const Vector* applied = &self.store.keyspace.applied
+        cdef const Vector* held
+        cdef bint has_all = True
+        cdef Dot dot
+        cdef size_t i
+        self.store.lock()
+        for i in range(applied.size):
+            dot = applied.dots[i]
+            # Of another store's updates, the log may note a gap below what was handed out.
+            held = &self.handed_out if dot.origin >> 16 == self.store.store_id else &self.since
+            if self._wants(dot.origin) and not vector_covers(held, dot.origin, dot.timestamp):
+                has_all = False
+        self.store.unlock()
+        return has_all
+
+    def set_eager(self, bint eager):
+        """Choose whether changes may leave before they are durable here, which only matters with durability `always`.
+
+        A power loss can then take back changes that the receiver holds, as it can with the other durabilities.
+        """
+        self.eager = eager
 
     def close(self):
         """Let go of the log. Idempotent."""

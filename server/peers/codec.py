@@ -65,18 +65,14 @@ class FrameDecoder:
     def __init__(self, limit: int = HELLO_BYTES_MAX) -> None:
         self.limit = limit
         self._buffer = bytearray()
+        self.buffered = 0  # bytes that are held and not yet handed out as a message
         self._start = 0
         self._error: ProtocolError | None = None
 
     @property
-    def buffered(self) -> int:
-        """Bytes that are held and not yet handed out as a message."""
-        return len(self._buffer) - self._start
-
-    @property
     def ready(self) -> bool:
         """Whether `next_message` has a message to give, or an error."""
-        body = len(self._buffer) - self._start - _LENGTH_BYTES
+        body = self.buffered - _LENGTH_BYTES
         if self._error is not None or body < 0:
             return self._error is not None
         return not body < _LENGTH.unpack_from(self._buffer, self._start)[0] <= self.limit
@@ -88,6 +84,7 @@ class FrameDecoder:
             del self._buffer[: self._start]
             self._start = 0
         self._buffer += data
+        self.buffered += len(data)
 
     def next_message(self) -> Message | None:
         """Take out the next whole message; None when there is none yet.
@@ -116,7 +113,8 @@ class FrameDecoder:
         except ProtocolError as error:
             self._fail(error)
         self._start = end
-        if end == len(self._buffer):
+        self.buffered -= _LENGTH_BYTES + length
+        if not self.buffered:
             self._buffer.clear()
             self._start = 0
         return message
@@ -124,7 +122,7 @@ class FrameDecoder:
     def _fail(self, error: ProtocolError) -> None:
         self._error = error
         self._buffer.clear()
-        self._start = 0
+        self._start = self.buffered = 0
         raise error
 
 

@@ -81,6 +81,10 @@ class Outbox:
 
     def take(self, now: float) -> Bytes:
         """Return the bytes to write next, about WRITE_BYTES at most; empty when nothing may be sent now."""
+        if self.size <= SHORT_BYTES and not (self._queues or self._rest):
+            short, self.size = b"".join(self._control), 0
+            self._control.clear()
+            return short
         if not self._rest:
             pieces: list[Bytes] = []
             room = WRITE_BYTES

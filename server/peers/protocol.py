@@ -362,8 +362,8 @@ class Session:
             raise PeerError(f"{self.who} sent garbage: {error}", cause="garbage") from None
         if message is not None:
             self.step(type(message))
-            if not isinstance(message, Heartbeat):
-                self._note_traffic()
+            if self.failure is not None and not isinstance(message, Heartbeat):
+                self.failure.traffic(self.heard_at)
         return message
 
     def _note_traffic(self) -> None:

@@ -163,6 +163,8 @@ class Receiver:
 
         Raises what `apply_batch` raises.
         """
+        if isinstance(message, Batch) and self.session.state is not State.PULLING:
+            return self._take(message)
         if isinstance(message, Heartbeat):
             check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
             self.failure.heard(self.session.heard_at)
@@ -318,8 +320,8 @@ class Receiver:
             return self._miss() + self._wait([])
         if self._need is None:
             self._count(batch)
-            trusted = self.relayed and isinstance(batch, Relayed)
-            return (self.reroute(Route.RELAYED) if trusted else []) + self._wait([])
+            frames = self.reroute(Route.RELAYED) if self.relayed and isinstance(batch, Relayed) else []
+            return frames + self._wait([]) if self._asked else frames
         if self._need in self._asked:
             return self._wait([])
         # Each answer takes a round trip: ask at once for what the rest of the batch is going to need, too.
@@ -368,7 +370,8 @@ class Receiver:
         self._pending = max(0, self._pending - batch.changes)
         if batch.changes and batch.last_timestamp:
             self.delay_ms = self._store.now_ms() - (batch.last_timestamp >> 16)
-        self._note_position()
+        if self._behind is not None or not self._followed:
+            self._note_position()
 
     def _hold(self, message: Message) -> None:
         if isinstance(message, Batch | Relayed):
@@ -386,7 +389,7 @@ class Receiver:
         hello = self.session.hello
         if hello is None:
             return
-        applied = self._store.applied.get(hello.origin, 0)
+        applied = self._store.applied_dict().get(hello.origin, 0)
         self._newest = max(self._newest, hello.applied.get(hello.origin, 0))
         if applied >= self._newest:
             self._behind, self._followed = None, True

@@ -62,6 +62,7 @@ class Reporter:
     def __init__(self, store: ReplicatedStore, interval: float, rings: Callable[[], dict[str, int]]) -> None:
         self.recovered = False
         self.paused = False  # what the vector claims isn't all here yet: see replicator/bootstrap.py
+        self.uncommitted = False  # it waits for a commit, which must not block the caller
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report
         self._clock_owed = False
@@ -105,8 +106,11 @@ class Reporter:
                 return
         self.recovered = True
 
-    def tick(self, now: float) -> bool:
-        """Write the report if it is due; True when something was written."""
+    def tick(self, now: float, committed: Mapping[int, int]) -> bool:
+        """Write the report if it is due; True when something was written.
+
+        `committed`: the applied vector as of the caller's last commit.
+        """
         due = self.due_at()
         if due is None or due > now:
             return False
@@ -116,6 +120,10 @@ class Reporter:
             self._seen_changes = store.user_changes
             self._owed = dict(store.applied)
         durable = dict(store.durable_applied)
+        syncs = store.durability == "always"
+        if syncs:
+            # Under load an fsync is nearly always under way, and the store's own figure stands still.
+            durable.update({origin: stamp for origin, stamp in committed.items() if stamp > durable.get(origin, 0)})
         name = report_name(store.store_id)
         old = store.system_get(name)
         unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}
@@ -123,8 +131,9 @@ class Reporter:
         before = None if old is None else msgspec.msgpack.decode(old, type=ReportEntry)
         written = before is None or self._clock_owed or (before.applied, before.rings) != (durable, report.rings)
         if written:
-            store.system_set(name, msgspec.msgpack.encode(report))
+            store.system_set(name, msgspec.msgpack.encode(report), wait=False)
             self.clock_ms, self._clock_owed = report.clock_ms, False
+        self.uncommitted |= syncs and (written or bool(unsynced))
         self._told_rings = report.rings
         # Only now: on a full disk the report is still owed.
         if self._owed is not None and all(durable.get(origin, 0) >= ts for origin, ts in self._owed.items()):

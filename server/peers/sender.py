@@ -65,7 +65,7 @@ class Sender:
     """Streams the log to one peer, unless that gets it by another `route`.
 
     Invariants: `unacked_bytes` is at most `window_bytes`, or one batch. `flush_at` is None exactly
-    when nothing waits to be sent, or when the window is shut and an acknowledgement reopens it.
+    when nothing waits to be sent, or when what waits goes with the next acknowledgement.
     """
 
     def __init__(self, session: Session, store: ReplicatedStore, settings: ReplicationSettings) -> None:
@@ -96,6 +96,7 @@ class Sender:
         # What the stream is of, None when there is to be none; and what the peer lacks then.
         self._streamed: tuple[frozenset[int], bytes] | None = None
         self._relayed = False  # this node's own changes get to the peer by way of others
+        self._eager = False
         self._backlog = Backlog(store)
         self._relay_stalls = Stalls(settings.stalled_after)
         self._resync: Iterator[bytes] | None = None
@@ -107,6 +108,7 @@ class Sender:
         self._sequence = 0
         self._acked_sequence = 0
         self._acked_at = float("-inf")
+        self._ack_seconds = 0.0  # how long the last batch took
         self._batch_bytes = BATCH_BYTES_FIRST
         self._counted = 0
         self._flushed_at = float("-inf")
@@ -150,12 +152,18 @@ class Sender:
         self.close()
         return self._open(now, left)
 
+    def set_eager(self, eager: bool) -> None:
+        """Choose whether changes may leave before they are durable here."""
+        self._eager = eager
+        if self._stream is not None:
+            self._stream.set_eager(eager)
+
     def handle(self, now: float, message: Message) -> list[bytes]:
         """Take a message that the session let through; the frames to answer with."""
-        if isinstance(message, Heartbeat):
-            check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
         if isinstance(message, Ack):
             return self._acknowledge(now, message)
+        if isinstance(message, Heartbeat):
+            check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
         if isinstance(message, Pull):
             self.pulls_served += 1
             parts = split_state(self._store.key_state(message.key))
@@ -186,13 +194,21 @@ class Sender:
         """The log has grown. Returns True when there is something to send right now."""
         if self._relayed:
             self._backlog.note(now)
-        if self.session.state is not State.STREAMING or self._stream is None:
+        stream, settings = self._stream, self.settings
+        if stream is None or self.session.state is not State.STREAMING:
+            return False
+        if stream.idle():
+            self._waiting_since = None
             return False
         if self._waiting_since is None:
             self._waiting_since = now
-        due = max(self._flushed_at + self.settings.flush_interval, now + self.settings.flush_delay)
-        if self._stream.pending() >= self.settings.flush_changes:
+        if stream.pending() >= settings.flush_changes:
             due = now
+        elif self._unacked and max(self._ack_seconds, now - self._unacked[-1].at) < settings.ack_wait:
+            # The peer is busy with its fsync anyway, and so batches grow with the load.
+            return False
+        else:
+            due = max(self._flushed_at + settings.flush_interval, now + settings.flush_delay)
         due = max(due, self._paced_until)
         if self.flush_at is None or due < self.flush_at:
             # Shut window: the acknowledgement that reopens it sends what waits.
@@ -228,6 +244,7 @@ class Sender:
                 min(self._batch_bytes, settings.log_batch_bytes),
                 position_at <= now,
                 LOG_BYTES_AT_ONCE,
+                settings.raw_batch_bytes,
             )
         except LogCutError as error:
             return self._begin_resync(now, str(error))
@@ -272,7 +289,7 @@ class Sender:
         """Changes not sent yet, or not acknowledged when others relay them, as far as it can tell."""
         if self._relayed:
             return self._backlog.changes(self.acked)
-        return self._stream.pending() if self._stream is not None else 0
+        return 0 if self._stream is None or self._stream.idle() else self._stream.pending()
 
     @property
     def resyncing(self) -> bool:
@@ -355,6 +372,7 @@ class Sender:
         self._waiting_since = since
         try:
             self._stream = self._store.open_stream(self._since(), content[0], *_filter(content[1]))
+            self._stream.set_eager(self._eager)
             self._counted = self._stream.changes
         except LogCutError as error:
             frames += self._begin_resync(now, str(error))
@@ -446,7 +464,7 @@ class Sender:
             seconds = (now - max(self._acked_at, self._unacked[0].at)) / (ack.sequence - self._acked_sequence)
             size = self._batch_bytes // 2 if seconds > BATCH_SECONDS else self._batch_bytes * 2
             self._batch_bytes = min(max(size, BATCH_BYTES_MIN), self.settings.batch_bytes_max)
-            self._acked_at = now
+            self._acked_at, self._ack_seconds = now, seconds
         self._acked_sequence = ack.sequence
         while self._unacked and self._unacked[0].sequence <= ack.sequence:
             sent = self._unacked.popleft()
@@ -461,12 +479,12 @@ class Sender:
         return []
 
     def _schedule(self, now: float) -> None:
-        """After an acknowledgement: go on with what the shut window or the flush interval held back."""
-        if self.flush_at is not None or self.unacked_bytes >= self.settings.window_bytes:
+        """After an acknowledgement: go on with what has waited for it."""
+        if self.unacked_bytes >= self.settings.window_bytes:
             return
         if self._resync is not None:
-            self.flush_at = now
-        elif self._stream is not None and not self._stream.caught_up():
+            self.flush_at = now if self.flush_at is None else self.flush_at
+        elif self._waiting_since is not None and self._stream is not None:
             self.write_noticed(now)
 
     def _continue_after_resync(self, now: float) -> list[bytes]:

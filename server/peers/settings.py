@@ -19,6 +19,8 @@ class ReplicationSettings:
     window_bytes: int = 4 << 20
     coalesce_bytes: int = 16 << 20  # of the log that a peer lacks: then states go to it if they are much less
     link_bytes_per_second: int = 0  # of log and repairs to a node of another region, on the average; 0: no limit
+    ack_wait: float = 0.0  # while acknowledgements come faster, fewer than `flush_changes` wait for the next one
+    raw_batch_bytes: int = 0  # a smaller batch is not compressed
     heartbeat_interval: float = 1.0
     dead_after: float = 5.0
     dial_timeout: float = 5.0
@@ -56,11 +58,13 @@ class ReplicationSettings:
         return min(self.batch_bytes_max, max(1, rate // 4)) if rate else self.batch_bytes_max
 
     def within_region(self) -> ReplicationSettings:
-        """What holds for a connection with a node of the own region: changes go at once."""
+        """What holds for a connection with a node of the own region: changes go at once, or with the next `Ack`."""
         return replace(
             self,
             flush_interval=0.0,
             flush_delay=0.0,
+            ack_wait=0.05,
+            raw_batch_bytes=16 << 10,
             heartbeat_interval=self.region_heartbeat_interval,
             link_bytes_per_second=0,
         )

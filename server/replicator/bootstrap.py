@@ -174,6 +174,11 @@ class Filling:
             **self.reconciliations.statistics(),
         }
 
+    @property
+    def steady(self) -> bool:
+        """Whether `note_changes` has nothing to do, however far the logs come."""
+        return not (self._wake or self._fills or self.reconciliations.next_time() is not None)
+
     # -- what the replicator drives ---------------------------------------------------------------
 
     def start(self, now: float) -> None:

@@ -40,10 +40,11 @@ class PeerConnection:
         self._drained = trio.Event()
         self._failure: Exception | None = None  # of sending
 
-    def pump(self) -> None:
+    def pump(self, now: float | None = None) -> None:
         """Send what the outbox releases and the socket takes now; `write` is woken for the rest."""
+        now = trio.current_time() if now is None else now
         try:
-            while self.outbox.size and not self.tls.waiting and (piece := self.outbox.take(trio.current_time())):
+            while self.outbox.size and not self.tls.waiting and (piece := self.outbox.take(now)):
                 self.tls.write(piece)
         except CONNECTION_ERRORS as error:
             self._failure = error

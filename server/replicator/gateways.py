@@ -110,6 +110,20 @@ class Gateways:
             self._whole_by = ring, settled and not self._stores_nothing
         return self._whole_by[1]
 
+    @property
+    def steady(self) -> bool:
+        """Whether `look` ignores batches: it does unless changes pass through other regions."""
+        return not self._passes_on
+
+    def is_eager(self, link: Sender) -> bool:
+        """Whether changes may leave on a link while the local fsync runs.
+
+        A power loss may then take changes that the peer has. They come back by its log, but only if that has all keys.
+        """
+        identity = link.session.identity
+        near = identity is not None and identity.region == self._own.region
+        return near and self._whole and not self._membership.anywhere_sharded
+
     def look(self, *, stirred: bool) -> bool:
         """Look who is there; True when it isn't as it was the last time.
 
@@ -319,7 +333,7 @@ class Gateways:
         if not self._several:
             return self._over.union(self._expelled, (self._store.store_id, hello.store_id))
         # Not what is durable: without durability `always` streams carry more than that, and it may never become so.
-        place, here = Place(hello.region, hello.node), self._store.applied
+        place, here = Place(hello.region, hello.node), self._store.applied_dict()
         stalled = link.stalls.look(now, link.acked, here)
         peer_store, stores = hello.store_id, frozenset([origin >> 16 for origin in here])
         found = self._shares.get(place)

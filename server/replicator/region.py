@@ -126,12 +126,19 @@ class Region:
         self._event_at = math.inf
         self._suspicion_at = math.inf  # when the first of those that are alive is suspected, if it stays silent
         self._shown_of: list[object] = []
+        self._places: dict[Peer, int] = {}  # of the other members in `_shown`
+        self._suspects = False  # a member that is connected is silent: any message of it is a change
 
     @property
     def complete(self) -> bool:
         """Whether this node may count as a replica: it holds all that it has ever acknowledged."""
         filled = self._filled()
         return self.completeness.complete if filled is None else filled
+
+    @property
+    def steady(self) -> bool:
+        """Whether batches change nothing here, and `note_ack` is all that an acknowledgement needs."""
+        return not (self._suspects or self._asks or self._positions or self._asks.fillable) and self.complete
 
     # -- what the replicator drives ---------------------------------------------------------------
 
@@ -253,7 +260,7 @@ class Region:
                 self._take(self._asks.answered(now, token, replica))
         if self._asks.fillable:
             self._take(self._asks.fill(now, self._available(now)))
-        self._suspicion_at = math.inf
+        self._suspicion_at, self._suspects = math.inf, False
         if not self._members and self._shown is not None and not self._shown.alive[1:]:
             return
         of: list[object] = [self.complete]
@@ -261,13 +268,23 @@ class Region:
             at = self._suspected_at(peer)
             if at is not None and now < at < self._suspicion_at:
                 self._suspicion_at = at
+            self._suspects |= at is not None and at <= now
             of += (peer.node or peer.address, at is not None and now < at, peer.acked.get(self._store.origin, 0))
         if of != self._shown_of:
             self._shown_of = of
             self._show(now)
 
+    def note_ack(self, peer: Peer, timestamp: int) -> None:
+        """A peer holds this node's updates up to `timestamp`: say so, as `note_changes` would while it is `steady`."""
+        shown, place = self._shown, self._places.get(peer)
+        if shown is not None and place is not None:
+            acked = (*shown.acked[:place], timestamp, *shown.acked[place + 1 :])
+            self._shown, self._shown_of = RegionChanged(shown.members, shown.alive, acked, shown.recovering), []
+            self._emit(self._shown)
+
     def _show(self, now: float) -> None:
         others, origin = sorted(self._members.values(), key=_by_name), self._store.origin
+        self._places = {peer: place for place, peer in enumerate(others, 1)}
         shown = RegionChanged(
             (self._own.node, *[str(peer.node or peer.address) for peer in others]),
             (True, *[self._is_alive(now, peer) for peer in others]),

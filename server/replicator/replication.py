@@ -7,6 +7,9 @@ Invariants:
 - A batch is acknowledged only after a `store.commit()` that began when it was applied as a whole.
 - At most one dialled and one accepted connection a peer; a newer one replaces the older.
 - What is queued for a peer is bounded by its window: the log is the queue.
+
+An event ends in `_finish`, which lets every part react. Batches, acknowledgements, commits and forwarded requests are
+frequent and concern no part that is `steady`: they end in `_finish_data`, and housekeeping waits for its timer.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from everwrite.errors import EverwriteError, PeerError, StorageError
 from everwrite.server.leases.machine import Leases
@@ -34,6 +37,9 @@ from everwrite.server.peers.messages import (
     Ack,
     Answer,
     Ask,
+    Batch,
+    Forward,
+    Forwarded,
     Goodbye,
     Hello,
     Message,
@@ -41,6 +47,7 @@ from everwrite.server.peers.messages import (
     Receipt,
     Reroute,
     Resync,
+    Route,
     Want,
 )
 from everwrite.server.peers.peer import Peer, PeerAddress, PeerTable
@@ -66,6 +73,15 @@ from everwrite.server.replicator.timers import Timers
 
 __all__ = ["Replicator"]
 
+# Returns whether it has consumed the message.
+Handler = Callable[[float, Receiver | Sender, Message], bool]
+
+
+class Writer(Protocol):
+    """A part that appends to the log, and leaves the commit to the replicator."""
+
+    uncommitted: bool
+
 
 class Replicator:
     """See the module. `identity` is this node; `peers` are dialled, others may connect with a certificate."""
@@ -88,6 +104,8 @@ class Replicator:
         self.peers = PeerTable(identity.region, peers)
         self._store, self._software, self._clock = store, software, clock
         self._links: dict[int, Receiver | Sender] = {}
+        self._senders: dict[int, Sender] = {}
+        self._receivers: dict[int, Receiver] = {}
         self._peer_of: dict[int, Peer] = {}
         self._effects: list[Effect] = []
         setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
@@ -114,13 +132,18 @@ class Replicator:
             self._gateways, self._relays, self.forwards, self.leases, self.filling, self.membership, self.watching,
             self.features,
         )  # fmt: skip
-        self.handlers: list[Callable[[float, Receiver | Sender, Message], bool]] = [part.handle for part in parts]
+        self._part_handlers: list[Handler] = [part.handle for part in parts]
+        self.handlers: list[Handler] = []  # of other modules: they see batches, and what no part takes
+        self._writers: tuple[Writer, ...] = (self.region, reconciliations, self._collection, self._reporter)
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
         self._timer_at: float | None = None
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self.leases)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
         self._timers = Timers(self._links, self._dialler, self.region, sources)
         self._stirred = True  # anything may have changed but positions since `_finish` has looked
+        self._rings = self.membership.rings()  # as of `_finish`
+        self._steady = False  # nothing but data has come since `_finish`, which found every part steady
+        self._reported = False  # `_finish` found no report owed, so the timer does not cover the next one
         # The applied vector as of the last commit that has ended, and of the one under way.
         self._committed: dict[int, int] = {}
         self._committing: tuple[dict[int, int], dict[int, tuple[int, int]]] | None = None
@@ -146,7 +169,7 @@ class Replicator:
         for old in list(self._links.values()):
             if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
                 self._refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
-        self._links[connection] = Sender(session, self._store, self._settings_for(identity))
+        self._links[connection] = self._senders[connection] = Sender(session, self._store, self._settings_for(identity))
         return connection, self._finish(now)
 
     def dialled(self, now: float, connection: int, identity: Identity) -> list[Effect]:
@@ -156,7 +179,7 @@ class Replicator:
         self._peer_of[connection] = peer
         session = Session(connection, Role.RECEIVER, identity, now)
         receiver = Receiver(session, self._store, self._settings_for(identity), peer.level)
-        self._links[connection] = peer.receiver = receiver
+        self._links[connection] = self._receivers[connection] = peer.receiver = receiver
         try:
             peer.check_certificate(identity, self.identity.cluster)
             peer.node = identity.node
@@ -180,7 +203,7 @@ class Replicator:
         if data is not None and not link.session.feed(now, data) and not link.has_held:
             return []
         self._drain(now, link)
-        return self._finish(now, stirred=False)
+        return self._finish_data(now)
 
     def resume(self, now: float, connection: int) -> list[Effect]:
         """Go on with what has arrived before; the answer to a `Resume`."""
@@ -206,17 +229,16 @@ class Replicator:
         for peer in self.peers:
             if peer.sender is None and peer.behind_since is None:
                 peer.behind_since = now
-        for link in self._links.values():
-            if isinstance(link, Sender):
-                before = link.flush_at
-                if link.write_noticed(now):
-                    self._flush(now, link)
-                    scheduled = True
-                elif link.flush_at != before:
-                    scheduled = True
+        for link in list(self._senders.values()):
+            before = link.flush_at
+            if link.write_noticed(now):
+                self._flush(now, link)
+                scheduled = True
+            elif link.flush_at != before:
+                scheduled = True
         if not scheduled and (self._timer_at is not None or self._reporter.due_at() is None):
             return []
-        return self._finish(now, stirred=False)
+        return self._finish_data(now)
 
     def expire(self, now: float, limit: int) -> tuple[int, list[Effect]]:
         """Remove about `limit` expired keys and repair expiry conflicts; call it several times a second.
@@ -240,18 +262,31 @@ class Replicator:
             self._committed, marks = self._committing
             self._committing = None
             for connection, progress in marks.items():
-                link = self._links.get(connection)
-                if isinstance(link, Receiver):
-                    frame = link.acknowledge(progress, self._committed)
-                    self._send(link, [frame] if frame is not None else [])
-            self._gateways.committed(self._committed)
-            self._check_recovered(now)
+                link = self._receivers.get(connection)
+                if link is not None and (frame := link.acknowledge(progress, self._committed)) is not None:
+                    self._effects.append(SendFrame(connection, frame, urgent=True))
+            if not (self._steady and self._reporter.recovered):
+                self._steady = False
+                self._gateways.committed(self._committed)
+                self._check_recovered(now)
             self._wake_senders(now)
-        return self._finish(now, stirred=False)
+        return self._finish_data(now)
 
     def timer(self, now: float) -> list[Effect]:
         """The time that `SetTimer` named has come."""
         self._timer_at = None
+        if self._failed:
+            return []
+        if self._steady and now < self._timers.housekeeping_at:
+            due = [link for link in self._senders.values() if link.flush_at is not None and link.flush_at <= now]
+            for link in due:
+                self._flush(now, link)
+            if due:
+                return self._finish_data(now)
+        return self.review(now)
+
+    def review(self, now: float) -> list[Effect]:
+        """Do whatever is due, also because a part was changed from outside."""
         if self._failed:
             return []
         self._check_dials(now)
@@ -263,7 +298,7 @@ class Replicator:
         self.leases.tick(now)
         self._guard(now, None, self.membership.tick, now)
         self._guard(now, None, self.filling.tick, now)
-        if self._guard(now, None, self._reporter.tick, now):
+        if self._guard(now, None, self._reporter.tick, now, self._committed):
             self._wake_senders(now)
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)
@@ -359,6 +394,13 @@ class Replicator:
         return self._send(link, link.next_held())
 
     def _handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        if isinstance(message, Batch) and isinstance(link, Receiver) and self._is_plain(link):
+            return self._send(link, link.handle(message))
+        if isinstance(message, (Forward, Forwarded)):
+            return self.forwards.handle(now, link, message)
+        if isinstance(message, Ack) and isinstance(link, Sender):
+            return self._handle_ack(now, link, message)
+        self._steady &= isinstance(message, (Probe, Receipt))
         self._stirred |= not isinstance(message, CALM)
         if self._clock is not None and link.session.identity is not None:
             self._clock.heard(link.session.identity, message)
@@ -376,7 +418,7 @@ class Replicator:
             self._send(link, [link.session.encode(Receipt(message.position))], urgent=True)
         elif isinstance(message, Receipt):
             self._emit(Delivered(link.session.connection, message.position))
-        elif not isinstance(message, Ack) and any(handle(now, link, message) for handle in self.handlers):
+        elif self._offer(now, link, message):
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
@@ -385,18 +427,36 @@ class Replicator:
                 self._log_resync(link, f"sends the whole states: {message.reason}")
             self._send(link, link.handle(message))
         else:
-            acked_before = link.acked.get(self._store.origin, 0)
             if isinstance(message, Ask):
                 self._send_answer(link, message.number, link.handle(now, message))
             else:
                 self._send(link, link.handle(now, message))
             if isinstance(message, (Want, Reroute)) and not self._arrange_link(now, link):
                 return False
-            if link.acked.get(self._store.origin, 0) != acked_before:
-                self._peer_of[link.session.connection].acked = link.acked
-                self.waits.advance()
             if link.flush_at is not None and link.flush_at <= now:
                 self._flush(now, link)
+        return True
+
+    def _is_plain(self, link: Receiver) -> bool:
+        """Whether a batch on this link concerns nobody but its receiver."""
+        self._steady &= link.arriving is Route.DIRECT and not self.handlers
+        return self._steady
+
+    def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
+
+    def _handle_ack(self, now: float, link: Sender, ack: Ack) -> bool:
+        origin = self._store.origin
+        before = link.acked.get(origin, 0)
+        self._send(link, link.handle(now, ack))
+        if (acked := link.acked.get(origin, 0)) != before:
+            peer = self._peer_of[link.session.connection]
+            peer.acked = link.acked
+            self.waits.advance()
+            if self._steady:
+                self.region.note_ack(peer, acked)
+        if link.flush_at is not None and link.flush_at <= now:
+            self._flush(now, link)
         return True
 
     def _greet(self, now: float, link: Receiver | Sender, hello: Hello) -> None:
@@ -419,6 +479,7 @@ class Replicator:
             self.filling.greeted(peer)
             self._told(now, peer, hello)
             link.greeted(hello)
+            link.set_eager(self._gateways.is_eager(link))
             selection, behind = self._gateways.selection(now, link), peer.behind(self._local_changes()) or 0
             self._drive(link, link.begin, now, selection, peer.behind_since, behind)
             if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
@@ -501,14 +562,15 @@ class Replicator:
     def _wake_senders(self, now: float) -> None:
         self._guard(now, None, self.watching.flush)
         # Also when nothing of it is for the peer: the cursor has to pass it, or the log is cut behind its back.
-        for link in list(self._links.values()):
-            if isinstance(link, Sender) and link.write_noticed(now):
+        for link in list(self._senders.values()):
+            if link.write_noticed(now):
                 self._flush(now, link)
 
     def _flush(self, now: float, link: Sender) -> None:
         self._guard(now, link, self._drive, link, link.flush, now)
 
     def _carry(self, now: float, link: Sender) -> None:
+        link.set_eager(self._gateways.is_eager(link))
         self._drive(link, link.carry, now, self._gateways.selection(now, link))
 
     def _drive(self, link: Sender, step: Callable[..., list[bytes]], *arguments: Any) -> None:
@@ -583,6 +645,7 @@ class Replicator:
         try:
             return action(*arguments)
         except EverwriteError as error:
+            self._steady = False
             cause, message = cause_of(error), str(error)
             if cause is None:
                 if not isinstance(error, StorageError):
@@ -617,12 +680,13 @@ class Replicator:
 
     def _drop(self, now: float, link: Receiver | Sender) -> None:
         """Forget a connection and, if this node dialled it, plan the next dial."""
-        self._stirred = True
+        self._stirred, self._steady = True, False
         connection = link.session.connection
         self.filling.link_lost(now, link)
         self.watching.link_lost(link)
         self._relays.link_lost(connection)
         del self._links[connection]
+        (self._senders if isinstance(link, Sender) else self._receivers).pop(connection)
         peer = self._peer_of.pop(connection, None)
         self.forwards.link_lost(connection)
         if isinstance(link, Sender):
@@ -657,12 +721,9 @@ class Replicator:
             self._guard(now, None, self.features.update, now)
             self._dialler.arrange(now)
         if self._committing is None and not self._failed:
-            marks = {n: one.progress for n, one in self._links.items() if isinstance(one, Receiver) and one.uncommitted}
-            region, reconciliations, collection = self.region, self.filling.reconciliations, self._collection
-            if marks or region.uncommitted or reconciliations.uncommitted or collection.uncommitted:
-                region.uncommitted = reconciliations.uncommitted = collection.uncommitted = False
-                self._committing = (dict(self._store.applied), marks)
-                self._effects.append(Persist())
+            self._persist(needed=any(writer.uncommitted for writer in self._writers))
+            for writer in self._writers:
+                writer.uncommitted = False
         self.region.note_changes(now)
         self.watching.note_changes(now)
         if self._stirred and not (self._stopping or self._failed):
@@ -674,8 +735,35 @@ class Replicator:
             for link in list(self._links.values()):
                 if link.session.hello is not None and self._arrange_link(now, link) and tells:
                     self._heartbeat(now, link)
-        at = None if self._stopping or self._failed else self._timers.next_time(now, stirred=self._stirred)
-        self._stirred = False
+        over = self._stopping or self._failed
+        if not over:
+            self._timers.plan(now, stirred=self._stirred)
+        self._stirred, self._rings = False, self.membership.rings()
+        self._reported = self._reporter.due_at() is None
+        self._steady = not over and self._parts_steady()
+        return self._take_effects(None if over else self._timers.next_time())
+
+    def _parts_steady(self) -> bool:
+        if self._committing is not None and any(writer.uncommitted for writer in self._writers):
+            return False
+        return self.filling.steady and self.region.steady and self._gateways.steady
+
+    def _finish_data(self, now: float) -> list[Effect]:
+        steady = self._steady and now < self._timers.housekeeping_at and self.membership.rings() is self._rings
+        if not steady or (self._reported and self._reporter.due_at() is not None):
+            return self._finish(now, stirred=False)
+        if self._committing is None:
+            self._persist(needed=False)
+        return self._take_effects(self._timers.next_time())
+
+    def _persist(self, *, needed: bool) -> None:
+        """Ask for a commit if it is `needed`, or batches wait for their acknowledgement."""
+        marks = {connection: link.progress for connection, link in self._receivers.items() if link.uncommitted}
+        if marks or needed:
+            self._committing = (self._store.applied_dict(), marks)
+            self._effects.append(Persist())
+
+    def _take_effects(self, at: float | None) -> list[Effect]:
         if at != self._timer_at:
             self._timer_at = at
             self._effects.append(SetTimer(at))

@@ -51,6 +51,7 @@ from everwrite.server.replicator.connection import CLOSE_SECONDS, CONNECTION_ERR
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.util.accepting import serve
 from everwrite.server.util.addresses import split_address
+from everwrite.server.util.syncer import Syncer
 from everwrite.server.util.tls_socket import TlsSocket
 
 __all__ = ["Transport"]
@@ -69,8 +70,9 @@ TLS_LOG_SECONDS: Final = 600.0
 class Transport:
     """Runs a `Replicator`.
 
-    `commit` makes the store's log durable; it is called in a worker thread when `commit_blocks` (it
-    waits for the device), else in the loop. `on_resolve(token, regions)` gets the results of waits,
+    `commit` makes the store's log durable, and is called in the loop; when `commit_blocks` (it waits for the device)
+    a `Syncer` of the replicator's database does it instead.
+    `on_resolve(token, regions)` gets the results of waits,
     `on_answered(token, received)` those of questions, `on_region_changed` what is known of the region,
     `on_ring_changed` its ring, `on_forward` requests that go from node to node, `on_cache` what a cache has to know.
     `on_leaders_changed` gets the region's leaders.
@@ -119,12 +121,11 @@ class Transport:
         self._tell: deque[Callable[[], None]] = deque()
         self._to_pump: dict[int, PeerConnection] = {}
         self._to_persist = False
-        # Its own: the threads that all share may be taken, for minutes by names that no server resolves.
-        self._persist_limiter = trio.CapacityLimiter(1)
+        self._syncer: Syncer | None = None
         self._performing = False
-        self._timer_at: float | None = None
-        self._timer_armed: float | None = None  # what the timer's task waits for
-        self._timer_changed = trio.Event()
+        self._timer_at = math.inf
+        self._timer = trio.CancelScope()  # in which the timer's task sleeps
+        self._now: Callable[[], float] = trio.current_time
         self._stopping = False
         self._drained = trio.Event()
         self._connection_ended = trio.Event()
@@ -140,6 +141,9 @@ class Transport:
         """Replicate until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            self._now = trio.lowlevel.current_clock().current_time  # a third of the cost
+            if self._commit_blocks:
+                await nursery.start(self._run_syncer)
             self.perform(self.replicator.start(trio.current_time()))
             nursery.start_soon(self._run_timer)
             if listeners:
@@ -148,7 +152,7 @@ class Transport:
 
     def local_write(self) -> None:
         """The store has local changes that are committed."""
-        effects = self.replicator.local_write(trio.current_time())
+        effects = self.replicator.local_write(self._now())
         if effects:
             self.perform(effects)
         else:
@@ -199,25 +203,25 @@ class Transport:
     def repair(self, *, dry_run: bool, thorough: bool) -> bool:
         """Compare what this node holds with all others now; see `Repairs.start`."""
         begun = self.replicator.filling.repair(dry_run=dry_run, thorough=thorough)
-        self.perform(self.replicator.timer(trio.current_time()))
+        self.perform(self.replicator.review(trio.current_time()))
         return begun
 
     def catch_up(self) -> bool:
         """Have this node get what others have; see `Filling.catch_up`."""
         begun = self.replicator.filling.catch_up()
-        self.perform(self.replicator.timer(trio.current_time()))
+        self.perform(self.replicator.review(trio.current_time()))
         return begun
 
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof; see `Filling.prove`."""
         begun = self.replicator.filling.prove(after)
-        self.perform(self.replicator.timer(trio.current_time()))
+        self.perform(self.replicator.review(trio.current_time()))
         return begun
 
     def review_leases(self) -> None:
         """`Leases.willing` may have changed."""
         self.replicator.leases.wake(trio.current_time())
-        self.perform(self.replicator.timer(trio.current_time()))
+        self.perform(self.replicator.review(trio.current_time()))
 
     def use_certificates(self, server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> None:
         """Begin connections with these from now on; those that are there stay."""
@@ -278,7 +282,7 @@ class Transport:
                     self._do(self._effects.popleft())
                 # Frames first: others wait for them.
                 while self._to_pump:
-                    self._to_pump.popitem()[1].pump()
+                    self._to_pump.popitem()[1].pump(self._now())
                 if self._to_persist:
                     self._to_persist = False
                     self._commit()
@@ -293,30 +297,33 @@ class Transport:
     def _do(self, effect: Effect) -> None:
         nursery = self._nursery
         assert nursery is not None, "run comes first"
+        # The most frequent come first.
         match effect:
-            case SendFrame(number):
-                if (connection := self._connections.get(number)) is not None:
+            case SendFrame():
+                if (connection := self._connections.get(effect.connection)) is not None:
                     connection.outbox.put(effect)
-                    self._to_pump[number] = connection
+                    self._to_pump[effect.connection] = connection
+            case Persist():
+                if self._syncer is not None:
+                    self._syncer.submit()
+                else:
+                    self._to_persist = True
+            case RegionChanged():
+                self._tell.append(partial(self._on_region_changed, effect))
+            case ForwardReceived() | ForwardAnswered() | ForwardLost():
+                self._tell.append(partial(self._on_forward, effect))
             case Delivered(number, position):
                 if (connection := self._connections.get(number)) is not None:
                     connection.outbox.delivered(trio.current_time(), position)
                     self._to_pump[number] = connection
             case SetTimer(at):
-                self._timer_at = at
-                # Each event moves it: to wake too early now and then costs less than a turn of the loop each time.
-                if at is not None and (self._timer_armed is None or at < self._timer_armed):
-                    self._timer_changed.set()
+                self._timer_at = self._timer.deadline = math.inf if at is None else at
             case Resume(number):
                 if (connection := self._connections.get(number)) is not None:
                     connection.resume = True
                     if connection.waits:
                         # It was the timer that went on with what had come before.
                         nursery.start_soon(self._resume, connection)
-            case Persist() if self._commit_blocks:
-                nursery.start_soon(self._persist)
-            case Persist():
-                self._to_persist = True
             case Dial(number, address):
                 nursery.start_soon(self._dial, number, address)
             case Close(number, _):
@@ -329,16 +336,12 @@ class Transport:
                 nursery.start_soon(self._later, partial(self._on_resolve, token, regions))
             case Answered(token, received):
                 self._tell.append(partial(self._on_answered, token, received))
-            case RegionChanged():
-                self._tell.append(partial(self._on_region_changed, effect))
             case RingChanged():
                 self._tell.append(partial(self._on_ring_changed, effect))
             case LeadersChanged():
                 self._tell.append(partial(self._on_leaders_changed, effect))
             case CachesChanged() | KeysChanged():
                 self._tell.append(partial(self._on_cache, effect))
-            case ForwardReceived() | ForwardAnswered() | ForwardLost():
-                self._tell.append(partial(self._on_forward, effect))
             case Log(level, event, message, fields):
                 shown = "".join(f" {name}={value}" for name, value in fields.items())
                 logger.log(level, "%s: %s [event=%s%s]", event, message, event, shown)
@@ -351,21 +354,29 @@ class Transport:
     async def _fail(self, error: Exception) -> None:
         raise error
 
-    async def _persist(self) -> None:
-        # More batches may arrive before the commit begins or while it waits; the next one covers them.
-        await trio.to_thread.run_sync(self._commit, limiter=self._persist_limiter)
-        self.perform(self.replicator.persisted(trio.current_time()))
+    async def _run_syncer(self, *, task_status: trio.TaskStatus[None]) -> None:
+        database = self.replicator.membership.database
+        assert database is not None, "only the commits of a database block"
+        self._syncer = syncer = Syncer(database)
+        try:
+            task_status.started()
+            while True:
+                # At most one commit is under way, so the one that has finished is the one that was asked for.
+                await trio.lowlevel.wait_readable(syncer.descriptor)
+                syncer.collect()
+                self.perform(self.replicator.persisted(self._now()))
+        finally:
+            trio.lowlevel.notify_closing(syncer.descriptor)
+            syncer.close()
 
     async def _run_timer(self) -> None:
         while True:
-            self._timer_changed = trio.Event()
-            self._timer_armed = self._timer_at
-            with trio.CancelScope() as waiting:
-                waiting.deadline = math.inf if self._timer_armed is None else self._timer_armed
-                await self._timer_changed.wait()
-            if self._timer_at is not None and self._timer_at <= trio.current_time():
-                self._timer_at = None
-                self.perform(self.replicator.timer(trio.current_time()))
+            self._timer = trio.CancelScope(deadline=self._timer_at)
+            with self._timer:
+                await trio.sleep_forever()
+            if self._timer_at <= (now := self._now()):
+                self._timer_at = math.inf
+                self.perform(self.replicator.timer(now))
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -474,31 +485,33 @@ class Transport:
         scope.cancel()
 
     async def _read(self, connection: PeerConnection) -> str:
-        pause_at = trio.current_time() + TURN_SECONDS
+        tls, outbox = connection.tls, connection.outbox
+        pause_at = self._now() + TURN_SECONDS
         while True:
-            data = connection.tls.read_now(READ_BYTES)
+            data = tls.read_now(READ_BYTES)
             if data == b"":
                 return "the peer has closed it"
             if data:
-                self.perform(self.replicator.received(trio.current_time(), connection.number, data))
+                self.perform(self.replicator.received(self._now(), connection.number, data))
                 while connection.resume:
                     connection.resume = False
                     await connection.room()
                     pause_at = await self._pause(pause_at)
-                    self.perform(self.replicator.resume(trio.current_time(), connection.number))
+                    self.perform(self.replicator.resume(self._now(), connection.number))
                 if self._stopping and self.replicator.drained():
                     self._drained.set()
-                await connection.room()
+                if outbox.size:
+                    await connection.room()
             # Others get their turn; while nothing more has come that is what waiting for it does.
-            if data and connection.tls.buffered:
+            if data and tls.buffered:
                 pause_at = await self._pause(pause_at)
             else:
                 connection.waits = True
                 try:
-                    await connection.tls.readable()
+                    await tls.readable()
                 finally:
                     connection.waits = False
-                pause_at = trio.current_time() + TURN_SECONDS
+                pause_at = self._now() + TURN_SECONDS
 
     async def _resume(self, connection: PeerConnection) -> None:
         # While its outbox is full the rest waits for what comes next from the peer.

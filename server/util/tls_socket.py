@@ -20,6 +20,7 @@ import trio
 __all__ = ["TlsSocket"]
 
 RECEIVE_BYTES: Final = 64 << 10
+RECORD_BYTES: Final = 16 << 10  # the most that one read decrypts
 _COUNT: Final = struct.Struct("i")
 
 
@@ -35,7 +36,9 @@ class TlsSocket:
         self._received = ssl.MemoryBIO()
         self._encrypted = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
-        self._unsent = memoryview(b"")
+        self.waiting = False  # bytes that were written wait for the socket
+        self._unsent: bytes | memoryview = b""
+        self._partial = False  # the last read may have left decrypted bytes behind
         self._ended = False
         self._more = False  # the socket had as much as was asked for: there may be more in it
 
@@ -67,11 +70,6 @@ class TlsSocket:
     # -- sending ----------------------------------------------------------------------------------
 
     @property
-    def waiting(self) -> bool:
-        """Whether bytes that were written wait for the socket."""
-        return bool(self._unsent) or self._encrypted.pending > 0
-
-    @property
     def untaken(self) -> int:
         """How many bytes wait for the socket, or in it until the other side confirms them, where the system tells."""
         waiting = len(self._unsent) + self._encrypted.pending
@@ -99,23 +97,22 @@ class TlsSocket:
             raise trio.ClosedResourceError("this side has closed the connection")
 
     def _send(self) -> None:
-        if self.waiting:
+        while unsent := self._unsent or self._encrypted.read():
+            self._unsent, self.waiting = unsent, True
             self._check_open()
-        while self.waiting:
-            if not self._unsent:
-                self._unsent = memoryview(self._encrypted.read())
             try:
-                sent = self._socket.send(self._unsent)
+                sent = self._socket.send(unsent)
             except BlockingIOError:
                 return
-            self._unsent = self._unsent[sent:]
+            self._unsent = memoryview(unsent)[sent:] if sent < len(unsent) else b""
+        self.waiting = False
 
     # -- receiving --------------------------------------------------------------------------------
 
     @property
     def buffered(self) -> bool:
         """Whether `read_now` may have something at once."""
-        return self._more or self._ended or self._received.pending > 0 or self._tls.pending() > 0
+        return self._more or self._ended or self._partial or self._received.pending > 0
 
     async def readable(self) -> None:
         """Wait until the socket has something to read."""
@@ -125,8 +122,8 @@ class TlsSocket:
     def read_now(self, size: int) -> bytes | None:
         """Up to `size` bytes; None while there are none, and b"" after the end."""
         while True:
-            data = self._decrypt(size)
-            if data is not None:
+            # A read without input costs an exception.
+            if (self._partial or self._ended or self._received.pending) and (data := self._decrypt(size)) is not None:
                 return data
             if not self._receive():
                 return None
@@ -134,9 +131,10 @@ class TlsSocket:
     def _decrypt(self, size: int) -> bytes | None:
         pieces: list[bytes] = []
         left = size
-        while left > 0:
+        self._partial = False
+        while True:
             try:
-                piece = self._tls.read(left)
+                piece = self._tls.read(min(left, RECORD_BYTES))
             except ssl.SSLWantReadError:
                 break
             except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
@@ -147,6 +145,11 @@ class TlsSocket:
                 break
             pieces.append(piece)
             left -= len(piece)
+            if not left:
+                self._partial = self._tls.pending() > 0
+                break
+            if not self._received.pending:
+                break
         if pieces:
             return pieces[0] if len(pieces) == 1 else b"".join(pieces)
         return b"" if self._ended else None

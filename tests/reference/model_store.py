@@ -103,6 +103,9 @@ class ModelStore(OrderedOperations):
     def last_timestamp(self) -> int:
         return self.applied.get(self.origin, 0)
 
+    def applied_dict(self) -> Vector:
+        return dict(self.applied)
+
     def now_ms(self) -> int:
         return self.wall_ms
 
@@ -493,7 +496,7 @@ class ModelStore(OrderedOperations):
     def system_get(self, name: bytes) -> bytes | None:
         return self.keys.get(SYSTEM + name, KeyState()).register[1]
 
-    def system_set(self, name: bytes, value: bytes) -> None:
+    def system_set(self, name: bytes, value: bytes, *, wait: bool = True) -> None:
         self.emit(SYSTEM + name, writes_register=True, register=value)
         self.commit()
 
@@ -588,6 +591,12 @@ class ModelStream:
 
     def caught_up(self) -> bool:
         return self.pending() == 0
+
+    def idle(self) -> bool:
+        return False
+
+    def set_eager(self, eager: bool) -> None:
+        """The model syncs each of its own writes at once."""
 
     def close(self) -> None:
         """Nothing is held."""

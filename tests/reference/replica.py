@@ -38,6 +38,7 @@ class Observer:
     store_id = property(attrgetter("store.store_id"))
     last_timestamp = property(attrgetter("store.last_timestamp"))
     user_changes = property(attrgetter("store.user_changes"))
+    applied_dict = property(attrgetter("store.applied_dict"))
     now_ms = property(attrgetter("store.now_ms"))
 
     # What it must hold.
@@ -251,6 +252,7 @@ class WatchedStream:
         self.replica = replica
         self.stream = stream
         self.pending, self.caught_up, self.close = stream.pending, stream.caught_up, stream.close
+        self.idle, self.set_eager = stream.idle, stream.set_eager
 
     changes, body_bytes, last_timestamp, passed = (
         property(attrgetter(f"stream.{name}")) for name in ("changes", "body_bytes", "last_timestamp", "passed")

@@ -95,6 +95,9 @@ class FakeStore:
     def last_timestamp(self) -> int:
         return self.applied.get(self.origin, 0)
 
+    def applied_dict(self) -> dict[int, int]:
+        return dict(self.applied)
+
     def now_ms(self) -> int:
         return self.clock()
 
@@ -342,7 +345,7 @@ class FakeStore:
     def system_get(self, name: bytes) -> bytes | None:
         return self.get(b"\0" + name)
 
-    def system_set(self, name: bytes, value: bytes) -> None:
+    def system_set(self, name: bytes, value: bytes, *, wait: bool = True) -> None:
         self.set(b"\0" + name, value)
 
     def system_items(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -391,7 +394,12 @@ class FakeStream:
         return [change for change in store.log[first : store.durable - store.log_start] if self._relevant(change)]
 
     def next_batch(
-        self, max_changes: int = 100, max_bytes: int = 1 << 20, empty: bool = True, log_bytes: int = 0
+        self,
+        max_changes: int = 100,
+        max_bytes: int = 1 << 20,
+        empty: bool = True,
+        log_bytes: int = 0,
+        raw_bytes: int = 0,
     ) -> bytes | None:
         assert not self.closed
         if self.position < self.store.log_start:
@@ -434,6 +442,12 @@ class FakeStream:
 
     def pending(self) -> int:
         return len(self._waiting())
+
+    def idle(self) -> bool:
+        return False  # its log is cut as a whole, however short
+
+    def set_eager(self, eager: bool) -> None:
+        pass  # it commits each of its own writes at once
 
     def close(self) -> None:
         self.closed = True

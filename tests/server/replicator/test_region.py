@@ -40,15 +40,52 @@ def test_nodes_of_a_region_find_each_other() -> None:
     assert [shown(node) for node in nodes] == [(3, 3, False)] * 3
 
 
-def test_changes_reach_the_region_at_once() -> None:
-    network, [a, b, c] = one_region(3)
+def test_a_change_leaves_at_once_and_those_behind_it_with_the_acknowledgement() -> None:
+    network, [a, b, c] = one_region(3, settings=ReplicationSettings(report_interval=60.0))
+    a.set(b"first", b"")
+    network.run(0.05)  # past the report that follows
+    before = len(messages(a, Batch))
+    for number in range(30):
+        a.set(b"%d" % number, b"")
+    assert [batch.changes for *_, batch in messages(a, Batch)[before:]] == [1, 1]
+    network.run(0.0011)
+    assert b.store.get(b"0") == c.store.get(b"0") == b""
+    network.run(0.0025)
+    assert [batch.changes for *_, batch in messages(a, Batch)[before:]] == [1, 1, 29, 29]
+    assert b.store.get(b"29") == c.store.get(b"29") == b""
+
+
+def test_many_changes_do_not_wait_for_an_acknowledgement() -> None:
+    _, [a, _] = one_region(2)
+    before = len(messages(a, Batch))
+    for number in range(1 + SETTINGS.flush_changes):
+        a.set(b"%d" % number, b"")
+    assert [batch.changes for *_, batch in messages(a, Batch)[before:]] == [1, SETTINGS.flush_changes]
+
+
+def test_nothing_waits_for_the_acknowledgements_of_a_slow_link() -> None:
+    network, [a, b] = one_region(2)
+    network.heal(a.name, b.name, 0.05)
+    a.set(b"first", b"")
+    network.run(0.5)
     before = len(messages(a, Batch))
     for number in range(3):
         a.set(b"%d" % number, b"")
-    assert len(messages(a, Batch)) == before + 6
-    network.run(0.0011)
-    assert b.store.get(b"2") is not None
-    assert c.store.get(b"2") is not None
+    assert len(messages(a, Batch)) == before + 3
+
+
+def test_batches_and_acknowledgements_cause_no_housekeeping(monkeypatch: pytest.MonkeyPatch) -> None:
+    network, nodes = one_region(3)
+    looks: list[float] = []
+    for node in nodes:
+        look = node.replicator.filling.note_changes
+        monkeypatch.setattr(node.replicator.filling, "note_changes", lambda now, f=look: looks.append(now) or f(now))
+    for number in range(200):
+        timestamp = nodes[0].set(b"%d" % number, b"")
+        network.run(0.005)
+        assert number == 0 or nodes[0].region[-1].held(3) >= timestamp
+    # Heartbeats and timers of one second, beside 1,400 events of data.
+    assert len(looks) < 150
 
 
 def test_a_quorum_holds_what_a_majority_has_committed() -> None:
@@ -280,13 +317,13 @@ def test_another_replica_is_asked_when_one_is_slow() -> None:
 def test_of_a_large_key_the_log_brings_what_is_lacked() -> None:
     network, [a, b] = one_region(2)
     a.store.large = {b"key"}
-    a.set(b"key", b"value")
+    timestamp = a.set(b"key", b"value")
     assert b.store.get(b"key") is None
     token = b.ask([b"key", b"other"], 1, 1.0)
     network.run_until(lambda: token in b.answered)
     assert b.answered == {token: 1}
     assert b.store.get(b"key") == b"value"
-    assert b.store.applied[a.store.origin] == a.store.applied[a.store.origin]
+    assert b.store.applied[a.store.origin] >= timestamp
     assert (b.replicator.statistics()["repairs"], b.replicator.statistics()["asks_for_states"]) == (0, 0)
 
 

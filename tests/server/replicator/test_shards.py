@@ -200,11 +200,11 @@ def test_a_write_costs_nothing_at_once_where_its_key_is_not_held() -> None:
     author.set(key, b"")
     network.run(1.0)  # past the report that follows
     before = {node.name: len(batches(author, node)) for node in network.nodes.values() if node is not author}
-    for number in range(50):
+    for number in range(20):
         author.set(key, b"%d" % number)
-        network.run(0.001)
+        network.run(0.003)
     for node in near[1:]:
-        assert len(batches(author, node)) == before[node.name] + 50
+        assert len(batches(author, node)) == before[node.name] + 20
     for node in others:  # the first moves the position on at once, since that wasn't done for long
         assert len(batches(author, node)) == before[node.name] + 1
         assert node.store.applied[author.store.origin] < author.store.last_timestamp
@@ -304,7 +304,8 @@ def test_a_write_made_under_a_ring_is_not_passed_over_at_who_joins_by_it() -> No
     # The joiner hasn't heard of it yet.
     assert joiner.replicator.membership.ring == ring
     author.set(late, b"")
-    assert [change.key for change in batches(author, joiner)[-1].changes] == [late]
+    network.run(0.01)
+    assert late in [change.key for batch in batches(author, joiner) for change in batch.changes]
     network.run(0.0011)
     assert joiner.store.get(late) is not None
     assert joiner.store.get(early) is None

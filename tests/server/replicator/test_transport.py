@@ -7,23 +7,30 @@ import random
 import socket
 import ssl
 import struct
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 import trustme
 
+from everwrite import Database
 from everwrite.errors import StorageError
+from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.server.conf import certs
 from everwrite.server.peers.codec import HELLO_BYTES_MAX
 from everwrite.server.peers.effects import Effect, Resume
+from everwrite.server.peers.membership import RingSetup
 from everwrite.server.peers.peer import PeerAddress
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.send_window import WINDOW_BYTES_FIRST
 from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.replicator import transport
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.transport import Transport
@@ -31,7 +38,7 @@ from tests.support import eventually_async, free_port
 from tests.support.fake_store import FakeStore
 
 SETTINGS = ReplicationSettings(
-    heartbeat_interval=0.2, dead_after=2.0, backoff_min=0.02, backoff_max=0.2, dial_timeout=2.0
+    heartbeat_interval=0.2, dead_after=2.0, backoff_min=0.02, backoff_max=0.2, dial_timeout=2.0, report_interval=0.2
 )
 
 
@@ -42,16 +49,19 @@ def wall_ms() -> int:
 class Shell:
     """A transport with all that it needs, on a port of loopback."""
 
-    def __init__(self, folder: Path, region: str, store_id: int, port: int, peers: dict[str, int]) -> None:
-        self.store = FakeStore(store_id, wall_ms)
+    def __init__(self, folder: Path, region: str, store: int | Database, port: int, peers: dict[str, int]) -> None:
+        self.store: Any = FakeStore(store, wall_ms) if isinstance(store, int) else store
+        database = None if isinstance(store, int) else store
+        ring = initial_ring(region, [RingNode(f"{region}-0")], PARTITIONS_MIN, 1)
         self.port = port
         self.resolved: dict[int, int] = {}
         self.replicator = Replicator(
             self.store,
             Identity("test", region, f"{region}-0"),
             [PeerAddress(name, None, f"127.0.0.1:{number}") for name, number in peers.items()],
-            rng=random.Random(store_id),
+            rng=random.Random(self.store.store_id),
             settings=SETTINGS,
+            ring=RingSetup(ring, PARTITIONS_MIN, database=database),
         )
         files = certs.node_certs(folder, f"{region}-0")
         self.server_context = certs.server_context(files)
@@ -59,7 +69,7 @@ class Shell:
         self.transport = Transport(
             self.replicator,
             commit=self.store.commit,
-            commit_blocks=True,
+            commit_blocks=database is not None,
             server_context=self.server_context,
             client_context=self.client_context,
             on_resolve=self.resolved.__setitem__,
@@ -337,10 +347,10 @@ def test_a_defect_met_on_a_connection_ends_only_that(authority: Path, caplog: py
             def broken(batch: bytes) -> None:
                 raise AssertionError("a defect")
 
-            eu.store.apply_batch = broken  # type: ignore[method-assign,assignment]
+            eu.store.apply_batch = broken
             us.set(b"key", b"value")
             await eventually_async(lambda: eu.transport.statistics()["internal_errors"] >= 2)
-            eu.store.apply_batch = original  # type: ignore[method-assign]
+            eu.store.apply_batch = original
             await eventually_async(lambda: eu.store.get(b"key") == b"value")
 
     run(main)
@@ -410,21 +420,45 @@ def test_a_turn_takes_more_than_one_read(authority: Path, monkeypatch: pytest.Mo
     assert max(reads) >= 3
 
 
-def test_commits_need_none_of_the_threads_that_all_share(authority: Path) -> None:
-    """These may be taken by names that no server resolves."""
+def test_heartbeats_go_on_while_an_fsync_hangs(authority: Path, tmp_path: Path) -> None:
+    """It takes none of the threads that all share: these may be taken by names that no server resolves."""
+    device = threading.Event()
+    device.set()
+    syncs: list[str] = []
 
-    async def main() -> None:
-        us, eu = pair(authority)
+    def decide(call: str, _size: int) -> None:
+        if call == "fdatasync":
+            syncs.append(threading.current_thread().name)
+            device.wait(30.0)
+
+    async def main(source: Database, target: Database) -> None:
+        ports = {"us": free_port(), "eu": free_port()}
+        us = Shell(authority, "us", source, ports["us"], {"eu": ports["eu"]})
+        eu = Shell(authority, "eu", target, ports["eu"], {"us": ports["us"]})
         async with running(us, eu):
             await connected(us, eu)
+            await eventually_async(us.replicator.drained)
             threads = trio.to_thread.current_default_thread_limiter()
             threads.total_tokens = 1
             await threads.acquire_on_behalf_of(eu)
-            us.set(b"key", b"value")
+            device.clear()
+            syncs.clear()
+            source[b"key"] = b"value"
+            us.transport.local_write()
+            await eventually_async(lambda: target.get(b"key") == b"value")
+            [peer] = us.replicator.peers
+            assert peer.receiver is not None
+            session, hung_at = peer.receiver.session, trio.current_time()
+            # Long enough for a report, too.
+            await eventually_async(lambda: session.heard_at > hung_at + 2 * SETTINGS.heartbeat_interval)
+            assert (us.replicator.drained(), syncs) == (False, ["everwrite-sync"])
+            device.set()
             await eventually_async(us.replicator.drained, what="acknowledged")
             threads.release_on_behalf_of(eu)
 
-    run(main)
+    files = FaultyFiles(decide, durable=False)
+    with Database(tmp_path / "us", "os") as source, Database(tmp_path / "eu", files=files) as target:
+        run(partial(main, source, target))
 
 
 def test_a_peer_that_takes_a_large_value_shows_that_it_lives(authority: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,20 +4,23 @@ docs/formats/batch.md shows the layout: a msgpack array around a zstd-compressed
 bytes serve embedded stores (`Store.changes`) and the links between servers.
 """
 
-from __future__ import annotations
+from libc.stdint cimport uint8_t, uint32_t
+from libc.string cimport memcmp
+
+cimport cython
 
 import struct
 import threading
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import NamedTuple, TypeGuard
+from collections import namedtuple
 
 import msgpack
 import zstandard
 
+from everwrite.util.checksum cimport crc32c
+from everwrite.util.coding cimport load_u32, store_u32
+
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import FormatError, ProtocolError, TooLargeError
-from everwrite.util.checksum import checksum
 
 __all__ = [
     "CHANGES",
@@ -55,66 +58,100 @@ CLAIMS = (CLAIM, SELECTED_CLAIM)
 MAX_BATCH_BODY = 160 << 20
 """Bytes that a body may have after decompression: the largest change and what surrounds it."""
 
-_MAX_SPANS = 1 << 16
-_CHECKSUM_BYTES = 4
 _DOT = struct.Struct("<QQ")
+
+cdef enum:
+    MAX_SPANS = 1 << 16
+    CHECKSUM_BYTES = 4
+    # A zstd frame of one raw block: magic number, descriptor, content size, block header.
+    RAW_HEADER_BYTES = 12
+    RAW_BLOCK_BYTES_MAX = 128 << 10
+    # Of what a thread keeps between batches.
+    KEPT_BYTES_MAX = 1 << 19
 
 
 class _Contexts(threading.local):
     """Those of zstd work without the GIL, so no two threads may share one; a new one costs more than a small batch."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.compress = zstandard.ZstdCompressor(level=1, write_content_size=True).compress
         self.decompress = zstandard.ZstdDecompressor().decompress
+        self.pack = msgpack.Packer().pack
+        self.last = None, None  # a body and its frame: the same changes go to several peers in a row
 
 
-_ZSTD = _Contexts()
+cdef object _contexts = _Contexts()
+
+Span = namedtuple("Span", ("origin", "after", "upto"), module=__name__)
+"""All updates of `origin` in (`after`, `upto`]."""
 
 
-class Span(NamedTuple):
-    """All updates of `origin` in (`after`, `upto`]."""
-
-    origin: int
-    after: int
-    upto: int
-
-
-@dataclass(frozen=True)
-class Batch:
+@cython.final
+cdef class Batch:
     """A decoded envelope. `index` and `resync` are 0 unless it belongs to a resync."""
 
-    kind: int
-    spans: tuple[Span, ...]
-    count: int
-    body: bytes
-    resync: int
-    index: int
+    cdef readonly object kind
+    cdef readonly tuple spans
+    cdef readonly object count
+    cdef readonly bytes body
+    cdef readonly object resync
+    cdef readonly object index
 
 
-def encode_batch(
-    kind: int, spans: list[tuple[int, int, int]], count: int, body: bytes, *, resync: int = 0, index: int = 0
-) -> bytes:
-    """The bytes of a batch of `count` changes, states or (for a claim) state batches."""
-    packed: bytes = msgpack.packb([VERSION, kind, spans, count, len(body), _ZSTD.compress(body), resync, index])
-    return packed + checksum(packed).to_bytes(_CHECKSUM_BYTES, "little")
+def encode_batch(kind, spans, count, body, *, resync=0, index=0, bint compress=True):
+    """The bytes of a batch of `count` changes, states or (for a claim) state batches.
+
+    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is.
+    """
+    cdef uint8_t trailer[CHECKSUM_BYTES]
+    cdef size_t size = len(body)
+    frame = _compressed(body) if compress or size > RAW_BLOCK_BYTES_MAX else _raw_frame(body)
+    # A packer's buffer never shrinks.
+    pack = _contexts.pack if size <= KEPT_BYTES_MAX else msgpack.packb
+    cdef bytes packed = pack([VERSION, kind, spans, count, size, frame, resync, index])
+    store_u32(trailer, crc32c(0, <const char*>packed, len(packed)))
+    return packed + trailer[:CHECKSUM_BYTES]
 
 
-def encode_horizon(horizon: Mapping[int, int]) -> bytes:
+cdef bytes _compressed(body):
+    last_body, frame = _contexts.last
+    if body != last_body:
+        frame = _contexts.compress(body)
+        if len(body) <= KEPT_BYTES_MAX:
+            _contexts.last = bytes(body), frame
+    return frame
+
+
+cdef void _put_raw_header(uint8_t* header, uint32_t size) noexcept:
+    """Fill RAW_HEADER_BYTES, and one spare byte."""
+    store_u32(header, <uint32_t>0xFD2FB528)
+    header[4] = 0xA0  # a single segment, whose size takes four bytes
+    store_u32(header + 5, size)
+    store_u32(header + 9, size << 3 | 1)  # the last block, raw
+
+
+cdef bytes _raw_frame(body):
+    cdef uint8_t header[RAW_HEADER_BYTES + 1]
+    _put_raw_header(header, len(body))
+    return header[:RAW_HEADER_BYTES] + body
+
+
+def encode_horizon(horizon):
     """The body of a claim: a version vector, which may be empty."""
-    return b"".join(_DOT.pack(*dot) for dot in sorted(horizon.items()))
+    return b"".join([_DOT.pack(*dot) for dot in sorted(horizon.items())])
 
 
-def is_claim(data: bytes) -> bool:
+def is_claim(data):
     """Whether a batch can only be a claim, by its first bytes: the array's, the version and the kind."""
-    return data[2:3] in (b"%c" % CLAIM, b"%c" % SELECTED_CLAIM)
+    return data[2:3] in (bytes((CLAIM,)), bytes((SELECTED_CLAIM,)))
 
 
-def decode_horizon(body: bytes) -> dict[int, int]:
+def decode_horizon(body):
     """The version vector in the body of a claim."""
     return dict(_DOT.iter_unpack(body))
 
 
-def decode_scope(body: bytes) -> tuple[PartitionSet, dict[int, int]]:
+def decode_scope(body):
     """The partitions and the version vector in the body of a selected claim. Raises ProtocolError."""
     try:
         scope = PartitionSet(body[1 : 1 + ((1 << body[0]) + 7) // 8], body[0])
@@ -123,26 +160,30 @@ def decode_scope(body: bytes) -> tuple[PartitionSet, dict[int, int]]:
         raise _refuse(f"the partitions of a claim ({error})") from None
 
 
-def _unsigned(value: object) -> TypeGuard[int]:
-    return type(value) is int and 0 <= value < 1 << 64
+cdef bint _unsigned(value):
+    # msgpack has no integers beyond 64 bits.
+    return type(value) is int and value >= 0
 
 
-def _refuse(reason: str) -> ProtocolError:
+def _refuse(reason):
     return ProtocolError(f"malformed batch: {reason}; nothing of it was applied")
 
 
-def decode_batch(data: bytes) -> Batch:
+def decode_batch(data):
     """Check and open a batch.
 
     Raises ProtocolError when it is malformed, TooLargeError when its body is over
     `MAX_BATCH_BODY`, FormatError when a newer release made it. Allocates no more than the
     input's size before every length has been checked.
     """
-    content, expected = memoryview(data)[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
-    if checksum(content).to_bytes(_CHECKSUM_BYTES, "little") != expected:
+    cdef bytes whole = data if type(data) is bytes else bytes(memoryview(data))
+    cdef const uint8_t* start = whole
+    cdef Py_ssize_t length = len(whole) - CHECKSUM_BYTES
+    cdef Batch batch = Batch.__new__(Batch)
+    if length < 0 or crc32c(0, start, length) != load_u32(start + length):
         raise _refuse("its checksum doesn't match: it was cut short or altered on the way")
     try:
-        fields = msgpack.unpackb(content, use_list=True, strict_map_key=True)
+        fields = msgpack.unpackb(memoryview(whole)[:length], use_list=True, strict_map_key=True)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise _refuse(f"not msgpack ({error})") from None
     if not isinstance(fields, list) or not fields:
@@ -156,28 +197,38 @@ def decode_batch(data: bytes) -> Batch:
     _, kind, raw_spans, count, size, packed, resync, index = fields
     if kind not in (CHANGES, STATES, CLAIM, SELECTED, SELECTED_CLAIM):
         raise _refuse(f"kind {kind!r}")
-    if not all(map(_unsigned, (count, size, resync, index))) or not isinstance(packed, bytes):
+    if not (_unsigned(count) and _unsigned(size) and _unsigned(resync) and _unsigned(index) and type(packed) is bytes):
         raise _refuse("a number or the body has the wrong type")
-    if not isinstance(raw_spans, list) or len(raw_spans) > _MAX_SPANS:
+    if not isinstance(raw_spans, list) or len(raw_spans) > MAX_SPANS:
         raise _refuse("the spans")
     spans = []
     for span in raw_spans:
-        if not (isinstance(span, list) and len(span) == 3 and all(map(_unsigned, span)) and span[1] <= span[2]):
+        if not (
+            isinstance(span, list) and len(span) == 3
+            and _unsigned(span[0]) and _unsigned(span[1]) and _unsigned(span[2]) and span[1] <= span[2]
+        ):
             raise _refuse(f"span {span!r}")
-        spans.append(Span(*span))
-    if (kind == STATES and spans) or (kind == CLAIM and (size % _DOT.size or size > _MAX_SPANS * _DOT.size)):
+        spans.append(tuple.__new__(Span, span))
+    if (kind == STATES and spans) or (kind == CLAIM and (size % _DOT.size or size > MAX_SPANS * _DOT.size)):
         raise _refuse("spans beside states, or a claim whose body is no version vector")
     if size > MAX_BATCH_BODY:
         raise TooLargeError(f"a batch body of {size} bytes; the limit is {MAX_BATCH_BODY}")
-    return Batch(kind, tuple(spans), count, _open_body(packed, size), resync, index)
+    batch.kind, batch.spans, batch.count, batch.resync, batch.index = kind, tuple(spans), count, resync, index
+    batch.body = _open_body(packed, size)
+    return batch
 
 
-def _open_body(packed: bytes, size: int) -> bytes:
+cdef bytes _open_body(bytes packed, Py_ssize_t size):
+    cdef uint8_t header[RAW_HEADER_BYTES + 1]
+    if size <= RAW_BLOCK_BYTES_MAX and len(packed) == RAW_HEADER_BYTES + size:
+        _put_raw_header(header, size)
+        if memcmp(header, <const char*>packed, RAW_HEADER_BYTES) == 0:
+            return packed[RAW_HEADER_BYTES:]
     try:
         parameters = zstandard.get_frame_parameters(packed)
         if parameters.content_size != size:
             raise _refuse("the body's announced sizes differ")
-        body = _ZSTD.decompress(packed, max_output_size=size)
+        body = _contexts.decompress(packed, max_output_size=size)
     except zstandard.ZstdError as error:
         raise _refuse(f"the body can't be decompressed ({error})") from None
     if len(body) != size:

@@ -1,0 +1,60 @@
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple, final
+
+from everwrite.crdt.partitions import PartitionSet
+
+__all__ = [
+    "CHANGES",
+    "CLAIM",
+    "CLAIMS",
+    "MAX_BATCH_BODY",
+    "SELECTED",
+    "SELECTED_CLAIM",
+    "STATES",
+    "Batch",
+    "Span",
+    "decode_batch",
+    "decode_horizon",
+    "decode_scope",
+    "encode_batch",
+    "encode_horizon",
+    "is_claim",
+]
+
+CHANGES: Final[int]
+STATES: Final[int]
+CLAIM: Final[int]
+SELECTED: Final[int]
+SELECTED_CLAIM: Final[int]
+CLAIMS: Final[tuple[int, int]]
+MAX_BATCH_BODY: Final[int]
+
+class Span(NamedTuple):
+    origin: int
+    after: int
+    upto: int
+
+@final
+class Batch:
+    kind: Final[int]
+    spans: Final[tuple[Span, ...]]
+    count: Final[int]
+    body: Final[bytes]
+    resync: Final[int]
+    index: Final[int]
+
+def encode_batch(
+    kind: int,
+    spans: Sequence[tuple[int, int, int]],
+    count: int,
+    body: bytes,
+    *,
+    resync: int = 0,
+    index: int = 0,
+    compress: bool = True,
+) -> bytes: ...
+def encode_horizon(horizon: Mapping[int, int]) -> bytes: ...
+def is_claim(data: bytes) -> bool: ...
+def decode_horizon(body: bytes) -> dict[int, int]: ...
+def decode_scope(body: bytes) -> tuple[PartitionSet, dict[int, int]]: ...
+def decode_batch(data: bytes) -> Batch: ...
