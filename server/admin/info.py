@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from everwrite.server.failover.endpoints import Place, place_lines
 from everwrite.server.leases.leadership import Leadership
+from everwrite.server.util.consistency import Level
 from everwrite.server.util.version import software_version
 
 __all__ = ["REDIS_VERSION", "SECTIONS", "InfoHost", "info_text"]
@@ -53,6 +54,11 @@ class _Ring(Protocol):
     def leadership(self) -> Leadership: ...
 
 
+class _Levels(Protocol):
+    @property
+    def buckets(self) -> Mapping[bytes, Level]: ...
+
+
 class InfoHost(Protocol):
     """What of a node INFO tells."""
 
@@ -66,6 +72,8 @@ class InfoHost(Protocol):
     def health(self) -> _Places: ...
     @property
     def ring(self) -> _Ring: ...
+    @property
+    def coordination(self) -> _Levels: ...
     def status(self) -> Mapping[str, Any]: ...
 
 
@@ -193,7 +201,30 @@ def _leadership(leadership: Leadership) -> Lines:
 
 def _nodes(host: InfoHost) -> Mapping[str, object]:
     """What clients learn from it is in docs/protocols/redis.md."""
-    return place_lines(host.config.region, host.config.node, host.health.places())
+    places = host.health.places()
+    return {**place_lines(host.config.region, host.config.node, places), **_routes(host, places)}
+
+
+def _routes(host: InfoHost, places: Sequence[Place]) -> Lines:
+    """What a client needs to send commands straight to their leaders."""
+    leadership = host.ring.leadership()
+    stores = leadership.stores
+    if not leadership.active or len(stores) < 2:
+        return {}
+    lines: Lines = {
+        "store": f"{stores[leadership.node]:012x}",
+        "partitions": leadership.partitions,
+        "consistency": Level.parse(host.config.consistency).name,
+    }
+    for number, (prefix, level) in enumerate(sorted(host.coordination.buckets.items())):
+        lines[f"bucket{number}"] = f"prefix={prefix.hex()},consistency={level.name}"
+    addresses = {place.node: place.address for place in places if place.region == host.config.region}
+    leaders = sorted(each for each in leadership.leaders.items() if each[0] in addresses and each[0] in stores)
+    for number, (node, mask) in enumerate(leaders):
+        lines[f"leader{number}"] = (
+            f"node={node},address={addresses[node]},store={stores[node]:012x},partitions={mask:#x}"
+        )
+    return lines
 
 
 def _cpu(host: InfoHost) -> Lines:

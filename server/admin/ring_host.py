@@ -53,8 +53,14 @@ class LocalRing:
     def leadership(self) -> Leadership:
         """The region's leaders, as far as this node knows them."""
         leases, ring = self._replicator.leases, self.ring
-        partitions = 0 if ring is None else ring.partitions
-        return Leadership(self._replicator.identity.node, partitions, leases.shown, leases.statistics())
+        own = self._replicator.identity
+        stores = {
+            peer.node: peer.origin >> 16
+            for peer in self._replicator.peers
+            if peer.region == own.region and peer.node is not None and peer.origin is not None
+        }
+        stores[own.node] = self._store.store_id
+        return Leadership(own.node, 0 if ring is None else ring.partitions, leases.shown, leases.statistics(), stores)
 
     def fills(self) -> list[dict[str, Any]]:
         """What this node is filling, and what for it waits."""

@@ -12,12 +12,16 @@ __all__ = ["Leadership"]
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """What `node` knows of the leaders of `partitions` partitions. `counters` are those of `Leases.statistics`."""
+    """What `node` knows of the leaders of `partitions` partitions.
+
+    `counters` are those of `Leases.statistics`. `stores`: the store ids of the region's nodes, this one included.
+    """
 
     node: str
     partitions: int = 0
     shown: LeadersChanged = field(default_factory=LeadersChanged)
     counters: Mapping[str, int] = field(default_factory=dict)
+    stores: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def active(self) -> bool:

@@ -200,7 +200,7 @@ class _Pool:
             await self.throw_away(idle)
         opened = False
         try:
-            for connection in self._idle.start():
+            for connection in self._idle.start(len(self._requests.router.leaders)):
                 await connection.close()
             made = await _Connection.open(effect)
             self._open.add(made)
@@ -421,8 +421,8 @@ class AsyncClient(_Calls):
         await self._pools.get().close()
 
     def statistics(self) -> dict[str, int]:
-        """Counters and gauges by name: connections in use and idle, nodes known and those that failed lately, whether
-        another region than home is asked (1 or 0), retries so far."""
+        """Counters and gauges by name: connections in use and idle, nodes known and those that failed lately,
+        leaders known, whether another region than home is asked (1 or 0), retries so far."""
         return self._pools.get().statistics()
 
     async def _exchange(

@@ -168,7 +168,7 @@ class _Pool:
         while True:
             with self._lock:
                 idle = self._idle.take(effect.address, effect.level, effect.token)
-                closed = self._idle.start() if idle is None else []
+                closed = self._idle.start(len(self._requests.router.leaders)) if idle is None else []
             if idle is not None and not idle.stale():
                 return idle, True
             if idle is None:
@@ -343,11 +343,13 @@ class Client(_Calls):
     region, and `home`, the region to ask as long as one of its nodes answers.
 
     `timeout` bounds a call from end to end, in seconds, connecting and retries included (5); `connect_timeout` one
-    attempt to connect (1). `connections_max` bounds the connections, and with them the calls under way (16).
+    attempt to connect (1). `connections_max` bounds the calls under way (16) and the connections, of which as many
+    more may be open for each leader.
     `consistency` is the level of calls that name none; None leaves it to the server. `request_ids` gives ids to writes
     that must not be applied twice, so that they can be sent again; it costs the server a second, small write.
 
-    `learn_nodes`: ask nodes for the addresses of the others, of all regions, and go there when those given here fail.
+    `learn_nodes`: ask nodes for the addresses of the others, of all regions. Commands at LOCAL_QUORUM and above then
+    go straight to their leader, and other nodes take over when those given here fail.
     Turn it off where these aren't the addresses by which the client reaches them.
 
     Nothing is connected to before the first call. Values are bytes. Durations are seconds, a timedelta, or text such
@@ -414,8 +416,8 @@ class Client(_Calls):
         self._pools.get().close()
 
     def statistics(self) -> dict[str, int]:
-        """Counters and gauges by name: connections in use and idle, nodes known and those that failed lately, whether
-        another region than home is asked (1 or 0), retries so far."""
+        """Counters and gauges by name: connections in use and idle, nodes known and those that failed lately,
+        leaders known, whether another region than home is asked (1 or 0), retries so far."""
         return self._pools.get().statistics()
 
     def _exchange(

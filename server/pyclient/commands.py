@@ -57,6 +57,8 @@ class Command(Generic[T]):
     read: Callable[[Any], T]
     safety: Safety
     options: Options
+    # The first page of a scan whose later pages are pinned to the node that answers, so it may go to any node.
+    starts_scan: bool = False
 
 
 _TABLE: Final = {
@@ -502,6 +504,7 @@ def scan_page(cursor: int, match: bytes, count: int, **options: Unpack[Options])
         lambda reply: (int(reply[0]), list(reply[1])),
         Safety.READ,
         options,
+        starts_scan=not cursor,
     )
 
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from everwrite.client.addresses import Address, parse_address
 from everwrite.errors import ConfigError
 
-__all__ = ["News", "Told", "read_news"]
+__all__ = ["Leader", "LeaderMap", "Levels", "News", "Told", "read_news"]
 
 # More than any cluster has: what else is told isn't kept.
 NODES_MAX: Final = 1000
+PARTITIONS_MAX: Final = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +28,46 @@ class Told:
 
 
 @dataclass(frozen=True, slots=True)
+class Levels:
+    """A node's consistency levels for commands that name none: by key prefix, longest first, and otherwise."""
+
+    default: str
+    buckets: tuple[tuple[bytes, str], ...] = ()
+
+    def of(self, key: bytes | None) -> str:
+        """The level of a command on `key`, or of one without keys."""
+        for prefix, level in self.buckets:
+            if key is not None and key.startswith(prefix):
+                return level
+        return self.default
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """A node that leads the `partitions` of a bit mask. Its `store` id identifies it across clusters."""
+
+    address: Address
+    store: str
+    partitions: int
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderMap:
+    """The leaders of a region of `partitions` partitions, and the `store` id and `levels` of the reporting node."""
+
+    store: str
+    levels: Levels
+    partitions: int
+    leaders: tuple[Leader, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class News:
-    """What a node of `region` knows."""
+    """What a node of `region` knows. `leaders` is None if the region elects none."""
 
     region: str
     nodes: tuple[Told, ...]
+    leaders: LeaderMap | None = None
 
 
 def read_news(reply: Any) -> News | None:
@@ -44,16 +81,32 @@ def read_news(reply: Any) -> News | None:
         reply = reply.decode("utf-8", "replace")
     if not isinstance(reply, str):
         return None
-    region, nodes = "", list[Told]()
-    for line in reply.splitlines():
-        name, _, value = line.partition(":")
-        if name == "region":
-            region = value
-        elif name.startswith("node") and "=" in value and len(nodes) < NODES_MAX:
-            told = _node(dict(each.partition("=")[::2] for each in value.split(",")))
-            if told is not None:
-                nodes.append(told)
-    return News(region, tuple(nodes)) if region and nodes else None
+    lines = dict(line.partition(":")[::2] for line in reply.splitlines())
+    nodes = [told for fields in _numbered(lines, "node") if (told := _node(fields)) is not None][:NODES_MAX]
+    return News(lines["region"], tuple(nodes), _leader_map(lines)) if lines.get("region") and nodes else None
+
+
+def _numbered(lines: dict[str, str], prefix: str) -> list[dict[str, str]]:
+    """The fields of the lines `<prefix>0`, `<prefix>1` and so on."""
+    values = (value for name, value in lines.items() if name.startswith(prefix) and "=" in value)
+    return [dict(each.partition("=")[::2] for each in value.split(",")) for value in values]
+
+
+def _leader_map(lines: dict[str, str]) -> LeaderMap | None:
+    try:
+        store, partitions = lines["store"], int(lines["partitions"])
+        buckets = [(bytes.fromhex(each["prefix"]), each["consistency"]) for each in _numbered(lines, "bucket")]
+        levels = Levels(lines["consistency"], tuple(sorted(buckets, key=lambda each: (-len(each[0]), each))))
+    except (KeyError, ValueError):
+        return None
+    if not 0 < partitions <= PARTITIONS_MAX or partitions.bit_count() != 1:
+        return None
+    leaders = []
+    for fields in _numbered(lines, "leader")[:NODES_MAX]:
+        with suppress(ConfigError, KeyError, ValueError):
+            mask = int(fields["partitions"], 16) & (1 << partitions) - 1
+            leaders.append(Leader(parse_address(fields["address"]), fields["store"], mask))
+    return LeaderMap(store, levels, partitions, tuple(leaders))
 
 
 def _node(fields: dict[str, str]) -> Told | None:

@@ -1,6 +1,7 @@
 """The connections of a client that nobody is using. Sans-I/O: connections are whatever the shell makes them.
 
-The shells bound how many are used at once; the idle ones and those together are never more than `limit`.
+The shells bound how many are used at once; the idle ones and those together are never more than `limit`,
+plus `limit` for each leader: otherwise requests for different leaders would keep closing each other's connections.
 """
 
 from __future__ import annotations
@@ -46,10 +47,10 @@ class Idle(Generic[C]):
         self.used += 1
         return self._idle.pop(best)
 
-    def start(self) -> list[C]:
-        """Count one that is about to be opened; returns those that must be closed for it."""
+    def start(self, leaders: int = 0) -> list[C]:
+        """Count one that is about to be opened, with so many known `leaders`; returns those to close for it."""
         self.used += 1
-        return self._trim()
+        return self._trim(self.limit * (1 + leaders))
 
     def end(self) -> None:
         """Count one that was taken or opened, and is closed."""
@@ -78,11 +79,12 @@ class Idle(Generic[C]):
             "connections_idle": len(self._idle),
             "nodes_known": len(requests.router),
             "nodes_suspected": len(requests.router.suspects()),
+            "leaders_known": len(requests.router.leaders),
             "away": int(requests.router.away),
             "retries": requests.retries,
         }
 
-    def _trim(self) -> list[C]:
-        excess = max(0, len(self._idle) + self.used - self.limit)
+    def _trim(self, limit: int) -> list[C]:
+        excess = max(0, len(self._idle) + self.used - limit)
         gone, self._idle = self._idle[:excess], self._idle[excess:]
         return gone

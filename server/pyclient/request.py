@@ -8,13 +8,14 @@ the tests are a third, with the clock in their hand.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from everwrite.client.addresses import Address
-from everwrite.client.commands import Arg, Command, Safety
-from everwrite.client.news import read_news
+from everwrite.client.commands import Arg, Command, Safety, word
+from everwrite.client.news import Leader, News, read_news
 from everwrite.client.replies import ErrorReply, Remedy, error_of
 from everwrite.client.router import Router
 from everwrite.client.session import SessionState
@@ -57,6 +58,11 @@ NEWS: Final[tuple[Arg, ...]] = ("INFO", "nodes")
 # this part of the requests, and a few times besides: more would be a load of its own (the retry budget of Finagle).
 BUDGET_PART: Final = 0.2
 BUDGET_MAX: Final = 10.0
+# Another node can forward to a leader, so connecting to it gets little time: these seconds plus some round trips.
+# Connecting and the greeting each get at most a part of the call's time.
+LEADER_CONNECT_SECONDS: Final = 0.25
+LEADER_CONNECT_ROUND_TRIPS: Final = 4
+LEADER_CONNECT_PART: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +176,7 @@ class _Progress:
         self.regions_late = False  # whether a node has waited in vain for other regions
         self.connected = False  # any of the attempts
         self.ids: list[bytes] = []  # of the commands that need one, b"" for the others; empty: none was sent yet
+        self.leader: Leader | None = None  # of the last attempt, if that bypasses the usual node
         self.pinned = False  # whether the caller has named the node
         self.only: Address | None = None  # the node that knows whether the ids were applied
         self.failures: dict[Address, str] = {}
@@ -219,6 +226,7 @@ class Requests:
         self._entropy = entropy
         self.retries = 0
         self._budget = BUDGET_MAX
+        self._written: set[Address] = set()  # the leaders that have taken writes, which WAIT must cover
 
     def exchange(
         self,
@@ -232,7 +240,12 @@ class Requests:
 
         Raises the errors of the request as a whole, with their `outcome`.
         """
-        progress = _Progress([command for command in commands if command.args], level, until, session)
+        asked = [command for command in commands if command.args]
+        acknowledged: dict[int, int] = {}
+        for place, command in enumerate(asked) if self._written and only is None else ():
+            if _is_wait(command):
+                acknowledged[place], asked[place] = yield from self._wait_at_leaders(command, level, until, session)
+        progress = _Progress(asked, level, until, session)
         progress.pinned = only is not None
         self._budget = min(BUDGET_MAX, self._budget + BUDGET_PART)
         address: Address | None = None
@@ -248,9 +261,36 @@ class Requests:
                 yield from self._attempt(progress, address)
             except (Unconnected, Lost) as failure:
                 yield from self._failed(progress, address, failure)
+        for place, regions in acknowledged.items():
+            if isinstance(progress.replies[place], int):
+                progress.replies[place] = min(progress.replies[place], regions)
         return Answer(commands, progress.replies, progress.unknown, address)
 
+    def _wait_at_leaders(
+        self, wait: Command[Any], level: str | None, until: float, session: SessionState | None
+    ) -> Generator[Effect, Any, tuple[int, Command[Any]]]:
+        """WAIT covers the writes of one connection, so run it at each leader that has taken writes.
+
+        Returns the fewest regions that one of them reports, and the command with the time that is left.
+        """
+        name, regions, limit = wait.args
+        limit_ms, began, fewest = int(word(limit)), self._now(), sys.maxsize
+        for address in list(self._written):
+            progress = _Progress([wait], level, until, session)
+            progress.pinned = True
+            try:
+                yield from self._attempt(progress, address)
+            except (Unconnected, Lost):
+                yield Discard()
+                self._written.discard(address)
+            reply = progress.replies[0] if progress.replies else None
+            fewest = min(fewest, reply if isinstance(reply, int) else 0)
+            if limit_ms:
+                wait = replace(wait, args=(name, regions, max(1, limit_ms - int((self._now() - began) * 1000))))
+        return fewest, wait
+
     def _next_address(self, progress: _Progress, only: Address | None) -> Generator[Effect, Any, Address]:
+        progress.leader = None
         while True:
             now = self._now()
             if now >= progress.until:
@@ -258,6 +298,9 @@ class Requests:
             if only is not None:
                 wait = self.router.retry_in(only, now) if only in progress.tried else 0.0
                 address: Address | None = only if wait <= 0 else None
+            elif not progress.tried and (leader := self.router.leader(now, progress.left, progress.level)):
+                progress.leader = leader
+                return leader.address
             else:
                 address = self.router.choose(now, tried=progress.tried)
                 wait = self.router.wait(now) if address is None else 0.0
@@ -275,8 +318,10 @@ class Requests:
             # A node that hangs must leave time to ask another.
             until = now + (progress.until - now) / 2
         token = progress.session.token if progress.session is not None else None
-        wire, reused = yield Open(address, progress.level, min(until, now + self._connect_seconds), token)
+        wire, reused = yield Open(address, progress.level, min(until, now + self._connect_limit(progress)), token)
         progress.connected = True
+        if progress.leader is not None:
+            yield from self._identify(wire, progress, progress.leader, until)
         try:
             yield from self._prepare(wire, progress, until)
         except EverwriteError as error:
@@ -297,6 +342,8 @@ class Requests:
             raise
         except ProtocolError as error:
             raise Lost(str(error), sent=True) from error
+        if progress.leader is not None and any(command.safety > Safety.READ for command in progress.commands):
+            self._written.add(address)
         remedy = self._refused(progress, address)
         if remedy is Remedy.NONE and not progress.given_up:
             for doubted, began in progress.doubted.items():
@@ -305,22 +352,56 @@ class Requests:
         # A reply that nobody asked for must not become the answer to the next request.
         yield Release() if wire.settled else Discard()
 
+    def _connect_limit(self, progress: _Progress) -> float:
+        """Seconds for one attempt to connect."""
+        if progress.leader is None:
+            return self._connect_seconds
+        usual = LEADER_CONNECT_SECONDS + LEADER_CONNECT_ROUND_TRIPS * self.router.round_trip(progress.leader.address)
+        return min(self._connect_seconds, usual, LEADER_CONNECT_PART * (progress.until - progress.began))
+
+    def _identify(self, wire: Wire, progress: _Progress, leader: Leader, until: float) -> Generator[Effect, Any, None]:
+        """Raise `Lost` unless the connection reaches `leader`, with the same default levels if the request uses them.
+
+        Behind NAT or a tunnel, the address that a leader reports may belong to an unrelated server.
+        """
+        known = self.router.leaders.map
+        levels = known.levels if known is not None and progress.level is None else None
+        if wire.reaches(leader, levels):
+            return
+        now = self._now()
+        limit = min(until, now + self._connect_seconds, now + LEADER_CONNECT_PART * (progress.until - now))
+        replies: list[Any] = []
+        try:
+            yield from self._greet(wire, until, limit)
+            yield Talk(packed(NEWS), replies, 1, limit)
+        except (EverwriteError, Lost) as error:
+            raise Lost(str(error), sent=False) from error
+        _note_news(wire, replies[0])
+        if not wire.reaches(leader, levels):
+            raise Lost("it is not the expected leader, or has other default levels", sent=False)
+        self.router.leaders.reached(wire.address)
+
+    def _greet(self, wire: Wire, until: float, limit: float) -> Generator[Effect, Any, None]:
+        """Introduce the client by `limit`, for a request that ends at `until`."""
+        if wire.greeted:
+            return
+        replies: list[Any] = []
+        asked = self._now()
+        words = [self._identity.hello(), *wire.patience_words(until - asked)]
+        try:
+            yield Talk(b"".join(map(packed, words)), replies, len(words), limit)
+        except Lost:
+            if replies and isinstance(replies[0], ErrorReply):
+                raise Lost(f"it said {replies[0]}", sent=False) from None  # and has closed the connection
+            raise
+        wire.accept(replies[0])
+        wire.accept_patience(replies[1], until - asked)
+        self.router.measured(wire.address, self._now() - asked)
+
     def _prepare(self, wire: Wire, progress: _Progress, until: float) -> Generator[Effect, Any, None]:
         """Introduce the client, and bring the connection to the level asked for."""
+        yield from self._greet(wire, until, until)
         replies: list[Any] = []
-        if not wire.greeted:
-            asked = self._now()
-            words = [self._identity.hello(), *wire.patience_words(until - asked)]
-            try:
-                yield Talk(b"".join(map(packed, words)), replies, len(words), until)
-            except Lost:
-                if replies and isinstance(replies[0], ErrorReply):
-                    raise Lost(f"it said {replies[0]}", sent=False) from None  # and has closed the connection
-                raise
-            wire.accept(replies[0])
-            wire.accept_patience(replies[1], until - asked)
-            replies.clear()
-            self.router.measured(wire.address, self._now() - asked)
         # On its own, so that a server that doesn't know the level does nothing at another one.
         if words := wire.level_words(progress.level):
             yield Talk(b"".join(map(packed, words)), replies, len(words), until)
@@ -356,7 +437,7 @@ class Requests:
                 if told and replies:
                     wire.accept_patience(replies.pop(0), seconds)
                 if news and replies:
-                    self.router.learn(wire.address, read_news(replies.pop(0)), self._now())
+                    self.router.learn(wire.address, _note_news(wire, replies.pop(0)), self._now())
                 wire.accept_deadline(replies[: len(bound)])
                 answered = replies[len(bound) :]
                 if progress.session is not None:
@@ -457,6 +538,7 @@ class Requests:
         self, progress: _Progress, address: Address, failure: Unconnected | Lost
     ) -> Generator[Effect, Any, None]:
         yield Discard()
+        self._written.discard(address)
         progress.tried.add(address)
         self.router.failed(address, self._now(), progress.began)
         self._note_loss(progress, address, failure)
@@ -506,6 +588,20 @@ class Requests:
         suspects = ", ".join(map(str, self.router.suspects()))
         text = f"no node answers (tried lately: {suspects}): {progress.story()}; is a server running there?"
         return _about(UnreachableError(text), outcome, address)
+
+
+def _note_news(wire: Wire, reply: Any) -> News | None:
+    """Read a reply to `NEWS`, and remember which node is at the other end."""
+    news = read_news(reply)
+    if news is not None:
+        wire.reported = news.leaders
+    return news
+
+
+def _is_wait(command: Command[Any]) -> bool:
+    """Whether it is a well-formed WAIT. The server reports what is wrong with any other."""
+    args = command.args
+    return len(args) == 3 and word(args[0]).upper() == b"WAIT" and word(args[2]).isdigit() and len(word(args[2])) < 20
 
 
 def _says_overloaded(reply: Any) -> bool:

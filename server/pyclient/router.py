@@ -1,7 +1,7 @@
 """Which node is asked next: the home region first, then the nearest healthy one, and back home when that is well.
 
-Sans-I/O: time and randomness are passed in. A client keeps to one node while that answers, so that it
-reads there what it wrote there; different clients start at different nodes.
+Sans-I/O: time and randomness are passed in. Requests go to their leader if there is one. For all others
+a client keeps to one node while that answers, its *usual* node; different clients start at different nodes.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import math
 import random
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
 
 from everwrite.client.addresses import Address
-from everwrite.client.news import News, Told
+from everwrite.client.commands import Command
+from everwrite.client.leaders import Leaders
+from everwrite.client.news import Leader, News, Told
 
 __all__ = ["Router"]
 
@@ -25,6 +27,8 @@ BACKOFF_MAX_SECONDS = 5.0
 NEWS_SECONDS: Final = 30.0
 AWAY_NEWS_SECONDS: Final = 2.0
 NEWS_MIN_SECONDS: Final = 1.0
+# Nothing tells a client of a handover, so in a region with leaders it also asks after so many requests.
+NEWS_REQUESTS: Final = 200
 # What isn't told any more of a region of which nothing is told is kept for so long.
 KEEP_SECONDS: Final = 600.0
 # When home is well again, clients return at random moments between these. The first is longer than it takes nodes to
@@ -98,7 +102,10 @@ class Router:
         self._news_at = -math.inf if learns else math.inf
         self._asked_at = -math.inf
         self._asked = 0
+        self._requests_since_news = 0
         self._order = list(self._nodes.values())
+        self.leaders = Leaders(rng)
+        self._leaders_region = home
 
     @property
     def away(self) -> bool:
@@ -107,6 +114,13 @@ class Router:
 
     def __len__(self) -> int:
         return len(self._nodes)
+
+    def leader(self, now: float, commands: Sequence[Command[Any]], level: str | None) -> Leader | None:
+        """The leader to send `commands` to; None if `choose` should decide, also when its usual node leads."""
+        if self._leaders_region != self._current:
+            return None
+        leader = self.leaders.choose(now, commands, level)
+        return None if leader is None or leader.address == self._usual() else leader
 
     def choose(self, now: float, *, tried: Collection[Address] = ()) -> Address | None:
         """The node to ask now; None when all have failed and none may be tried again yet.
@@ -149,6 +163,7 @@ class Router:
         node = self._node(address)
         if sent <= node.failed_at:
             return
+        self.leaders.failed(address, now)
         node.failures += not node.on_trial
         node.on_trial = False
         node.failed_at = now
@@ -161,6 +176,7 @@ class Router:
         """The node has answered; `only`: no other one could have been asked, which says nothing of the others."""
         node = self._node(address)
         node.failures, node.on_trial = 0, False
+        self.leaders.succeeded(address)
         if node.region == self._current or only or address not in self._nodes or not self._regions[self.home].state:
             return
         # One that was yet to be tried again when requests came back to its region hasn't failed there.
@@ -179,13 +195,24 @@ class Router:
 
     def wants_news(self, now: float) -> bool:
         """Whether the next request should ask where the nodes are; then others needn't for a while."""
-        if now < self._news_at:
+        self._requests_since_news += 1
+        if now < self._news_at and not self._wants_leaders(now):
             return False
-        self._asked_at = now
+        self._asked_at, self._requests_since_news = now, 0
         self._asked += 1
         seconds = AWAY_NEWS_SECONDS if self.away else min(NEWS_SECONDS, 2.0**self._asked)
         self._news_at = now + seconds * self._rng.uniform(0.5, 1.0)
         return True
+
+    def _wants_leaders(self, now: float) -> bool:
+        if self.leaders.map is None or now < self._asked_at + NEWS_MIN_SECONDS:
+            return False
+        return self._requests_since_news >= NEWS_REQUESTS or self.leaders.in_flux(now)
+
+    def round_trip(self, address: Address) -> float:
+        """The shortest recent round trip to the node's region, in seconds; 0 if there was none."""
+        region = self._regions.get(self._node(address).region)
+        return 0.0 if region is None else min(region.measured, default=0.0)
 
     def measured(self, address: Address, seconds: float) -> None:
         """A round trip to the node took so long."""
@@ -197,10 +224,14 @@ class Router:
         for region in self._regions.values():
             region.state = ""
         if news is not None:
-            self._last_news = address, news
             asked = self._nodes.get(address)
             if asked is not None:
                 self._names[news.region] = asked.region
+            name = self._names.get(news.region, news.region)
+            # The usual node defines the default levels: going to a leader must not change them.
+            self.leaders.learn(news.leaders, keep_levels=name == self._leaders_region and address != self._usual())
+            self._leaders_region = name
+            self._last_news = address, replace(news, leaders=self.leaders.map)
             self._adopt(news, now)
             if asked is not None and asked.region == self.home:
                 for told in news.nodes:
@@ -286,6 +317,9 @@ class Router:
         self._order = sorted(self._nodes.values(), key=lambda node: (places[node.region], not node.given))
 
     # -- within -----------------------------------------------------------------------------------
+
+    def _usual(self) -> Address | None:
+        return next((node.address for node in self._order if not node.failures), None)
 
     def _node(self, address: Address) -> _Node:
         """What is known of a node, also of one that isn't told of any more while a request was under way."""

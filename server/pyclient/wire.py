@@ -13,6 +13,7 @@ import hiredis
 
 from everwrite.client.addresses import Address
 from everwrite.client.commands import Arg
+from everwrite.client.news import Leader, LeaderMap, Levels
 from everwrite.client.replies import ErrorReply, error_of
 from everwrite.errors import EverwriteError, ProtocolError, ServerError
 
@@ -63,6 +64,8 @@ class Wire:
         self.greeted = False
         # The session's token that the connection has; None: it is in no session.
         self.token: bytes | None = None
+        # What the node last reported on this connection; it identifies the node.
+        self.reported: LeaderMap | None = None
         self._knows_deadlines = True
         # How long the client waits for each command, as the server has been told with the greeting, or since; None: it
         # takes no such thing.
@@ -161,6 +164,11 @@ class Wire:
     def fits(self, level: str | None, token: bytes | None) -> bool:
         """Whether a request at this level, of this session, needs no words before it."""
         return level == self.level and token == self.token
+
+    def reaches(self, leader: Leader, levels: Levels | None) -> bool:
+        """Whether the node is known to be `leader`, with these default `levels` (None: any)."""
+        node = self.reported
+        return node is not None and node.store == leader.store and levels in (None, node.levels)
 
     def _level_refused(self, text: str, level: str | None) -> EverwriteError:
         if text.startswith("ERR unknown command"):

@@ -123,7 +123,8 @@ class Coordination:
 
     def set_buckets(self, levels: Mapping[bytes, Level]) -> None:
         """Say at which level requests are that name none, by prefix of their keys; else it is as configured."""
-        self._set_levels(buckets={**self._configured, **levels})
+        self.buckets = {**self._configured, **levels}
+        self._set_levels(buckets=self.buckets)
 
     # -- events of replication ------------------------------------------------------------------------
 

@@ -35,7 +35,7 @@ class FakeRing:
         self.counters: dict[str, int] = {}
 
     def leadership(self) -> Leadership:
-        return Leadership("a", 16, self.leaders, self.counters)
+        return Leadership("a", 16, self.leaders, self.counters, {"a": 0xA, "b": 0xB, "c": 0xC})
 
     def states(self) -> tuple[Mapping[str, FakeState], Collection[str]]:
         assert self.ring is not None

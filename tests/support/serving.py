@@ -156,6 +156,10 @@ class Serving:
         assert self.session_host is not None, "sessions need a loop: use serving()"
         return self.session_host
 
+    @property
+    def coordination(self) -> Coordination:
+        return self.sessions._coordination
+
     def call(self, function: Callable[..., object], *args: object) -> None:
         """Call a function in the serving thread."""
         assert self.token is not None

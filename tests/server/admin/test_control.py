@@ -12,12 +12,15 @@ import msgspec
 import pytest
 import redis
 
+from everwrite.client.addresses import Address
+from everwrite.client.news import Leader, LeaderMap, Levels, read_news
 from everwrite.server.admin.control import WAIT_SECONDS_MAX
 from everwrite.server.admin.info import SECTIONS
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.redis.commands import TABLE
 from everwrite.server.redis.resp import encode
+from everwrite.server.util.consistency import Level
 from tests.reference.resp_twin import children
 from tests.support import eventually
 from tests.support.serving import Peer, Serving, request, served
@@ -155,6 +158,16 @@ def test_info_shows_the_leader_and_every_node_stays_a_master(
     info = info_of(text)
     assert (info["leadership"], info.get("leader"), info["partitions_without_leader"]) == expected
     assert (info["role"], text.count("role:")) == ("master", 1)
+
+
+def test_info_nodes_has_routes_to_the_leaders_whose_address_is_known(host: Serving, peer: Peer) -> None:
+    host.others += [Place("local", "b", "[::1]:7379", "healthy", None), Place("far", "c", "c:1", "healthy", None)]
+    host.ring.leaders = LeadersChanged(True, leaders=(("b", 0x00FF), ("c", 0xFF00)))
+    host.call(host.coordination.set_buckets, {b"a,\r\n": Level.ONE})
+    news = read_news(text_of(peer.ask("INFO", "nodes")))
+    assert news is not None
+    levels = Levels("LOCAL_QUORUM", ((b"a,\r\n", "ONE"),))
+    assert news.leaders == LeaderMap("00000000000a", levels, 16, (Leader(Address("::1"), "00000000000b", 0x00FF),))
 
 
 def test_info_tells_where_the_nodes_are_when_it_is_asked(host: Serving, peer: Peer) -> None:
