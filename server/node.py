@@ -162,6 +162,7 @@ class Node:
         )
         self.certificates = Rotation(config, self.transport.use_certificates)
         self.tokens = SessionTokens(config, store.store_id)
+        self.frontend.set_token_encoder(self.tokens.encode)
         self.coordination = Coordination(
             store,
             self.frontend,

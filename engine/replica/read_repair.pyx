@@ -376,20 +376,20 @@ def write_after(Store store not None, keys, positions):
             name = slice_of(<const uint8_t*><bytes>key, len(key))
             with nogil:
                 store.lock()
-                status = _write_after(store, name, &wanted)
+                status = put_dependencies(store, name, &wanted, True)
                 store.unlock()
             store._check(status)
     finally:
         vector_free(&wanted)
 
 
-cdef int _write_after(Store store, Slice key, const Vector* wanted) noexcept nogil:
+cdef int put_dependencies(Store store, Slice key, const Vector* wanted, bint creates) noexcept nogil:
     cdef Vector dots
     cdef Dot dot
     cdef const Row* row
     cdef size_t i
     cdef int status = store.keyspace.begin(key)
-    if status < 0:
+    if status < 0 or (store.keyspace.absent and not creates):
         return status
     status = Status.OK
     vector_init(&dots)

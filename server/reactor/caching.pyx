@@ -8,8 +8,9 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from everwrite.replica.key_stream cimport user_key_hash
 from everwrite.server.reactor.batches cimport Batch
 from everwrite.server.reactor.connection cimport (
-    OUTPUT_SOFT_BYTES_MAX, Connection, Slot, monotonic_ns, output_waiting,
+    FLAG_CONTEXT, OUTPUT_SOFT_BYTES_MAX, Connection, Slot, monotonic_ns, output_waiting,
 )
+from everwrite.server.reactor.context cimport has_context, strip_context
 from everwrite.server.reactor.hot_cache cimport Entry, HotCache
 from everwrite.server.reactor.quorums cimport LEVEL_ONE, MEMBERS_MAX
 from everwrite.server.redis.commands cimport COMMANDS_MAX, Command, Family, find_command
@@ -111,7 +112,7 @@ cdef class Caching:
         if bypass == BYPASS_ONCE:
             c.bypass = BYPASS_NONE
         # What the run writes is to be seen by its reads: these go the same way.
-        if not taken or bypass or self.run_writes or before == 0:
+        if not taken or bypass or self.run_writes or before == 0 or has_context(c) or c.flags & FLAG_CONTEXT:
             return CACHED_NOTHING
         found = self._look(c, parsed.args[1], text, reachable, target)
         self.run_reads_elsewhere |= target[0] != before
@@ -146,7 +147,7 @@ cdef class Caching:
     ) noexcept nogil:
         cdef const Entry* entry = NULL
         cdef size_t consumed = 0
-        if not self.lasting or c.token or c.bypass or not self.takes(command, parsed, level):
+        if not self.lasting or c.token or c.bypass or has_context(c) or not self.takes(command, parsed, level):
             return slice_of(NULL, 0)
         if parser_next(&self.reader, data, size, &consumed) == Parsed.PARSE_COMMAND:
             entry = self.cache.find_alone(
@@ -162,6 +163,8 @@ cdef class Caching:
             # Out of memory: which keys it may have written isn't known.
             self.cache.end_all()
         elif slot.writes:
+            if slot.flags & FLAG_CONTEXT:
+                strip_context(&self.reader)
             self._wrote(find_command(self.reader.args[0]), &self.reader)
         elif reply.size and reply.data[0] != b"-" and batch.member > 0 and self.watched >> batch.member & 1:
             self.cache.put(

@@ -16,6 +16,4 @@ cdef class Client:
     cdef public str name
     cdef public str lib_name
     cdef public str lib_version
-    cdef dict carried
     cdef int regions
-    cdef void _note(self) noexcept

@@ -3,8 +3,10 @@
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.server.reactor.caching cimport BYPASS_NONE, BYPASS_ONCE
 from everwrite.server.reactor.connection cimport ConnectionState, monotonic_ns
+from everwrite.util.coding cimport put_bytes
 
 from everwrite.server.redis.commands import TABLE as _TABLE
 
@@ -55,12 +57,39 @@ cdef class Client:
     @property
     def positions(self):
         """What the connection's session has seen: timestamp by origin. None: it has no session."""
-        return self.carried
+        return vector_dict(&self.connection.seen) if self.connection != NULL and self.connection.in_session else None
 
     @positions.setter
     def positions(self, dict positions):
-        self.carried = positions
-        self._note()
+        if self.connection != NULL:
+            vector_load(&self.connection.seen, positions or {})
+            self.connection.in_session = positions is not None
+
+    @property
+    def database(self):
+        """The number of the selected database. It goes along with forwarded commands."""
+        return self.connection.database if self.connection != NULL else 0
+
+    @database.setter
+    def database(self, int database):
+        if database < 0:
+            raise ValueError(f"a database has a number from 0 on, not {database}")
+        if self.connection != NULL:
+            self.connection.database = database
+
+    @property
+    def user(self):
+        """The name of the connection's user, empty for the default one. It goes along with forwarded commands."""
+        if self.connection == NULL or self.connection.user.size == 0:
+            return b""
+        return self.connection.user.data[: self.connection.user.size]
+
+    @user.setter
+    def user(self, bytes user not None):
+        if self.connection != NULL:
+            self.connection.user.size = 0
+            if put_bytes(&self.connection.user, <const char*>user, len(user)) < 0:
+                raise MemoryError("out of memory")
 
     @property
     def across(self):
@@ -70,12 +99,8 @@ cdef class Client:
     @across.setter
     def across(self, int regions):
         self.regions = regions
-        self._note()
-
-    cdef void _note(self) noexcept:
-        """Commands with keys go up to Python, or don't."""
         if self.connection != NULL:
-            self.connection.session = self.regions != 0 or self.carried is not None
+            self.connection.across = regions != 0
 
     @property
     def level(self):

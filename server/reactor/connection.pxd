@@ -6,6 +6,7 @@ the start of a command; a DEAD connection's descriptor is closed and its memory 
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
+from everwrite.crdt.clock cimport Vector
 from everwrite.server.reactor.quorums cimport Lack
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Buffer, Slice
@@ -38,6 +39,7 @@ cdef enum RequestFlag:
     FLAG_LEADERLESS = 1
     FLAG_ASK = 2
     FLAG_RELAY = 4
+    FLAG_CONTEXT = 8
 
 
 cdef struct Source:
@@ -60,6 +62,7 @@ cdef struct Slot:
     int flags                   # of RequestFlag
     int partition               # of its key, PARTITION_ANY when it has several
     bint writes
+    bint in_session             # its reply comes with a vector; see context.pxd
     bint overtaken              # a read that must not be run any more
     bint done                   # `reply` is what it waited for
     Buffer reply
@@ -109,7 +112,12 @@ cdef struct Connection:
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # a connection with a token, whose commands may be forwarded
     bint refused                # a connection with a token, whose next command this node doesn't serve
-    bint session                # its commands with keys go up to Python: they carry a token
+    bint across                 # it has asked for a level of regions: its commands with keys go up to Python
+    bint in_session
+    bint behind                 # the node that runs its next command lacks what the session has seen
+    Vector seen                 # the session's token
+    int database
+    Buffer user                 # empty: the default user
     bint served                 # in the list of connections whose replies are to be handed out
     int64_t timeout_ns          # how long its commands may wait, 0: as long as any
     int64_t limit_ns            # how long its next command may wait, 0: as long as any

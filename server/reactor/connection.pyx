@@ -8,6 +8,7 @@ from libc.string cimport memmove, memset, strlen
 from posix.time cimport CLOCK_MONOTONIC, CLOCK_REALTIME, clock_gettime, timespec
 from posix.unistd cimport close
 
+from everwrite.crdt.clock cimport vector_free, vector_init
 from everwrite.server.redis.resp cimport parser_free, parser_init, parser_restart
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes
 
@@ -86,6 +87,8 @@ cdef Connection* connection_new(int descriptor, uint64_t id) noexcept nogil:
     buffer_init(&c.output)
     buffer_init(&c.spans)
     buffer_init(&c.repeatable)
+    buffer_init(&c.user)
+    vector_init(&c.seen)
     return c
 
 
@@ -95,6 +98,8 @@ cdef void connection_free(Connection* c) noexcept nogil:
     buffer_free(&c.output)
     buffer_free(&c.spans)
     buffer_free(&c.repeatable)
+    buffer_free(&c.user)
+    vector_free(&c.seen)
     slots_leave(c)
     free(c)
 
@@ -209,7 +214,7 @@ cdef void input_drop(Connection* c, size_t used) noexcept nogil:
 cdef int input_prepend(Connection* c, Slice commands) noexcept nogil:
     cdef Buffer joined
     buffer_init(&joined)
-    if put_bytes(&joined, commands.data, commands.size) | put_bytes(&joined, c.input.data, c.input.size):
+    if put_bytes(&joined, commands.data, commands.size) or put_bytes(&joined, c.input.data, c.input.size):
         buffer_free(&joined)
         return -1
     buffer_free(&c.input)

@@ -3,6 +3,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
+from everwrite.crdt.clock cimport Vector
 from everwrite.replica.store cimport Store
 from everwrite.server.reactor.connection cimport Connection
 from everwrite.server.reactor.connections cimport Connections
@@ -43,6 +44,9 @@ cdef class Executor:
     cdef Call call
     cdef Cursors cursors
     cdef Buffer scratch
+    cdef Vector seen                    # by the session's command that runs
+    cdef object encode_token            # positions to text; None: Python answers EW.TOKEN
+    cdef const Command* token_command
     cdef Counters counters
     # Of the round:
     cdef bint locked                    # the store
@@ -72,5 +76,8 @@ cdef class Executor:
     ) noexcept nogil
     cdef void _execute(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil
     cdef void _run_on_store(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil
+    cdef bint _call(self, Connection* c, const Command* command, int level) noexcept nogil
+    cdef void _end_session_command(self, Connection* c, size_t start, bint changed) noexcept nogil
+    cdef bint _tell_token(self, Connection* c) noexcept with gil
     cdef void _take_limit(self, Connection* c) noexcept nogil
     cdef void _split(self, Connection* c) noexcept nogil

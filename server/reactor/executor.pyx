@@ -4,11 +4,13 @@ cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memset, strlen
 
+from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.server.reactor.connection cimport (
     FLAG_ASK, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, ConnectionState, connection_stamp, input_drop,
     monotonic_ns, must_wait, output_waiting, unix_ms, unix_ns,
 )
 from everwrite.server.reactor.connections cimport REPLY_BYTES_MIN
+from everwrite.server.reactor.context cimport adopt_context, carries_contexts, put_vector, strip_context
 from everwrite.server.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
 from everwrite.server.reactor.held_replies cimport HeldReplies
 from everwrite.server.reactor.leaders cimport ROLE_LEADER
@@ -17,12 +19,16 @@ from everwrite.server.reactor.lookahead cimport Lookahead, look_ahead
 from everwrite.server.reactor.python_commands cimport PythonCommands
 from everwrite.server.reactor.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.reactor.quorums cimport LEVEL_ALL
+from everwrite.server.reactor.sessions cimport session_begin, session_learn
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.redis.commands cimport Command, Family, check_call, find_command, reply_unknown, run_command
 from everwrite.server.redis.cursors cimport cursors_free, cursors_init
 from everwrite.server.redis.replies cimport is_word, reply_status
-from everwrite.server.redis.resp cimport REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_error, reply_raw
-from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_bytes, slice_of
+from everwrite.server.redis.resp cimport (
+    REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
+)
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.status cimport Status
 
 cdef enum:
@@ -48,6 +54,8 @@ cdef class Executor:
         self.python = python
         self.shedding = shedding
         buffer_init(&self.scratch)
+        vector_init(&self.seen)
+        self.token_command = find_command(bytes_slice(b"EW.TOKEN"))
         self.call.cursors = &self.cursors
         self.call.scratch = &self.scratch
         if cursors_init(&self.cursors, unix_ms()) < 0:
@@ -55,6 +63,7 @@ cdef class Executor:
 
     def __dealloc__(self):
         buffer_free(&self.scratch)
+        vector_free(&self.seen)
         cursors_free(&self.cursors)
 
     # -- rounds
@@ -115,13 +124,22 @@ cdef class Executor:
             at += consumed
             if parsed == Parsed.PARSE_COMMAND:
                 turns += 1
+                if carries_contexts(c) and not adopt_context(c, strip_context(&c.parser)):
+                    self.break_off(c, b"ERR the context of a forwarded command is malformed")
+                    break
                 if c.stamped and c.credit == 0 and self._overdue(c):
                     continue
                 if at < size and self.locked:
                     look_ahead(&ahead, self.store, data, size, at)
                 command = find_command(c.parser.args[0])
                 level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
-                if (c.session or self.levels.wants_regions(c)) and is_data_command(command, &c.parser):
+                if c.in_session and c.spans.size and not carries_contexts(c) and (
+                    self.quorums.sharded or not is_data_command(command, &c.parser)
+                ):
+                    # It may need the token, which is not final before the held replies are released.
+                    at -= consumed
+                    break
+                if (c.across or c.behind or self.levels.wants_regions(c)) and is_data_command(command, &c.parser):
                     self._split(c)
                 elif self.quorums.alone or self._may_run(c, command, level, data + at - consumed, size - at + consumed):
                     self._execute(c, command, level, slice_of(data + at - consumed, consumed))
@@ -236,6 +254,8 @@ cdef class Executor:
             c.last_command = command.index
             self.counters.calls[command.index] += 1
             if command.family == Family.FAMILY_CONTROL:
+                if command == self.token_command and c.in_session and c.parser.count == 1 and self._tell_token(c):
+                    return
                 if check_call(command, &self.call):
                     c.replies -= 1
                     self.python.hand_up(c, HANDED_BYTES_MAX, False)
@@ -254,32 +274,82 @@ cdef class Executor:
             self.connections.drop(c)
 
     cdef void _run_on_store(self, Connection* c, const Command* command, int level, Slice text) noexcept nogil:
-        cdef size_t start = c.output.size
+        cdef size_t start = c.output.size, spans = c.spans.size
         cdef uint64_t before
-        cdef int64_t manual_ms
-        cdef bint changed
+        cdef bint changed, session = c.in_session and is_data_command(command, &c.parser)
         self._lock()
         before = self.store.keyspace.last_timestamp()
-        if self.leaders.governs(level, c.flags):
-            # A pause of the process must not carry the command past the end of the lease.
-            manual_ms = self.store.clock.manual_ms
-            self.store.clock.manual_ms = self.leaders.wall_ms
-            run_command(self.store, command, &self.call)
-            self.store.clock.manual_ms = manual_ms
-        else:
-            run_command(self.store, command, &self.call)
-        self.took_long = command.long_
-        if self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ:
+        if session and carries_contexts(c):
+            reply_array(self.call.reply, 2)
+        if not self._call(c, command, level) or (
+            self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ
+        ):
             c.output.size = start
             c.replies -= 1
-            self.python.hand_up(c, HANDED_BYTES_MAX, True)
+            if session:
+                self.counters.commands_processed -= 1
+                c.commands -= 1
+                self._split(c)
+            else:
+                self.python.hand_up(c, HANDED_BYTES_MAX, True)
             return
+        self.took_long = command.long_
         changed = self.store.keyspace.last_timestamp() != before
         if command.family == Family.FAMILY_WRITE and (changed or level):
             c.last_write_timestamp = self.store.keyspace.last_timestamp()
+        if session:
+            self._end_session_command(c, start, changed)
         if level or self.store.keyspace.last_timestamp() > self.replies.synced:
             self.replies.note(c, command, text, start, level, changed)
+        if session and not carries_contexts(c):
+            if c.spans.size > spans:
+                # This node's writes join the token when the reply is released.
+                vector_lower(&self.seen, self.store.keyspace.own_origin, 0)
+            self.call.reply.failed |= not session_learn(self.store, c, &self.seen)
         c.limit_ns = 0
+
+    cdef bint _call(self, Connection* c, const Command* command, int level) noexcept nogil:
+        """Run a command's handler. False: it was not run, because its session has to wait."""
+        cdef int64_t manual_ms = self.store.clock.manual_ms
+        cdef bint leased = self.leaders.governs(level, c.flags), ready = True
+        if leased:
+            # A pause of the process must not carry the command past the end of the lease.
+            self.store.clock.manual_ms = self.leaders.wall_ms
+        if c.in_session and is_data_command(command, &c.parser):
+            ready = session_begin(self.store, c, command, &self.seen)
+        if ready:
+            run_command(self.store, command, &self.call)
+        if leased:
+            self.store.clock.manual_ms = manual_ms
+        return ready
+
+    cdef void _end_session_command(self, Connection* c, size_t start, bint changed) noexcept nogil:
+        """Complete `seen` for the reply that begins at `start`, and append it if the command was forwarded."""
+        cdef Reply* reply = self.call.reply
+        cdef size_t first = start + (4 if carries_contexts(c) else 0)
+        if first >= c.output.size or c.output.data[first] == b"-":
+            # The session must not wait for what may never come of a failed command.
+            self.seen.size = 0
+        elif changed:
+            reply.failed |= vector_raise(
+                &self.seen, self.store.keyspace.own_origin, self.store.keyspace.last_timestamp()
+            ) < 0
+        if carries_contexts(c):
+            self.scratch.size = 0
+            reply.failed |= put_vector(&self.scratch, &self.seen) != 0
+            reply_bulk(reply, buffer_slice(&self.scratch))
+
+    cdef bint _tell_token(self, Connection* c) noexcept with gil:
+        """Answer EW.TOKEN within the round, so that it leaves with the reply before it. False: it was not."""
+        if self.encode_token is None:
+            return False
+        try:
+            token = self.encode_token(vector_dict(&c.seen))
+        except Exception:
+            # The handler runs into the same error, and reports it.
+            return False
+        reply_bulk(self.call.reply, bytes_slice(token))
+        return True
 
     cdef void _take_limit(self, Connection* c) noexcept nogil:
         """Go by how long a command says that its client waits."""
@@ -291,11 +361,19 @@ cdef class Executor:
         self.call.limit_ns = self.call.limits_all = 0
 
     cdef void _split(self, Connection* c) noexcept nogil:
-        """Let Python see to a command: no single node answers for all that it is about, or a session has asked."""
+        """Let Python see to a command: no single node answers for all that it is about, or its session has to wait."""
         self.connections.begin_reply(c)
         self.counters.commands_processed += 1
         c.commands += 1
-        self.python.hand_up(c, REQUEST_BYTES_MAX, False)
+        c.behind = False
+        # A quorum read that counted this command would leave its credit to a later one.
+        c.credit = c.refusal = 0
+        if c.in_session and carries_contexts(c):
+            # Waiting here would hold up the other clients of the batch.
+            c.replies += 1
+            reply_integer(&self.connections.reply_writer, 0)
+        else:
+            self.python.hand_up(c, REQUEST_BYTES_MAX, False)
 
     cdef void break_off(self, Connection* c, const char* error) noexcept nogil:
         self.connections.touch(c)

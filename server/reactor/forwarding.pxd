@@ -28,7 +28,7 @@ from everwrite.server.reactor.quorum_reads cimport QuorumReads
 from everwrite.server.reactor.routes cimport Routes
 from everwrite.server.redis.commands cimport Command
 from everwrite.server.redis.resp cimport Parser
-from everwrite.util.coding cimport Slice
+from everwrite.util.coding cimport Buffer, Slice
 
 cdef enum Detour:
     DETOUR_NONE = 0                 # the command runs here
@@ -58,6 +58,7 @@ cdef class Forwarder:
     cdef object on_served
     cdef Parser scout                   # looks at the commands that may go together
     cdef Parser rereader                # of commands that are sent again
+    cdef Buffer wrapped                 # a command with its context
     cdef Batch* batches
     cdef int64_t retry_ns               # when what is parked is tried again
     cdef ForwardCounters counters
@@ -81,6 +82,7 @@ cdef class Forwarder:
     cdef void _reply_now(self, Connection* c, Slice reply) noexcept nogil
     cdef void _again(self, Batch* batch, bint sent, bint elsewhere) noexcept nogil
     cdef void _route_again(self, Batch* batch, Slot* slot) noexcept nogil
+    cdef bint _take_session_reply(self, Batch* batch, Slot* slot, Slice reply) noexcept nogil
     cdef void _take_back(self, Slot* slot, const uint8_t* text) noexcept nogil
     cdef size_t _mark_writes(self, const Batch* batch, size_t first) noexcept nogil
     cdef bint _is_marked(self, const Slot* slot) noexcept nogil

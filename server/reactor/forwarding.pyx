@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
-from libc.string cimport memmove, memset, strlen
+from libc.string cimport memcmp, memmove, memset, strlen
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 
@@ -15,9 +15,11 @@ from everwrite.server.reactor.caching cimport (
     BYPASS_ALWAYS, CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
 from everwrite.server.reactor.connection cimport (
-    FLAG_RELAY, Connection, ConnectionState, Slot, input_prepend, monotonic_ns, slots_leave,
+    FLAG_CONTEXT, FLAG_RELAY, KEPT_BUFFER_BYTES, Connection, ConnectionState, Slot, input_prepend, monotonic_ns,
+    slots_leave,
 )
 from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.context cimport carries_contexts, has_context, put_command, raise_to, strip_context
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, PARTITION_ANY
@@ -28,16 +30,17 @@ from everwrite.server.reactor.slots cimport add_slot, answer, deliver, flush_wai
 from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.redis.commands cimport Command, find_command
 from everwrite.server.redis.resp cimport (
-    REPLY_BYTES_MAX, Parsed, parser_free, parser_init, parser_next, parser_restart, reply_scan,
+    REPLY_BYTES_MAX, Parsed, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
 )
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 
 from everwrite.errors import ProtocolError
 
 cdef enum:
     RUN_BYTES_MAX = 1 << 20
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
+    PAIR_BYTES = 4                      # of the header of an array of two
     MEMBER_GONE = -1                    # of a batch whose member is none any more
 
 cdef const char* GONE = (
@@ -91,6 +94,7 @@ cdef class Forwarder:
         self.routes = routes
         self.reads = reads
         parser_init(&self.scout)
+        buffer_init(&self.wrapped)
         parser_init(&self.rereader)
         self.caching = Caching()
 
@@ -106,6 +110,7 @@ cdef class Forwarder:
             self._free_batch(batch)
         parser_free(&self.rereader)
         parser_free(&self.scout)
+        buffer_free(&self.wrapped)
 
     # -- for the frontend
 
@@ -208,7 +213,8 @@ cdef class Forwarder:
         elif c.token and not c.roams and not self.caching.takes(command, &c.parser, level):
             c.refused = True
             c.state = ConnectionState.CONNECTION_CLOSING
-        elif target == TARGET_SPLIT:
+        elif target == TARGET_SPLIT or (c.in_session and not self.leaders.leased):
+            # Without leases the target may be of a release that knows no contexts.
             return DETOUR_SPLIT
         elif target == TARGET_GONE:
             known = self.caching.last_known(c, command, &c.parser, data, size, level)
@@ -242,12 +248,16 @@ cdef class Forwarder:
         cdef Slot* slot
         cdef int target, level, begun, partition, commands = 0, elsewhere = 0, first_target = 0, first_level = 0
         cdef int commands_max = run_begins(c)
+        cdef bint wraps = has_context(c) and not carries_contexts(c)
+        cdef Slice text
         self.caching.begin_run()
         while commands < commands_max and at < size:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
                 break
             if commands and at + consumed > RUN_BYTES_MAX:
                 break
+            if carries_contexts(c):
+                strip_context(&self.scout)
             command = find_command(self.scout.args[0])
             level = self.levels.level_of(c, command, &self.scout)
             target = self.routes.route(command, &self.scout, level, c.flags, 0)
@@ -274,7 +284,16 @@ cdef class Forwarder:
                 break
             if begun != CACHED_REPLIED:
                 slot = new_slot(c, command, level, partition, deadline_ns)
-                if slot == NULL or (begun != CACHED_HELD and not self._enter(slot, data + at, consumed, target)):
+                text = slice_of(data + at, consumed)
+                if slot != NULL and wraps:
+                    slot.flags |= FLAG_CONTEXT
+                    slot.in_session = c.in_session
+                    self.wrapped.size = 0
+                    if put_command(&self.wrapped, c, &self.scout):
+                        free(slot)
+                        break
+                    text = buffer_slice(&self.wrapped)
+                if slot == NULL or (begun != CACHED_HELD and not self._enter(slot, text.data, text.size, target)):
                     free(slot)
                     break
                 slot.lease = self.caching.lease
@@ -287,8 +306,11 @@ cdef class Forwarder:
             commands += 1
             elsewhere += begun == CACHED_NOTHING and target > 0
             at += consumed
-            if partition == PARTITION_ANY:
+            # A session's next command carries what this one has seen.
+            if partition == PARTITION_ANY or (wraps and c.in_session):
                 break
+        if self.wrapped.capacity > KEPT_BUFFER_BYTES:
+            buffer_free(&self.wrapped)
         # What is left of an incomplete command is none of the scout's.
         parser_restart(&self.scout)
         if commands == 0:
@@ -399,13 +421,43 @@ cdef class Forwarder:
             if slot != NULL:
                 if slot.lease or (slot.writes and self.caching.active):
                     self.caching.answered(batch, slot, slice_of(batch.replies.data + at, batch.scan.at))
-                deliver(self.connections, slot, batch.replies.data + at, batch.scan.at)
+                if not slot.in_session or batch.replies.data[at] == b"-":
+                    deliver(self.connections, slot, batch.replies.data + at, batch.scan.at)
+                elif not self._take_session_reply(batch, slot, slice_of(batch.replies.data + at, batch.scan.at)):
+                    batch.answered -= 1
+                    batch.slots[batch.answered] = slot
+                    return -1
             at += batch.scan.at
             memset(&batch.scan, 0, sizeof(batch.scan))
         if at:
             memmove(batch.replies.data, batch.replies.data + at, batch.replies.size - at)
             batch.replies.size -= at
         return -1 if batch.replies.size > REPLY_BYTES_MAX else 0
+
+    cdef bint _take_session_reply(self, Batch* batch, Slot* slot, Slice reply) noexcept nogil:
+        """Deliver the reply to a command of a session, as context.pxd describes it. False: it is malformed."""
+        cdef ReplyScan scan
+        cdef size_t vector
+        if slot.connection == NULL:
+            answer(self.connections, slot, b"")
+            return True
+        if reply.data[0] == b":":
+            slot.connection.behind = True
+            self._take_back(slot, batch.text.data + slot.start)
+            return True
+        memset(&scan, 0, sizeof(scan))
+        if reply.size < PAIR_BYTES or memcmp(reply.data, b"*2\r\n", PAIR_BYTES) != 0:
+            return False
+        reply_scan(&scan, reply.data + PAIR_BYTES, reply.size - PAIR_BYTES)
+        vector = PAIR_BYTES + scan.at
+        while reply.data[vector] != b"\n":
+            vector += 1
+        if vector + 3 > reply.size or not raise_to(
+            &slot.connection.seen, reply.data + vector + 1, reply.size - vector - 3
+        ):
+            return False
+        deliver(self.connections, slot, reply.data + PAIR_BYTES, scan.at)
+        return True
 
     cdef size_t _mark_writes(self, const Batch* batch, size_t first) noexcept nogil:
         """Mark the partitions that a connection's commands from slots[first] on still write. Returns where they end."""
@@ -481,6 +533,8 @@ cdef class Forwarder:
             answer(self.connections, slot, b"")
             return
         parser_next(&self.rereader, text, slot.size, &consumed)
+        if slot.flags & FLAG_CONTEXT:
+            strip_context(&self.rereader)
         self.leaders.check()
         target = self.routes.route(
             find_command(self.rereader.args[0]), &self.rereader, slot.level, slot.flags, slot.tried
@@ -510,12 +564,23 @@ cdef class Forwarder:
     cdef void _take_back(self, Slot* slot, const uint8_t* text) noexcept nogil:
         """Put the command of a connection's only slot back into its input."""
         cdef Connection* c = slot.connection
-        c.anew = True
-        c.deadline_ns = slot.deadline_ns
-        if input_prepend(c, slice_of(text, slot.size)) < 0:
+        cdef Slice command = slice_of(text, slot.size)
+        cdef size_t consumed = 0
+        cdef int failed = 0
+        if slot.flags & FLAG_CONTEXT and not carries_contexts(c):
+            self.wrapped.size = 0
+            failed = parser_next(&self.rereader, text, slot.size, &consumed) != Parsed.PARSE_COMMAND
+            if not failed:
+                strip_context(&self.rereader)
+                failed = put_command(&self.wrapped, NULL, &self.rereader)
+            parser_restart(&self.rereader)
+            command = buffer_slice(&self.wrapped)
+        if failed or input_prepend(c, command) < 0:
+            c.behind = False
             answer(self.connections, slot, NO_MEMORY)
-        else:
-            answer(self.connections, slot, b"")
+            return
+        c.limit_ns = max(slot.deadline_ns - monotonic_ns(), 1)
+        answer(self.connections, slot, b"")
 
     cdef void _move_reads(self) noexcept nogil:
         """Send what was to be read at a member that can't be reached any more to another one; it may be long silent.

@@ -193,6 +193,10 @@ cdef class Frontend:
     def resolves(self, bint resolves):
         self.executor.resolves = resolves
 
+    def set_token_encoder(self, encode):
+        """Answer EW.TOKEN within a round: `encode(positions)` gives the text of a session's token."""
+        self.executor.encode_token = encode
+
     # -- levels and quorums
 
     def set_levels(self, asker, *, consistency, double timeout_seconds, buckets=None):

@@ -78,6 +78,7 @@ cdef class HeldReplies:
     cdef bint _is_durable(self, const Span* span) noexcept nogil
     cdef bint _is_due(self, const Span* span, bint live) noexcept nogil
     cdef bint _waits(self, Connection* c, bint live) noexcept nogil
+    cdef bint _learn(self, Connection* c) noexcept nogil
     cdef void _fail(self, Span* span, int failure) noexcept nogil
     cdef bint _rewind(self, Connection* c) noexcept nogil
     cdef bint _replace_failed(self, Connection* c) noexcept nogil

@@ -6,6 +6,7 @@ from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memset, strlen
 
+from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.replica.store cimport Store
 from everwrite.server.reactor.connection cimport (
@@ -160,6 +161,8 @@ cdef class HeldReplies:
                 kept += 1
                 continue
             intact = c.state != ConnectionState.CONNECTION_DEAD and self._rewind(c) and self._replace_failed(c)
+            if intact and c.in_session:
+                intact = self._learn(c)
             self.let_go(c)
             if intact:
                 self.connections.flush(c)
@@ -182,6 +185,15 @@ cdef class HeldReplies:
                 return True
             c.spans_reached += 1
         return False
+
+    cdef bint _learn(self, Connection* c) noexcept nogil:
+        """Add this node's writes to a session's token, as far as they are confirmed. Returns False if out of memory."""
+        cdef size_t i
+        cdef uint64_t newest = 0
+        for i in range(_span_count(c)):
+            if _spans(c)[i].failure == FAILURE_NONE:
+                newest = max(newest, _spans(c)[i].timestamp)
+        return vector_raise(&c.seen, self.store.keyspace.own_origin, newest) == 0
 
     cdef void take_sync(self) noexcept nogil:
         cdef uint64_t timestamp = 0
@@ -279,7 +291,7 @@ cdef class HeldReplies:
             if span.failure != FAILURE_NONE and span.start >= at:
                 if at == 0:
                     buffer_init(&c.output)
-                failed |= put_bytes(&c.output, before.data + at, span.start - at) | self._put_failure(c, span)
+                failed |= put_bytes(&c.output, before.data + at, span.start - at) or self._put_failure(c, span)
                 at = span.end
         if at:
             failed |= put_bytes(&c.output, before.data + at, before.size - at)

@@ -13,6 +13,7 @@ from everwrite.server.reactor.connection cimport (
     KEPT_BUFFER_BYTES, Connection, ConnectionState, list_push, monotonic_ns,
 )
 from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.reactor.context cimport carries_contexts, strip_context
 from everwrite.server.reactor.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.reactor.levels cimport Levels, keys_end
 from everwrite.server.reactor.quorums cimport LEVELS, Lack, Placement, required_of
@@ -115,6 +116,8 @@ cdef class QuorumReads:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
                 break
             at += consumed
+            if carries_contexts(c):
+                strip_context(&self.scout)
             command = find_command(self.scout.args[0])
             if self.levels.shared_level(c, command, &self.scout) != level:
                 break

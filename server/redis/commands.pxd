@@ -77,6 +77,7 @@ cdef struct Command:
     int key_step
     Handler run             # NULL: answered by Python
     bint long_              # may take long: it is about whole collections, or many keys
+    bint creates            # may write a key that is not there
     char text[20]           # lower case
 
 

@@ -206,6 +206,7 @@ cdef object _define(
     command.first_key, command.last_key, command.key_step = keys
     command.run = run
     command.long_ = "fast" not in flags.split() and group != "string"
+    command.creates = "denyoom" in flags.split()
     slot = _slot(command.name)
     while slots[slot]:
         slot = (slot + 1) & (SLOTS - 1)

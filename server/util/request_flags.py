@@ -8,3 +8,5 @@ LEADERLESS: Final = 1
 ASK: Final = 2
 # The sender cannot reach the leader: the target may forward the commands once more.
 RELAY: Final = 4
+# Each command comes with its database, user and session token; see reactor/context.pxd.
+CONTEXT: Final = 8

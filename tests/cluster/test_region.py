@@ -38,7 +38,9 @@ def test_a_quorum_carries_reads_and_writes_from_any_node_to_any(tmp_path: Path) 
         assert "required 3, alive 2" in refused_all(clients[0])
         # Two are gone.
         region.nodes[2].end()
-        eventually(lambda: "required 2, alive 1" in refused(clients[0], "SET", "k", "not applied"))
+        # A leader that has not noticed yet writes, and reports an unknown outcome.
+        eventually(lambda: "required 2, alive 1" in refused(clients[0], "SET", "probe", "unknown"))
+        assert "required 2, alive 1" in refused(clients[0], "SET", "k", "not applied")
         assert clients[0].execute_command("EW.CONSISTENCY", "ONE") == b"OK"
         assert clients[0].get("k") == b"without one"
         for client in clients:

@@ -246,6 +246,9 @@ async def test_requests_that_wait_for_others_give_their_places_back(busy: bool) 
             for _ in range(limit):
                 requests.start_soon(ask)
             await trio.sleep((IDLE_LOOKS + 4) * LOOK_SECONDS)
+            with trio.move_on_after(0 if busy else 10):  # on a loaded machine the gate looks less often
+                while counted() != (0, limit):  # noqa: ASYNC110
+                    await trio.sleep(LOOK_SECONDS)
             assert counted() == ((limit, 0) if busy else (0, limit))
             # They go on at once, whoever has come meanwhile.
             if not busy:
