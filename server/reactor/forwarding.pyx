@@ -29,6 +29,7 @@ from everwrite.server.reactor.routes cimport (
 from everwrite.server.reactor.slots cimport add_slot, answer, deliver, flush_waiting, new_slot, run_begins
 from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.redis.commands cimport Command, find_command
+from everwrite.server.redis.group_commands cimport run_group
 from everwrite.server.redis.resp cimport (
     REPLY_BYTES_MAX, Parsed, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
 )
@@ -69,6 +70,9 @@ cdef const char* WRITE_EXPIRED = (
 cdef const char* WRITE_UNKNOWN = (
     b"-WRITETIMEOUT the node that answers for the key was lost after it was sent this write: whether it was done is "
     b"unknown (received 0, required 1)\r\n"
+)
+cdef const char* CROSS_SLOT = (
+    b"-CROSSSLOT the keys of the group have different leaders; nothing was done: give them the same {hash tag}\r\n"
 )
 cdef const char* NO_MEMORY = b"-OOM out of memory; the command was not run\r\n"
 
@@ -118,7 +122,9 @@ cdef class Forwarder:
               bint bypass):
         """Run commands on a connection without a socket; see `Frontend.serve_forward`."""
         cdef Connection* c
-        if self.connections.draining or self.connections.closed or self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+        if self.connections.draining or self.connections.closed:
+            return False
+        if self.connections.buffer_bytes > self.connections.buffer_bytes_max:
             return False
         c = open_virtual(self.connections, token, level, protocol, flags, timeout_ns, bytes_slice(text))
         if c == NULL:
@@ -213,6 +219,8 @@ cdef class Forwarder:
         elif c.token and not c.roams and not self.caching.takes(command, &c.parser, level):
             c.refused = True
             c.state = ConnectionState.CONNECTION_CLOSING
+        elif target == TARGET_SPLIT and command.run == run_group:
+            self._refuse_now(c, CROSS_SLOT)
         elif target == TARGET_SPLIT or (c.in_session and not self.leaders.leased):
             # Without leases the target may be of a release that knows no contexts.
             return DETOUR_SPLIT

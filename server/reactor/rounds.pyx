@@ -65,7 +65,8 @@ cdef class Rounds:
     cdef bint _may_pause(self) noexcept nogil:
         """Whether nothing is waiting to go to other nodes, or for them: that comes before more clients."""
         return self.executor.quorums.members == 1 or not (
-            self.wrote or self.connections.held.size or self.connections.asking.size or self.connections.slots_waiting or self.connections.served.size
+            self.wrote or self.connections.held.size or self.connections.asking.size
+            or self.connections.slots_waiting or self.connections.served.size
         )
 
     cdef int _round(self) noexcept nogil:

@@ -21,6 +21,7 @@ from everwrite.server.redis.collection_commands cimport (
     run_smembers,
     run_srem,
 )
+from everwrite.server.redis.group_commands cimport run_group
 from everwrite.server.redis.key_commands cimport (
     run_dbsize,
     run_deadline,
@@ -288,6 +289,8 @@ cdef list _define_writes():
                 "Take from a limit for all regions together: EW.QUOTA key limit seconds [amount]"),
         _define("ew.once", -4, w, (3, 3, 1), run_once, "write denyoom", "everwrite", "0.1.0",
                 "Run a write with an id: EW.ONCE id command key ...; the same id again gets the same answer"),
+        _define("ew.group", -3, w, (2, -1, 1), run_group, "write denyoom", "everwrite", "0.2.0",
+                "Run several commands atomically: EW.GROUP commands key [key ...]"),
     ]
 
 

@@ -77,14 +77,15 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
     cdef size_t i
     cdef int64_t removed = 0
     cdef int status = 0, ended = 0
-    if call.count > 2:
+    cdef bint groups = call.count > 2 and not store.log.grouping
+    if groups:
         store.log.batch_begin()
     for i in range(1, call.count):
         status = op_delete(store.keyspace, call.args[i])
         if status < 0:
             break
         removed += status
-    if call.count > 2:
+    if groups:
         ended = store.log.batch_end()
     reply_count(call.reply, status if status < 0 else ended, removed)
 

@@ -174,19 +174,21 @@ cdef void run_mget(Store store, Call* call) noexcept nogil:
 
 cdef void run_mset(Store store, Call* call) noexcept nogil:
     cdef size_t i
-    cdef int status = 0, ended
+    cdef int status = 0, ended = 0
     cdef Slice old
-    cdef bint found = False
+    cdef bint found = False, alone = not store.log.grouping
     if call.count % 2 == 0:
         reply_error(call.reply, b"ERR wrong number of arguments for 'mset' command")
         return
-    store.log.batch_begin()
-    store.log.values_stay = True
+    if alone:
+        store.log.batch_begin()
+        store.log.values_stay = True
     for i in range(1, call.count, 2):
         status = op_set(store.keyspace, call.args[i], call.args[i + 1], 0, 0, &old, &found)
         if status < 0:
             break
-    ended = store.log.batch_end()
+    if alone:
+        ended = store.log.batch_end()
     if status < 0 or ended < 0:
         reply_status(call.reply, status if status < 0 else ended)
     else:

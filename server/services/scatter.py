@@ -111,6 +111,8 @@ class Scatter:
 
     def take_apart(self, args: list[bytes], level: int) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
         """A command of several keys as one for each node that answers for some; and what makes one reply of theirs."""
+        if args[0].lower() not in _PUT_TOGETHER:
+            return [args], lambda replies: replies[0]
         step = _step_of(args)
         groups = self._groups(args[1:], step, level, writes=args[0].lower() in _WRITES)
         parts = [

@@ -1,0 +1,1 @@
+"""EW.GROUP: nothing of it is for Python."""
