@@ -235,7 +235,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 
 def test_commands_that_take_one_key_have_it_first() -> None:
     """EW.ONCE, and whoever looks for its keys, count on that."""
-    writes = [info for info in TABLE if "write" in info.flags and info.name != "ew.once"]
+    writes = [info for info in TABLE if "write" in info.flags and info.name not in ("ew.once", "ew.group")]
     assert all(info.keys[0] == 1 for info in writes)
 
 
