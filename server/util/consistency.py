@@ -15,7 +15,7 @@ __all__ = ["Level"]
 
 
 class Level(enum.IntEnum):
-    """A consistency level; the numbers are those of `levels.pxd`, which knows none that is `of_regions`."""
+    """A consistency level; the numbers are those of `quorums.pxd`, which knows none that is `of_regions`."""
 
     ONE = 1
     LOCAL_QUORUM = 2
