@@ -143,4 +143,5 @@ def test_a_region_that_stood_still_writes_over_nothing_newer(kind: str, lab: Lab
             process.resume()
         # Whatever it still does, it does before this.
         eventually(lambda: here.set("after", 1) and there.get("after") == b"1", what="it goes on")
+        eventually(lambda: there.set("back", 1) and here.get("back") == b"1", what="it has caught up")
         assert here.get("seat") == there.get("seat") == b"16B"
