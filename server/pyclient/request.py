@@ -433,6 +433,10 @@ class Requests:
             try:
                 sent = told + news + bound + words + asked
                 yield Talk(b"".join(map(packed, sent)), replies, len(sent), until)
+            except Lost as lost:
+                if wire.closing and not replies:
+                    raise Lost("the node is stopping", sent=False) from lost
+                raise
             finally:
                 if told and replies:
                     wire.accept_patience(replies.pop(0), seconds)

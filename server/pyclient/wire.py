@@ -66,6 +66,8 @@ class Wire:
         self.token: bytes | None = None
         # What the node last reported on this connection; it identifies the node.
         self.reported: LeaderMap | None = None
+        # The node has announced that it runs nothing more from this connection.
+        self.closing = False
         self._knows_deadlines = True
         # How long the client waits for each command, as the server has been told with the greeting, or since; None: it
         # takes no such thing.
@@ -89,6 +91,8 @@ class Wire:
                 return False
             if not isinstance(reply, hiredis.PushNotification):
                 replies.append(reply)
+            elif reply == [b"closing"]:
+                self.closing = True
         return True
 
     def patience_words(self, seconds: float) -> list[tuple[Arg, ...]]:

@@ -5,6 +5,7 @@ Thread safety: none; everything is called from the thread of the trio loop.
 
 cimport cython
 from libc.errno cimport EMFILE, ENFILE, errno
+from libc.string cimport strlen
 from posix.fcntl cimport O_CLOEXEC, O_RDONLY, open as open_file
 from posix.unistd cimport close, write
 
@@ -40,6 +41,16 @@ import os
 cdef enum:
     ACCEPTS_MAX = 64
     LINGERING_MAX = 64
+
+
+cdef void _announce_close(Connection* c) noexcept nogil:
+    """Tell the client that a request which crosses the close was not run, so it may go to another node.
+
+    Only clients that have sent EW.DEADLINE EACH get the push: others might take it for a reply.
+    """
+    cdef const char* push = b">1\r\n$7\r\nclosing\r\n"
+    if c.state == ConnectionState.CONNECTION_OPEN and c.source.descriptor >= 0 and c.protocol == 3 and c.each_ns:
+        write(c.source.descriptor, push, strlen(push))
 
 
 @cython.final
@@ -285,6 +296,7 @@ cdef class Connections:
         cdef Connection* c = self.first
         while c != NULL:
             if not must_wait(c) and not c.ready and output_waiting(c) == 0 and c.input.size == 0:
+                _announce_close(c)
                 self.drop(c)
             c = c.next
 

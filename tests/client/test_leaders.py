@@ -19,6 +19,7 @@ from everwrite.client.request import Discard, Forget, Lost, Open, Pause, Release
 from everwrite.client.router import NEWS_MIN_SECONDS, NEWS_REQUESTS, Router
 from everwrite.client.wire import Identity, Wire
 from everwrite.crdt.digest import partition_of
+from everwrite.errors import ConnectionLostError
 
 A, B, C = NODES = [Address(name) for name in "abc"]
 BITS = 4
@@ -41,6 +42,7 @@ class Cluster:
         self.opened: list[Address] = []
         self.round_trips = self.refreshes = 0
         self.down: set[Address] = set()
+        self.stopping: set[Address] = set()  # these announce the close of their connections
         self.dropped: set[Address] = set()  # packets to these vanish
         self.stores = {address: address.host for address in NODES}
         self.levels = dict.fromkeys(NODES, "consistency:LOCAL_QUORUM")
@@ -68,7 +70,7 @@ class Cluster:
                         held = idle or self._connect(effect)
                         result = held.wire, idle is not None
                     case Talk() if held is not None:
-                        self._talk(effect, held.wire.address)
+                        self._talk(effect, held.wire)
                     case Release() if held is not None:
                         self._idle.give(held)
                         held = None
@@ -94,7 +96,11 @@ class Cluster:
         self._idle.start(len(self.requests.router.leaders))
         return Connection(effect.address)
 
-    def _talk(self, effect: Talk, address: Address) -> None:
+    def _talk(self, effect: Talk, wire: Wire) -> None:
+        address = wire.address
+        if address in self.stopping:
+            wire.feed(b">1\r\n$7\r\nclosing\r\n")
+            wire.take(effect.replies, effect.count)
         if address in self.down:
             raise Lost("the connection was closed", sent=True)
         self.now += ROUND_TRIP_SECONDS
@@ -205,6 +211,19 @@ def test_a_dead_leader_costs_no_error_and_its_successor_is_found() -> None:
         cluster.now += NEWS_MIN_SECONDS
         assert cluster.target(get()) == A
     assert cluster.target(get()) == C
+
+
+@pytest.mark.parametrize("command", [commands.counter_increment(b"k"), commands.execute("NEW", "k")])
+def test_a_write_that_crosses_the_close_goes_elsewhere_only_if_that_was_announced(command: Command[Any]) -> None:
+    announced, silent = clusters = informed({B: ALL}), informed({B: ALL})
+    for cluster in clusters:
+        cluster.ask(get())
+        cluster.down.add(B)
+    announced.stopping.add(B)
+    assert announced.target(command) == A
+    with pytest.raises(ConnectionLostError):
+        silent.ask(command)
+    assert silent.ran == [B]
 
 
 def test_a_leader_behind_nat_is_probed_briefly_and_ever_more_rarely() -> None:

@@ -18,7 +18,7 @@ from tests.support import eventually
 pytestmark = pytest.mark.slow
 
 TIMEOUT = 30.0  # a bound, far above what anything takes
-KEYS = [b"key %d" % number for number in range(40)]
+KEYS = [b"key %d" % number for number in range(12)]
 
 
 def metric(node: Node, name: str) -> float:

@@ -433,6 +433,20 @@ def test_draining_answers_what_was_received(host: Serving) -> None:
         assert waiting.reply() == b":0\r\n"
 
 
+def test_draining_is_announced_only_to_clients_that_expect_it(host: Serving) -> None:
+    with host.connect() as aware, host.connect() as resp2, host.connect() as plain:
+        each, hello = request("EW.DEADLINE", 5000, "EACH"), request("HELLO", 3)
+        for peer, setup in ((aware, [hello, each]), (resp2, [each]), (plain, [hello])):
+            for command in setup:
+                peer.send(command)
+                run(host, lambda peer=peer: select.select([peer.sock], [], [], 0)[0])
+                peer.reply()
+        host.frontend.drain()
+        run(host, lambda: host.frontend.connected_clients == 0)
+        assert aware.sock.recv(100) == b">1\r\n$7\r\nclosing\r\n"
+        assert [aware.ended(), resp2.ended(), plain.ended()] == [True] * 3
+
+
 def test_draining_waits_for_the_rest_of_a_command(host: Serving) -> None:
     command = request("SET", "key", "value")
     with host.connect() as sending, host.connect():
