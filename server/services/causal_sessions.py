@@ -5,14 +5,16 @@ that the token names, and afterwards the token names what the request has seen, 
 session reads its own writes, never goes back behind what it has read, and its writes follow what it has read.
 
 Of Redis connections that have a token, or ask for a level of regions, all commands with keys come here, one at a time.
+HTTP requests enter through `Sessions.execute`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -24,11 +26,13 @@ from everwrite.errors import (
     EverwriteError,
     ReadTimeout,
     Stale,
+    TokenError,
     TooLargeError,
     Unavailable,
     WriteTimeout,
 )
 from everwrite.replica.read_repair import seen_by_writers, write_after
+from everwrite.server.conf.token_keys import tokens_of
 from everwrite.server.peers.expulsions import is_over
 from everwrite.server.peers.request_kinds import SESSION
 from everwrite.server.placement.ring import Ring
@@ -53,7 +57,7 @@ if TYPE_CHECKING:
     from everwrite.server.services.homes import Homes
     from everwrite.server.services.watermarks import Watermarks
 
-__all__ = ["Sessions"]
+__all__ = ["Result", "Sessions"]
 
 logger = logging.getLogger("everwrite.sessions")
 
@@ -63,6 +67,7 @@ WAITED_PART: Final = 0.9
 FETCH_AFTER_SECONDS: Final = 0.02
 # What a command that has used up its time waiting for its turn is still given: none at all would mean as long as any.
 SECONDS_MIN: Final = 0.001
+NOT_HERE: Final = "this node doesn't answer for the key"
 
 T = TypeVar("T")
 # Carries out a command within so many seconds; its reply.
@@ -91,6 +96,16 @@ class _Answer(msgspec.Struct, array_like=True, frozen=True):
     positions: dict[int, int]
     node: str = ""
     states: list[bytes] = []
+    # With a staleness bound: the age of each region in seconds at the node that ran it.
+    ages: dict[str, float] = {}
+
+
+class Result(NamedTuple):
+    """The reply to a command in RESP3, the session's positions after it, and the ages of `_Answer`."""
+
+    reply: bytes
+    positions: dict[int, int] | None
+    ages: Mapping[str, float] = {}
 
 
 class Sessions:
@@ -205,6 +220,33 @@ class Sessions:
         """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
         return self._homes.home_of_all(keys_of(words)) if self._homes is not None and _writes(words) else None
 
+    async def execute(
+        self,
+        words: Sequence[bytes],
+        level: Level,
+        positions: dict[int, int] | None,
+        *,
+        within_ms: int = 0,
+        here: bool = False,
+    ) -> Result:
+        """Run a command of one key as a Redis client's, in the session `positions` (None: without a session).
+
+        `within_ms`: a staleness bound. With `here` it is refused unless this node can run it itself.
+        """
+        asked, seconds = _Asked(list(words), level, 3, positions, within_ms), self._timeout_seconds
+        if here:
+            local = None if self.home_of(words) else await self._carry_out(asked, seconds)
+            answer = local or _Answer(error_reply(Unavailable(NOT_HERE, required=1, alive=0)), {})
+        elif positions is None and not (within_ms or level.of_regions or self.home_of(words) or _is_resolve(words)):
+            reply = await self._remote.run_anywhere(request_of(words), level, 3, seconds)
+            return Result(reply or error_reply(no_answer(writes=_writes(words))), None)
+        else:
+            answer = await self._run_part(asked, seconds)
+        ages = answer.ages
+        if within_ms and not ages:  # earlier releases do not tell them
+            ages = dict.fromkeys(self._watermarks.ages(), within_ms / 1000)
+        return Result(answer.reply, None if positions is None else self._merged(positions, answer.positions), ages)
+
     # -- Redis ------------------------------------------------------------------------------------
 
     def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
@@ -245,10 +287,6 @@ class Sessions:
             return await run(max(SECONDS_MIN, seconds - (trio.current_time() - came)))
         finally:
             gate.leave()
-
-    async def within(self, milliseconds: int) -> dict[str, float]:
-        """Wait until what is here of other regions isn't older; the ages by region, in seconds. Raises `Stale`."""
-        return await self._watermarks.reach(milliseconds / 1000, self._timeout_seconds)
 
     async def _tell_ages(self, client: Client, within_ms: int, seconds: float) -> bytes:
         protocol = client.protocol
@@ -329,7 +367,7 @@ class Sessions:
         except (Behind, ReadTimeout, Stale, TooLargeError, Unavailable, WriteTimeout) as error:
             answer = _Answer(error_reply(error), {})
         if answer is None:
-            raise Unavailable("this node doesn't answer for the key", required=1, alive=0)
+            raise Unavailable(NOT_HERE, required=1, alive=0)
         return msgspec.msgpack.encode(answer)
 
     async def _carry_out(self, asked: _Asked, seconds: float) -> _Answer | None:
@@ -346,9 +384,13 @@ class Sessions:
             self.write_after(asked.positions, keys, creates=_creates(asked.words))
         else:
             left = await self.reach_for(asked.positions, keys, seconds)
+        if _is_resolve(asked.words):
+            with suppress(TokenError):  # the command reports it
+                left = await self.reach_for(tokens_of(self._store).decode(asked.words[2]), keys, left)
+        ages = {}
         if asked.within_ms:
             begun = trio.current_time()
-            await self._watermarks.reach(asked.within_ms / 1000, left)
+            ages = await self._watermarks.reach(asked.within_ms / 1000, left)
             left = max(0.0, left - (trio.current_time() - begun))
         reply = await self._run(asked, keys, left)
         if reply is None:
@@ -359,7 +401,7 @@ class Sessions:
         told = asked.positions is not None and not reply.startswith(b"-")
         seen = self.seen(asked.positions or {}, keys) if told else {}
         states = self._homes.beyond(asked.question) if self._homes is not None else []
-        return _Answer(reply, seen, self._coordination.node, states)
+        return _Answer(reply, seen, self._coordination.node, states, ages)
 
     async def _carry_out_at_home(self, asked: _Asked, keys: list[bytes], seconds: float) -> _Answer:
         """Have another region run a command, and show here what it has written there."""
@@ -415,6 +457,11 @@ def _routed_at(asked: _Asked) -> Level:
 
 def _writes(words: Sequence[bytes]) -> bool:
     return "write" in _BY_NAME[words[0].lower()].flags
+
+
+def _is_resolve(words: Sequence[bytes]) -> bool:
+    """Whether it is EW.RESOLVE, which has to wait for what its context names."""
+    return words[0].lower() == b"ew.resolve"
 
 
 def _creates(words: Sequence[bytes]) -> bool:

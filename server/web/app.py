@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -23,7 +25,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from everwrite.bindings.siblings import Siblings
 from everwrite.errors import (
     Behind,
     ClosedError,
@@ -45,6 +46,7 @@ from everwrite.errors import (
 from everwrite.server.admin.control import WITHIN_MS_MAX
 from everwrite.server.admin.ring_changes import RingHost
 from everwrite.server.conf.token_keys import tokens_of
+from everwrite.server.quorum.error_replies import ClockAhead, Overloaded
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web import metrics
@@ -52,11 +54,12 @@ from everwrite.server.web.bodies import error_response, json_response
 from everwrite.server.web.config_routes import ConfigurationHost, config_routes
 from everwrite.server.web.conflict_routes import JournalHost, PoliciesHost, conflict_routes, content_of
 from everwrite.server.web.home_routes import HomesHost, home_routes
+from everwrite.server.web.key_commands import Executor, KeyCommands
 from everwrite.server.web.region_routes import HealthHost, RegionsHost, region_routes
 from everwrite.server.web.relay import TOKEN_HEADER, RelayedRequest, RelayedResponse
 from everwrite.server.web.repair_routes import RepairHost, repair_routes
 from everwrite.server.web.ring_routes import ring_routes
-from everwrite.server.web.serial import CONDITIONS, SerialValues, etag_of, refuse_conditions
+from everwrite.server.web.serial import CONDITIONS, delete_if, etag_of, put_if, refuse_conditions
 from everwrite.util.quantities import parse_duration
 
 __all__ = ["KEY_BYTES_MAX", "TTL_SECONDS_MAX", "VALUE_BYTES_MAX", "HttpNode", "HttpStore", "make_app"]
@@ -66,6 +69,18 @@ VALUE_BYTES_MAX = 64 << 20
 TTL_SECONDS_MAX = 100 * 365 * 86400
 # What all request bodies under way may hold together; a client over it is told to try again.
 BODIES_BYTES_MAX = 256 << 20
+# How often a GET starts over because the key changed between its commands.
+READ_ATTEMPTS = 3
+
+# The replies of EW.TYPE for which GET does not answer WRONGTYPE.
+_WITH_VALUE = ("none", "register", "counter", "siblings")
+# The error codes that `everwrite_http_refusals_total` counts.
+_REPLICA_ERRORS = {
+    Recovering: "recovering",
+    Unavailable: "too_few_replicas",
+    ReadTimeout: "read_timeout",
+    WriteTimeout: "write_timeout",
+}
 
 _BAD_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
@@ -73,45 +88,34 @@ _BAD_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
 class HttpStore(metrics.MeasuredStore, Protocol):
     """The part of `everwrite.Store` that HTTP serves."""
 
-    def __getitem__(self, key: bytes) -> bytes: ...
-    def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None: ...
-    def delete(self, key: bytes) -> bool: ...
-    def kind(self, key: bytes) -> str: ...
     def why(self, key: bytes) -> dict[str, Any]: ...
-    def siblings(self, key: bytes) -> Siblings: ...
-    def resolve(self, key: bytes, value: bytes, context: Mapping[int, int]) -> None: ...
     def reinstate(self, key: bytes, kind: str, content: Iterable[tuple[bytes, bytes]] = ()) -> bool: ...
-    @property
-    def last_timestamp(self) -> int: ...
 
 
 class HttpCoordination(Protocol):
-    """The part of `coordinator.Coordination` that HTTP uses; `level` None: the configured one."""
+    """The part of `coordinator.Coordination` that HTTP uses."""
 
     @property
     def recovering(self) -> bool: ...
     @property
-    def refusals(self) -> Mapping[str, int]: ...
+    def refusals(self) -> Counter[str]: ...
     def level_of(self, keys: Iterable[bytes]) -> Level: ...
-    def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None: ...
-    async def before(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> float: ...
-    async def read(self, keys: Sequence[bytes], action: Callable[[], Awaitable[Any]], level: Level | None) -> Any: ...
-    async def after(
-        self, keys: Sequence[bytes], timestamp: int, level: Level | None = None, seconds: float | None = None
-    ) -> None: ...
-    async def operate(self, words: Sequence[bytes]) -> bytes: ...
+    def check_alive(self, keys: Sequence[bytes], level: Level) -> None: ...
+    def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]: ...
 
 
 class HttpRelaying(Protocol):
     """The part of `relay.HttpRelay` that HTTP uses."""
 
-    def needed(self, key: bytes) -> bool: ...
-    def home_of(self, method: str, key: bytes) -> str | None: ...
-    async def fetch(self, request: RelayedRequest, *, home: Level | None = None) -> RelayedResponse: ...
+    def needed(self, key: bytes, level: Level) -> bool: ...
+    async def fetch(self, request: RelayedRequest, level: Level) -> RelayedResponse: ...
 
 
 class HttpHomes(metrics.MeasuredHomes, HomesHost, Protocol):
     """The part of `homes.Homes` that HTTP uses."""
+
+    @property
+    def home_of(self) -> Callable[[bytes], str | None]: ...
 
 
 class HttpHealth(metrics.MeasuredHealth, HealthHost, Protocol):
@@ -122,19 +126,9 @@ class HttpJournal(metrics.MeasuredJournal, JournalHost, Protocol):
     """The part of `journal.Journal` that HTTP uses."""
 
 
-class HttpResolvers(Protocol):
-    """The part of `resolvers.Resolvers` that HTTP uses."""
-
-    async def value(self, key: bytes) -> bytes | None: ...
-
-
-class HttpSessions(Protocol):
+class HttpSessions(Executor, Protocol):
     """The part of `causal_sessions.Sessions` that HTTP uses."""
 
-    async def reach(self, positions: Mapping[int, int]) -> float: ...
-    async def reach_for(self, positions: Mapping[int, int], keys: Sequence[bytes]) -> float: ...
-    async def within(self, milliseconds: int) -> Mapping[str, float]: ...
-    def seen(self, positions: Mapping[int, int], keys: Iterable[bytes]) -> dict[int, int]: ...
     async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]: ...
     def write_after(self, positions: Mapping[int, int], keys: Sequence[bytes], *, creates: bool = True) -> None: ...
 
@@ -168,15 +162,9 @@ class HttpNode(metrics.MeasuredNode, Protocol):
     @property
     def journal(self) -> HttpJournal: ...
     @property
-    def resolvers(self) -> HttpResolvers: ...
-    @property
     def state(self) -> str: ...
     def ready_reasons(self) -> list[str]:
         """Why the node can't serve now; empty when it can."""
-        ...
-
-    def write_refusal(self) -> str:
-        """Why the node refuses client writes; empty when it accepts them."""
         ...
 
     def notify_write(self) -> None:
@@ -242,7 +230,6 @@ class _Routes:
         self.store = node.store
         self.tokens = tokens_of(node.store)
         self.bodies_bytes = 0
-        self.serial = SerialValues(node.coordination.operate)
 
     async def livez(self, _request: Request) -> Response:
         return json_response({"live": True})
@@ -263,8 +250,8 @@ class _Routes:
 
     async def why(self, request: Request) -> Response:
         key = _key(request)
-        if self.node.relay.needed(key):
-            return await self._relayed(request, key)
+        if self.node.relay.needed(key, Level.ONE):
+            return await self._relayed(request, key, Level.ONE)
         found = self.store.why(key)
         dot = found["visible"]
         held_by = {} if dot is None else await self.node.sessions.held_by(key, {dot["origin"]: dot["timestamp"]})
@@ -273,184 +260,124 @@ class _Routes:
         return json_response(shown | {"policy": self.node.policies.policy_of(key).name, "held_by": held_by})
 
     async def key(self, request: Request) -> Response:
-        methods: dict[str, Callable[[Request, bytes], Awaitable[Response]]] = {
-            "GET": self._get,
-            "HEAD": self._get,
-            "PUT": self._put,
-            "DELETE": self._delete,
-        }
-        key = _key(request)
-        elsewhere, home = self.node.relay.needed(key), self.node.relay.home_of(request.method, key)
-        if elsewhere or home is not None:
-            # The level is this node's to say, whatever another one is configured with.
-            level = _level(request.query_params) or self.node.coordination.level_of([key])
-            return await self._relayed(request, key, level, "" if elsewhere else home or "")
-        if request.method in ("PUT", "DELETE") and (refusal := self.node.write_refusal()):
-            return error_response(503, "clock_ahead", refusal, outcome="not applied")
-        return await self._in_session(request, key, methods[request.method])
-
-    async def _in_session(
-        self, request: Request, key: bytes, method: Callable[[Request, bytes], Awaitable[Response]]
-    ) -> Response:
-        """Answer a request, if it has a session's token once what that names is here, and tell what it has seen."""
-        token = _token(request)
-        if token is None:
-            return await method(request, key)
-        sessions = self.node.sessions
-        positions = self.tokens.decode(token)
-        if request.method not in ("PUT", "DELETE"):
-            await sessions.reach_for(positions, [key])
-        else:
-            await sessions.reach(positions)
-            sessions.write_after(positions, [key], creates=request.method == "PUT")
+        key, coordination = _key(request), self.node.coordination
+        level = _level(request.query_params) or coordination.level_of([key])
         try:
-            response = await method(request, key)
+            return await self._in_session(request, key, level)
+        except EverwriteError as error:
+            if isinstance(error, Recovering):
+                error.required, error.alive = coordination.replica_counts(key, level)
+            if (code := _REPLICA_ERRORS.get(type(error))) is not None:
+                coordination.refusals[code] += 1
+            raise
+
+    async def _in_session(self, request: Request, key: bytes, level: Level) -> Response:
+        """Answer a request of a key; if it has a session token, with the token that follows."""
+        token = _token(request)
+        run = KeyCommands(self.node.sessions, level, None if token is None else self.tokens.decode(token))
+        method = {"PUT": self._put, "DELETE": self._delete}.get(request.method, self._get)
+        home = None if method == self._get else self.node.homes.home_of(key)
+        try:
+            if method == self._put and "type" in request.query_params and (home or self.node.relay.needed(key, level)):
+                response, token = await self._relayed(request, key, level), None
+            else:
+                response = await method(request, key, run)
         except HTTPException as error:
             # That there is nothing is seen, too.
             response = await _http_error(request, error)
-        if response.status_code < 500:
-            positions = sessions.seen(positions, [key])
-        response.headers[TOKEN_HEADER.decode()] = self.tokens.encode(positions).decode()
-        return response
-
-    async def _relayed(self, request: Request, key: bytes, level: Level | None = None, home: str = "") -> Response:
-        """Have another node answer: this one doesn't hold the key, or it is written in another region."""
-        path, query = request.scope["raw_path"], request.scope["query_string"]
-        if level and "consistency" not in request.query_params:
-            query += b"%sconsistency=%s" % (b"&" if query else b"", level.name.encode())
-        body = await self._body(request) if request.method == "PUT" else b""
-        passed_on = (*CONDITIONS, CONTEXT_HEADER)
-        conditions = {name: request.headers[name] for name in passed_on if name in request.headers}
-        answer = await self.node.relay.fetch(
-            RelayedRequest(key, request.method, path, query, body, _token(request), conditions),
-            home=level if home else None,
-        )
-        response = Response(answer.body, answer.status)
-        response.raw_headers = answer.headers
+        if token is not None:
+            response.headers[TOKEN_HEADER.decode()] = self.tokens.encode(run.positions or {}).decode()
         if home:
             response.headers["x-everwrite-home"] = home
         return response
 
-    async def _get(self, request: Request, key: bytes) -> Response:
+    async def _relayed(self, request: Request, key: bytes, level: Level) -> Response:
+        """Have another node answer a request that no command expresses."""
+        path, query = request.scope["raw_path"], request.scope["query_string"]
+        body = await self._body(request) if request.method == "PUT" else b""
+        # The level is this node's to say, whatever another one is configured with.
+        if request.method == "PUT" and "consistency" not in request.query_params:
+            query += b"&consistency=%s" % level.name.encode()
+        conditions = {name: request.headers[name] for name in (*CONDITIONS, CONTEXT_HEADER) if name in request.headers}
+        relayed = RelayedRequest(key, request.method, path, query, body, _token(request), conditions)
+        answer = await self.node.relay.fetch(relayed, level)
+        response = Response(answer.body, answer.status)
+        response.raw_headers = answer.headers
+        return response
+
+    async def _get(self, request: Request, key: bytes, run: KeyCommands) -> Response:
         parameters = _parameters(request, known=("consistency", "max_staleness"))
-        level, headers = _level(parameters), dict[str, str]()
         if "max_staleness" in parameters:
-            within_ms = _duration("max_staleness", parameters["max_staleness"], "ms", WITHIN_MS_MAX)
-            ages = await self.node.sessions.within(within_ms)
-            headers["x-everwrite-age"] = ", ".join(f"{region}={age * 1000:.0f}" for region, age in sorted(ages.items()))
-        if self._is_serial(key, level):
-            found = await self._shown(key, self.serial.get)
-            headers |= {"etag": etag_of(found)} if isinstance(found, bytes) else {}
-        else:
-            found = await self.node.coordination.read([key], lambda: self._shown(key, self.node.resolvers.value), level)
-        if found is None:
-            raise HTTPException(404, "there is no such key")
-        if isinstance(found, Response):
-            return found
-        return Response(found, headers=headers, media_type="application/octet-stream")
+            run.within_ms = _duration("max_staleness", parameters["max_staleness"], "ms", WITHIN_MS_MAX)
+        for _ in range(READ_ATTEMPTS):
+            try:
+                return _value(await run(b"GET", key), run)
+            except WrongTypeError as error:
+                if (response := await _without_value(key, run, error)) is not None:
+                    return response
+        raise ReadTimeout("the key kept changing its type while it was read: try again", received=0, required=1)
 
-    async def _shown(self, key: bytes, read: Callable[[bytes], Awaitable[bytes | None]]) -> bytes | Response | None:
-        """What a key shows: a value, nothing, or the answer that tells why it has no value of its own."""
-        try:
-            return await read(key)
-        except SiblingsError:
-            return self._siblings(key)
-        except WrongTypeError:
-            kind = self.store.kind(key)
-            message = f"the key holds a {kind}, which has no value of its own: use the Redis protocol to read it"
-            return error_response(409, "wrong_type", message, type=kind)
-
-    async def _put(self, request: Request, key: bytes) -> Response:
+    async def _put(self, request: Request, key: bytes, run: KeyCommands) -> Response:
         parameters = _parameters(request, known=("consistency", "ttl", "type"))
-        level = _level(parameters)
         if "type" in parameters:
-            return await self._reinstate(request, key, parameters, level)
+            return await self._reinstate(request, key, parameters, run)
         ttl = parameters.get("ttl")
-        seconds = None if ttl is None else _duration("ttl", ttl, "seconds", TTL_SECONDS_MAX)
-        if self._is_serial(key, level):
+        expiry = [] if ttl is None else [b"EX", b"%d" % _duration("ttl", ttl, "seconds", TTL_SECONDS_MAX)]
+        if run.level is Level.SERIAL:
             body = await self._body(request)
-            await self.serial.put(key, body, seconds, request.headers)
+            await put_if(run, [b"SET", key, body, *expiry], request.headers)
             return Response(status_code=204, headers={"etag": etag_of(body)})
         refuse_conditions(request.headers)
-        seen = request.headers.get(CONTEXT_HEADER)
-        context = None if seen is None else self.tokens.decode(seen.encode())
-        if context is not None and seconds is not None:
-            raise HTTPException(400, f"ttl and {CONTEXT_HEADER} don't go together: the key keeps its deadline")
-        # A value that can't be stored isn't taken in. Once it is, much may have happened: replicas are asked then.
-        self.node.coordination.admit([key], level, writes=True)
-        body = await self._body(request)
-        left = await self.node.coordination.before([key], level, writes=True)
-        self._check_home(request.method, key)
+        context = request.headers.get(CONTEXT_HEADER)
         if context is not None:
-            left = min(left, await self.node.sessions.reach_for(context, [key]))
-            self._check_home(request.method, key)
+            self.tokens.decode(context.encode())
+            if expiry:
+                raise HTTPException(400, f"ttl and {CONTEXT_HEADER} don't go together: the key keeps its deadline")
+        # A value that can't be stored isn't taken in.
+        self.node.coordination.check_alive([key], run.level)
+        body = await self._body(request)
         if context is None:
-            self.store.put(key, body, ttl=seconds)
+            await run(b"SET", key, body, *expiry)
         else:
-            self.store.resolve(key, body, context)
-        self.node.notify_write()
-        await self.node.coordination.after([key], self.store.last_timestamp, level, left)
+            await run(b"EW.RESOLVE", key, context.encode(), body)
         return Response(status_code=204)
 
     async def _reinstate(
-        self, request: Request, key: bytes, parameters: Mapping[str, str], level: Level | None
+        self, request: Request, key: bytes, parameters: Mapping[str, str], run: KeyCommands
     ) -> Response:
         """Have a key show what it holds, or held, of another type than strings."""
-        if self._is_serial(key, level) or "ttl" in parameters:
+        if run.level is Level.SERIAL or "ttl" in parameters:
             raise HTTPException(400, "type goes with neither ttl nor the consistency SERIAL")
         refuse_conditions(request.headers)
         if CONTEXT_HEADER in request.headers:
             raise HTTPException(400, f"type and {CONTEXT_HEADER} don't go together")
         kind = parameters["type"]
-        self.node.coordination.admit([key], level, writes=True)
+        self.node.coordination.check_alive([key], run.level)
         # There may be much of it, and others want answers meanwhile.
         content = await trio.to_thread.run_sync(content_of, kind, await self._body(request))
-        left = await self.node.coordination.before([key], level, writes=True)
-        self._check_home(request.method, key)
+        # No command does this, so it runs between two writes that never change a key. The first brings the key up to
+        # date; the reply to the second waits for replicas to hold what this node has written.
+        barrier = partial(run, b"PEXPIREAT", key, b"1", b"XX", b"GT", here=True)
+        await barrier()
+        if self.node.homes.home_of(key) is not None:
+            raise Unavailable("the home of the key has moved; nothing was done: try again", required=1, alive=0)
+        self.node.sessions.write_after(run.positions or {}, [key])
         if not await trio.to_thread.run_sync(self.store.reinstate, key, kind, content):
             return error_response(409, "nothing_left", f"the key has no {kind} any more, and the body has none")
         self.node.notify_write()
-        await self.node.coordination.after([key], self.store.last_timestamp, level, left)
+        try:
+            await barrier()
+        except (Unavailable, ReadTimeout, Behind) as error:
+            message = "written here, but not acknowledged by enough replicas: whether it survives is unknown"
+            raise WriteTimeout(message, received=1, required=2) from error
         return Response(status_code=204)
 
-    def _siblings(self, key: bytes) -> Response:
-        """All values of a key, each to choose from, and the context for a PUT that has seen them."""
-        found, names = self.store.siblings(key), self.node.origin_names()
-        values = [
-            _origin(each.origin, names)
-            | {
-                "at_ms": each.timestamp >> 16,
-                "timestamp": str(each.timestamp),
-                "value": shown_bytes(each.value, whole=True),
-            }
-            for each in found.values
-        ]
-        context = self.tokens.encode(found.context).decode()
-        response = json_response({"context": context, "values": values}, 300)
-        response.headers[CONTEXT_HEADER] = context
-        return response
-
-    async def _delete(self, request: Request, key: bytes) -> Response:
-        level = _level(_parameters(request, known=("consistency",)))
-        if self._is_serial(key, level):
-            await self.serial.delete(key, request.headers)
-            return Response(status_code=204)
-        refuse_conditions(request.headers)
-        left = await self.node.coordination.before([key], level, writes=True)
-        self._check_home(request.method, key)
-        if self.store.delete(key):
-            self.node.notify_write()
-        # That nothing is there may be due to a delete that isn't acknowledged yet: it is waited for, too.
-        await self.node.coordination.after([key], self.store.last_timestamp, level, left)
+    async def _delete(self, request: Request, key: bytes, run: KeyCommands) -> Response:
+        _parameters(request, known=("consistency",))
+        if run.level is not Level.SERIAL:
+            refuse_conditions(request.headers)
+        await delete_if(run, key, request.headers)
         return Response(status_code=204)
-
-    def _check_home(self, method: str, key: bytes) -> None:
-        """Raise `Unavailable` when the key isn't written here any more, right before it is."""
-        if self.node.relay.home_of(method, key) is not None:
-            raise Unavailable("the home of the key has moved; nothing was done: try again", required=1, alive=0)
-
-    def _is_serial(self, key: bytes, level: Level | None) -> bool:
-        return (self.node.coordination.level_of([key]) if level is None else level) is Level.SERIAL
 
     async def _body(self, request: Request) -> bytes:
         pieces: list[bytes] = []
@@ -470,6 +397,45 @@ class _Routes:
             return b"".join(pieces)
         finally:
             self.bodies_bytes -= size
+
+
+def _value(value: bytes | None, run: KeyCommands) -> Response:
+    if value is None:
+        raise HTTPException(404, "there is no such key")
+    headers = {}
+    if run.within_ms:
+        headers["x-everwrite-age"] = ", ".join(f"{region}={age * 1000:.0f}" for region, age in sorted(run.ages.items()))
+    if run.level is Level.SERIAL:
+        headers["etag"] = etag_of(value)
+    return Response(value, headers=headers, media_type="application/octet-stream")
+
+
+async def _without_value(key: bytes, run: KeyCommands, error: WrongTypeError) -> Response | None:
+    """The answer for a key with siblings, or of another type. None: it has changed since GET raised `error`."""
+    level = Level.LOCAL_QUORUM if run.level is Level.SERIAL else run.level
+    if not isinstance(error, SiblingsError):
+        kind = (await run(b"EW.TYPE", key, level=level)).decode()
+        message = f"the key holds a {kind}, which has no value of its own: use the Redis protocol to read it"
+        return None if kind in _WITH_VALUE else error_response(409, "wrong_type", message, type=kind)
+    try:
+        found = await run(b"EW.SIBLINGS", key, level=level)
+    except WrongTypeError:
+        return None
+    if found is None or len(found[b"values"]) < 2:
+        return None
+    values = [
+        {name: each[name.encode()].decode() for name in ("origin", "region", "node") if each[name.encode()] is not None}
+        | {
+            "at_ms": each[b"at_ms"],
+            "timestamp": each[b"timestamp"].decode(),
+            "value": shown_bytes(each[b"value"], whole=True),
+        }
+        for each in found[b"values"]
+    ]
+    context = found[b"context"].decode()
+    response = json_response({"context": context, "values": values}, 300)
+    response.headers[CONTEXT_HEADER] = context
+    return response
 
 
 def _key(request: Request) -> bytes:
@@ -586,6 +552,10 @@ async def _store_error(_request: Request, error: Exception) -> Response:
         return error_response(504, "stale", str(error), {"retry-after": "1"}, outcome="not applied", ages=ages)
     if isinstance(error, TooLargeError):
         return error_response(413, "value_too_large", str(error))
+    if isinstance(error, ClockAhead):
+        return error_response(503, "clock_ahead", str(error), outcome="not applied")
+    if isinstance(error, Overloaded):
+        return error_response(503, "overloaded", str(error), {"retry-after": "1"})
     if isinstance(error, Recovering):
         details = {"outcome": "not applied", "required": error.required, "alive": error.alive}
         return error_response(503, "recovering", str(error), {"retry-after": "1"}, **details)

@@ -1,9 +1,14 @@
-"""HTTP requests of keys that other nodes answer for, or other regions write: carried there, answered here."""
+"""Whole HTTP requests that another node answers (request kind `HTTP`).
+
+This node sends only the two requests that no command expresses, `why` and `PUT ?type=`. Earlier releases send any.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, MutableMapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl
 
 import msgspec
 import trio
@@ -16,7 +21,6 @@ from everwrite.server.util.consistency import Level
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.reactor.frontend import Frontend
     from everwrite.server.services.homes import Homes
 
 __all__ = ["TOKEN_HEADER", "HttpRelay", "RelayedRequest", "RelayedResponse"]
@@ -44,6 +48,13 @@ class RelayedRequest(msgspec.Struct, array_like=True, frozen=True):
     # Of one that another region carries out: what that is to tell more of the key than this covers.
     question: bytes = b""
 
+    @property
+    def level(self) -> Level:
+        """The level in the query, where the sender puts it; ONE for `why`, which has none."""
+        with suppress(ValueError):
+            return Level.parse(dict(parse_qsl(self.query.decode("latin-1"))).get("consistency", ""))
+        return Level.ONE
+
 
 class RelayedResponse(msgspec.Struct, array_like=True, frozen=True):
     """What it was answered."""
@@ -59,7 +70,6 @@ class HttpRelay:
 
     def __init__(
         self,
-        frontend: Frontend,
         coordination: Coordination,
         remote: Remote,
         homes: Homes,
@@ -67,59 +77,47 @@ class HttpRelay:
         timeout_seconds: float,
     ) -> None:
         self._homes = homes
-        self._frontend = frontend
         self._coordination = coordination
         self._remote = remote
         self._app = app
         self._timeout_seconds = timeout_seconds
         remote.servers[HTTP] = self.serve
-        homes.carriers[HTTP] = self._serve_region
+        homes.carriers[HTTP] = self._route
 
-    def needed(self, key: bytes) -> bool:
-        """Whether requests of this key are another node's to answer."""
-        return not self._frontend.quorums.serves(key)
+    def needed(self, key: bytes, level: Level) -> bool:
+        """Whether another node of the region runs requests of this key at this level."""
+        return not self._coordination.executes(key, level)
 
-    def home_of(self, method: str, key: bytes) -> str | None:
-        """The region that a request has to wait for, or go to, since it writes a key whose home that is."""
-        return self._homes.home_of(key) if method in ("PUT", "DELETE") else None
+    async def fetch(self, request: RelayedRequest, level: Level) -> RelayedResponse:
+        """The answer of the node that runs requests of the key or, if that is this one, of the key's home region.
 
-    async def fetch(self, request: RelayedRequest, *, home: Level | None = None) -> RelayedResponse:
-        """Have a request answered by a node that answers for its key; raises what `ask_for_key` raises.
-
-        `home`: by the key's home, and the level at which it shows here then; raises what `Homes` raises.
+        Raises what `ask_for_key` and `Homes.write` raise.
         """
-        if home is not None:
-            keys, deadline = [request.key], trio.current_time() + self._timeout_seconds
+        keys, seconds = [request.key], self._timeout_seconds
+        if request.method == "PUT" and not self.needed(request.key, level):
+            deadline = trio.current_time() + seconds
             request = msgspec.structs.replace(request, question=self._homes.question(keys))
-            data = await self._homes.write(keys, HTTP, msgspec.msgpack.encode(request), home, self._timeout_seconds)
+            data = await self._homes.write(keys, HTTP, msgspec.msgpack.encode(request), level, seconds)
             response = msgspec.msgpack.decode(data, type=RelayedResponse)
             # What has failed there is told as it is: nothing of it has to show here.
-            home = home if response.status < 400 else Level.ONE
-            await self._homes.show(keys, response.states, home, deadline - trio.current_time())
+            level = level if response.status < 400 else Level.ONE
+            await self._homes.show(keys, response.states, level, deadline - trio.current_time())
             return response
-        answer = await self._pass_on(request, self._timeout_seconds)
+        answer = await self._route(msgspec.msgpack.encode(request), seconds)
         return msgspec.msgpack.decode(answer, type=RelayedResponse)
 
-    async def _pass_on(self, request: RelayedRequest, seconds: float) -> bytes:
-        return await ask_for_key(
-            self._coordination,
-            self._remote,
-            request.key,
-            HTTP,
-            msgspec.msgpack.encode(request),
-            writes=request.method not in ("GET", "HEAD"),
-            seconds=seconds,
-        )
-
-    async def _serve_region(self, payload: bytes, seconds: float) -> bytes:
-        """Answer another region's request, at whichever node of this one answers for its key."""
+    async def _route(self, payload: bytes, seconds: float) -> bytes:
+        """Have a request answered by the node of this region that runs it, which may be this one."""
         request = msgspec.msgpack.decode(payload, type=RelayedRequest)
-        return await (self._pass_on(request, seconds) if self.needed(request.key) else self.serve(payload, seconds))
+        return await ask_for_key(
+            self._coordination, self._remote, request.key, HTTP, payload,
+            writes=request.method not in ("GET", "HEAD"), seconds=seconds, level=request.level,
+        )  # fmt: skip
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Answer a request of another node. Raises `Unavailable` when its key isn't this node's to answer for."""
         request = msgspec.msgpack.decode(payload, type=RelayedRequest)
-        if self.needed(request.key):
+        if self.needed(request.key, request.level):
             raise Unavailable("this node doesn't answer for the key", required=1, alive=0)
         start: list[_Message] = []
         pieces: list[bytes] = []

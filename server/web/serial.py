@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 from starlette.exceptions import HTTPException
 
-from everwrite.errors import SiblingsError, StorageError, WrongTypeError
+from everwrite.server.web.key_commands import KeyCommands
 
-__all__ = ["CONDITIONS", "SerialValues", "etag_of", "refuse_conditions"]
+__all__ = ["CONDITIONS", "delete_if", "etag_of", "put_if", "refuse_conditions"]
 
 # The headers that make a write depend on what is there.
 CONDITIONS: Final = ("if-match", "if-none-match")
-
-Operate = Callable[[Sequence[bytes]], Awaitable[bytes]]
 
 
 def etag_of(value: bytes) -> str:
@@ -31,69 +29,41 @@ def refuse_conditions(headers: Mapping[str, str]) -> None:
         raise HTTPException(400, f"{named} needs ?consistency=SERIAL: at other levels two writers could both succeed")
 
 
-class SerialValues:
-    """See the module. `operate` carries out a command of Redis at SERIAL and gives its reply in RESP3.
+async def put_if(run: KeyCommands, words: list[bytes], headers: Mapping[str, str]) -> None:
+    """Run a SET under the preconditions in the headers. Raises HTTPException with 412 if one does not hold."""
+    if "if-none-match" in headers:
+        if "if-match" in headers or headers["if-none-match"].strip() != "*":
+            raise HTTPException(400, "if-none-match must be * here, and without if-match")
+        words = [*words, b"NX"]
+    elif headers.get("if-match", "").strip() == "*":
+        words = [*words, b"XX"]
+    elif "if-match" in headers:
+        words = [*words, b"IFEQ", await _matching(run, words[1], headers["if-match"])]
+    if await run(*words) is None:
+        raise _failed()
 
-    Where a condition doesn't hold, an HTTPException with 412 is raised and nothing was done.
-    """
 
-    def __init__(self, operate: Operate) -> None:
-        self._operate = operate
+async def delete_if(run: KeyCommands, key: bytes, headers: Mapping[str, str]) -> None:
+    """Delete a key under the precondition in the headers. Raises HTTPException with 412 if it does not hold."""
+    if "if-none-match" in headers:
+        raise HTTPException(400, "if-none-match means nothing here: a DELETE takes if-match")
+    if headers.get("if-match", "*").strip() == "*":
+        deleted = await run(b"DEL", key)
+    else:
+        deleted = await run(b"DELIFEQ", key, await _matching(run, key, headers["if-match"]))
+    if not deleted and "if-match" in headers:
+        raise _failed()
 
-    async def get(self, key: bytes) -> bytes | None:
-        """The value; None when there is none. Raises WrongTypeError."""
-        return _value_of(await self._operate([b"GET", key]))
 
-    async def put(self, key: bytes, value: bytes, seconds: int | None, headers: Mapping[str, str]) -> None:
-        """Write a value that expires after so many seconds (None: never), if the headers' conditions hold."""
-        words = [b"SET", key, value] + ([] if seconds is None else [b"EX", b"%d" % seconds])
-        if "if-none-match" in headers:
-            if "if-match" in headers or headers["if-none-match"].strip() != "*":
-                raise HTTPException(400, "if-none-match must be * here, and without if-match")
-            words.append(b"NX")
-        elif headers.get("if-match", "").strip() == "*":
-            words.append(b"XX")
-        elif "if-match" in headers:
-            words += [b"IFEQ", await self._matching(key, headers["if-match"])]
-        if _value_of(await self._operate(words)) is None:
-            raise _failed()
-
-    async def delete(self, key: bytes, headers: Mapping[str, str]) -> None:
-        """Delete a key, if the headers' condition holds."""
-        if "if-none-match" in headers:
-            raise HTTPException(400, "if-none-match means nothing here: a DELETE takes if-match")
-        if "if-match" not in headers:
-            _value_of(await self._operate([b"DEL", key]))
-            return
-        if headers["if-match"].strip() == "*":
-            words = [b"DEL", key]
-        else:
-            words = [b"DELIFEQ", key, await self._matching(key, headers["if-match"])]
-        if _value_of(await self._operate(words)) == b"0":
-            raise _failed()
-
-    async def _matching(self, key: bytes, tag: str) -> bytes:
-        """What the key holds, if that has this tag: the write then goes by the value itself."""
-        if not re.fullmatch('"[0-9a-f]{32}"', tag.strip()):
-            raise HTTPException(400, "if-match must be * or one tag, as a GET at SERIAL answers it in its ETag")
-        value = await self.get(key)
-        if value is None or etag_of(value) != tag.strip():
-            raise _failed()
-        return value
+async def _matching(run: KeyCommands, key: bytes, tag: str) -> bytes:
+    """What the key holds, if that has this tag: the write then goes by the value itself."""
+    if not re.fullmatch('"[0-9a-f]{32}"', tag.strip()):
+        raise HTTPException(400, "if-match must be * or one tag, as a GET at SERIAL answers it in its ETag")
+    value: bytes | None = await run(b"GET", key)
+    if value is None or etag_of(value) != tag.strip():
+        raise _failed()
+    return value
 
 
 def _failed() -> HTTPException:
     return HTTPException(412, "the key holds something else; nothing was done")
-
-
-def _value_of(reply: bytes) -> bytes | None:
-    """What a reply in RESP3 says; None for null. Raises WrongTypeError, and StorageError for other errors."""
-    kind, text = reply[:1], reply[1:].partition(b"\r\n")
-    if kind == b"-":
-        error = text[0].decode("utf-8", "replace")
-        if error.startswith("SIBLINGS"):
-            raise SiblingsError(error)
-        raise (WrongTypeError if error.startswith("WRONGTYPE") else StorageError)(error)
-    if kind == b"$":
-        return text[2][:-2]
-    return None if kind == b"_" else text[0]

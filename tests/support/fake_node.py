@@ -1,15 +1,17 @@
-"""A node that has no engine below it: a dictionary with the store's interface, and fixed figures."""
+"""A node without a network: fixed figures, and commands that run directly on a store."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
-from everwrite.errors import Behind, Stale, StorageError, Unavailable, WrongTypeError
+from everwrite.errors import Unavailable
 from everwrite.server.conf.policies import Policies
 from everwrite.server.failover.health import State
 from everwrite.server.failover.plan import Action, Situation, plan
+from everwrite.server.redis.windowed import run_windowed
+from everwrite.server.services.causal_sessions import Result
 from everwrite.server.util.consistency import Level
 from everwrite.server.web.adapter import HttpStatistics
 from everwrite.server.web.relay import RelayedRequest, RelayedResponse
@@ -20,44 +22,14 @@ from tests.support.stores import open_store
 
 
 class FakeStore:
-    """Registers in a dictionary; keys that start with `set:` hold a set."""
-
-    def __init__(self) -> None:
-        self.values: dict[bytes, bytes] = {}
-        self.ttls: dict[bytes, float | None] = {}
-        self.failure: Exception | None = None
-        self.last_timestamp = 0
-
-    def __getitem__(self, key: bytes) -> bytes:
-        self._check(key)
-        return self.values[key]
-
-    def delete(self, key: bytes) -> bool:
-        self._check(b"")
-        self.last_timestamp += key in self.values
-        return self.values.pop(key, None) is not None
-
-    def kind(self, key: bytes) -> str:
-        return "set" if key.startswith(b"set:") else "string" if key in self.values else "none"
-
-    def _check(self, key: bytes) -> None:
-        if self.failure is not None:
-            raise self.failure
-        if key.startswith(b"set:"):
-            raise WrongTypeError(f"the key {key!r} holds a set")
-
-    def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None:
-        self._check(b"")
-        self.values[key] = value
-        self.ttls[key] = ttl
-        self.last_timestamp += 1
+    """Fixed explanations and figures."""
 
     def why(self, key: bytes) -> dict[str, Any]:
         origin, timestamp = 0xABCDEF0123450001, (1_700_000_000_000 << 16) | 5
         dot = {"origin": origin, "timestamp": timestamp, "physical_ms": 1_700_000_000_000, "logical": 5}
         return {
             "key": key,
-            "type": self.kind(key),
+            "type": "string",
             "value": b"\xff" * (5000 if key == b"long" else 1),
             "visible": dot,
             "context": {origin: timestamp, 2: 3},
@@ -88,41 +60,22 @@ class FakeStore:
 
 
 class FakeCoordination:
-    """Notes what replicas are waited for, with what the store holds then; raises what it is told to."""
+    """A region of three nodes; `too_few` is raised for writes."""
 
-    def __init__(self, store: FakeStore) -> None:
-        self.store = store
-        self.events: list[tuple[object, ...]] = []
+    def __init__(self) -> None:
         self.recovering = False
-        self.refusals = {"read_timeout": 2}
-        self.before_raises: Exception | None = None
-        self.after_raises: Exception | None = None
+        self.refusals = Counter({"read_timeout": 2})
+        self.too_few: Exception | None = None
 
     def level_of(self, keys: Iterable[bytes]) -> Level:
-        return Level.ALL if any(key.startswith(b"all:") for key in keys) else Level.LOCAL_QUORUM
+        return Level.LOCAL_QUORUM
 
-    def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None:
-        self.events.append(("admit", list(keys), level, writes))
+    def check_alive(self, keys: Sequence[bytes], level: Level) -> None:
+        if self.too_few is not None:
+            raise self.too_few
 
-    async def before(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> float:
-        self.events.append(("before", list(keys), level, writes, dict(self.store.values)))
-        if self.before_raises is not None:
-            raise self.before_raises
-        return 1.5
-
-    async def read(self, keys: Sequence[bytes], action: Callable[[], Awaitable[Any]], level: Level | None) -> Any:
-        await self.before(keys, level)
-        return await action()
-
-    async def after(
-        self, keys: Sequence[bytes], timestamp: int, level: Level | None = None, seconds: float | None = None
-    ) -> None:
-        self.events.append(("after", list(keys), timestamp, level, seconds, dict(self.store.values)))
-        if self.after_raises is not None:
-            raise self.after_raises
-
-    async def operate(self, words: Sequence[bytes]) -> bytes:
-        raise AssertionError("nobody has asked for SERIAL")
+    def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]:
+        return 2, 3
 
 
 class FakeFrontend:
@@ -208,13 +161,10 @@ class FakeHttp:
 class FakeRelay:
     """Another node, which answers for the keys that begin with `far:`: with what it was sent."""
 
-    def needed(self, key: bytes) -> bool:
+    def needed(self, key: bytes, level: Level) -> bool:
         return key.startswith(b"far:")
 
-    def home_of(self, method: str, key: bytes) -> str | None:
-        return "apac" if key.startswith(b"away:") and method != "GET" else None
-
-    async def fetch(self, request: RelayedRequest, *, home: Level | None = None) -> RelayedResponse:
+    async def fetch(self, request: RelayedRequest, level: Level) -> RelayedResponse:
         shown = b" ".join([request.method.encode(), request.path, request.query, request.body])
         shown += b"" if request.token is None else b" token=" + request.token
         return RelayedResponse(203, [(b"content-type", b"text/x"), (b"content-length", b"%d" % len(shown))], shown)
@@ -227,6 +177,9 @@ class FakeHomes:
         self.writes = {"apac": 2}
         self.seconds = {"apac": 0.4}
         self.moved: dict[str, str | None] = {"orders:": "apac"}
+
+    def home_of(self, key: bytes) -> str | None:
+        return "apac" if key.startswith(b"away:") else None
 
     def shown(self) -> list[dict[str, Any]]:
         return [
@@ -301,46 +254,31 @@ class FakeRegions:
 
 
 class FakeSessions:
-    """Holds what it holds: `held`, and of each key a state that origin 7 wrote as its timestamp 5."""
+    """Runs commands on `data`, after using up the `replies`. Sessions see timestamp 5 of origin 7."""
 
     def __init__(self) -> None:
-        self.held = {7: 5}
+        self.data = open_store(3)
+        self.replies: list[bytes] = []
+        self.commands: list[tuple[list[bytes], Level]] = []
+        self.options: tuple[dict[int, int] | None, int, bool] = None, 0, False
 
-    async def reach_for(self, positions: Mapping[int, int], keys: Sequence[bytes]) -> float:
-        return await self.reach(positions)
-
-    async def reach(self, positions: Mapping[int, int]) -> float:
-        for origin, wanted in positions.items():
-            if self.held.get(origin, 0) < wanted:
-                raise Behind("nothing was done", origin=origin, wanted=wanted, held=self.held.get(origin, 0))
-        return 1.0
-
-    async def within(self, milliseconds: int) -> Mapping[str, float]:
-        if milliseconds < 50:
-            raise Stale("too old", ages={"apac": 0.2, "eu-west": math.inf})
-        return {"apac": 0.041, "eu-west": 0.035}
+    async def execute(
+        self, words: Sequence[bytes], level: Level, positions: dict[int, int] | None, *, within_ms: int, here: bool
+    ) -> Result:
+        self.commands.append((list(words), level))
+        self.options = positions, within_ms, here
+        if self.replies:
+            return Result(self.replies.pop(0), positions)
+        done = run_windowed(self.data, list(words), 3)
+        assert done is not None
+        seen = None if positions is None else {**positions, 7: max(5, positions.get(7, 0))}
+        return Result(done[0], seen, {"apac": 0.041, "eu-west": 0.035})
 
     def write_after(self, positions: Mapping[int, int], keys: Sequence[bytes], *, creates: bool = True) -> None:
         self.followed = dict(positions), list(keys)
 
     async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]:
         return {"apac": True, "eu-west": None}
-
-    def seen(self, positions: Mapping[int, int], keys: Iterable[bytes]) -> dict[int, int]:
-        return {**positions, 7: max(5, positions.get(7, 0))}
-
-
-class FakeResolvers:
-    """No bucket has a handler."""
-
-    def __init__(self, node: FakeNode) -> None:
-        self._node = node
-
-    async def value(self, key: bytes) -> bytes | None:
-        try:
-            return self._node.store[key]
-        except KeyError:
-            return None
 
 
 class FakeMissed:
@@ -422,7 +360,7 @@ class FakeNode:
 
     def __init__(self) -> None:
         self.store = FakeStore()
-        self.coordination = FakeCoordination(self.store)
+        self.coordination = FakeCoordination()
         self.frontend = FakeFrontend()
         self.http = FakeHttp()
         self.ring = FakeRing()
@@ -437,7 +375,6 @@ class FakeNode:
         self.policies = Policies(open_store(1), {}, ("shop.carts:merge",), self.configuration.policies)
         self.configuration.followers.append(lambda _settings: self.policies.refresh())
         self.journal = no_journal(open_store(2))
-        self.resolvers = FakeResolvers(self)
         self.state = "ready"
         self.reasons: list[str] = []
         self.peers = [fake_peer()]
@@ -445,9 +382,6 @@ class FakeNode:
 
     def ready_reasons(self) -> list[str]:
         return self.reasons
-
-    def write_refusal(self) -> str:
-        return ""
 
     def notify_write(self) -> None:
         self.written += 1
@@ -474,6 +408,3 @@ class FakeNode:
                 "repairs": 3,
             },
         }
-
-
-DISK_ERROR = StorageError("the disk said no")

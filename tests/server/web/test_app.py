@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import quote_from_bytes
 
 import pytest
@@ -14,16 +15,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import everwrite
-from everwrite import ReadTimeout, Unavailable, WriteTimeout
+from everwrite import Unavailable
 from everwrite.crdt.tokens import decode_token, encode_token
-from everwrite.errors import Recovering
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.server.util.consistency import Level
 from everwrite.server.web.app import BODIES_BYTES_MAX, KEY_BYTES_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX, make_app
 from tests.faults.full_disk import Space
 from tests.support import ROOT, eventually
-from tests.support.fake_node import DISK_ERROR, FakeNode
+from tests.support.fake_node import FakeNode
 from tests.support.http import headers_of, parse, serve_bytes
 
 
@@ -64,12 +64,11 @@ def test_a_value_comes_back_as_it_was_put() -> None:
     status, headers, content = raw(node, "GET", "/v1/keys/a")
     assert (status, content) == (200, value)
     assert headers[b"content-type"] == b"application/octet-stream"
-    assert node.written == 1
 
 
 def test_head_has_the_length_and_no_value() -> None:
     node = FakeNode()
-    node.store.values[b"a"] = b"12345"
+    node.sessions.data[b"a"] = b"12345"
     status, headers, content = raw(node, "HEAD", "/v1/keys/a")
     assert (status, headers[b"content-length"], content) == (200, b"5", b"")
     assert raw(node, "HEAD", "/v1/keys/b")[0] == 404
@@ -82,7 +81,7 @@ def test_any_key_has_an_encoded_name(key: bytes, lower: bool) -> None:
     if lower:
         name = re.sub("%..", lambda match: match.group().lower(), name)
     assert call(node, "PUT", f"/v1/keys/{name}", b"v") == (204, None)
-    assert node.store.values == {key: b"v"}
+    assert dict(node.sessions.data) == {key: b"v"}
 
 
 def test_a_key_may_look_like_a_route() -> None:
@@ -90,7 +89,7 @@ def test_a_key_may_look_like_a_route() -> None:
     for name, key in [("a%2Fwhy", b"a/why"), ("", b""), ("why", b"why"), ("%2e%2e", b".."), ("a+b", b"a+b")]:
         assert call(node, "PUT", f"/v1/keys/{name}", key) == (204, None)
         assert raw(node, "GET", f"/v1/keys/{name}")[2] == key
-        assert node.store.values[key] == key
+        assert node.sessions.data[key] == key
 
 
 def test_missing_keys_are_not_found() -> None:
@@ -98,7 +97,9 @@ def test_missing_keys_are_not_found() -> None:
 
 
 def test_collections_are_refused_by_name() -> None:
-    status, answer = call(FakeNode(), "GET", "/v1/keys/set:a")
+    node = FakeNode()
+    node.sessions.data.set(b"a").add(b"member")
+    status, answer = call(node, "GET", "/v1/keys/a")
     assert status == 409
     assert answer["error"]["code"] == "wrong_type"
     assert answer["error"]["type"] == "set"
@@ -107,17 +108,17 @@ def test_collections_are_refused_by_name() -> None:
 
 def test_delete_answers_the_same_whether_or_not_the_key_was_here() -> None:
     node = FakeNode()
-    node.store.values[b"a"] = b"1"
+    node.sessions.data[b"a"] = b"1"
     assert call(node, "DELETE", "/v1/keys/a") == (204, None)
     assert call(node, "DELETE", "/v1/keys/a") == (204, None)
-    assert node.store.values == {}
+    assert dict(node.sessions.data) == {}
 
 
 @pytest.mark.parametrize("ttl", ["1", "60", "0060", str(TTL_SECONDS_MAX)])
 def test_ttl_is_in_seconds(ttl: str) -> None:
     node = FakeNode()
     assert call(node, "PUT", f"/v1/keys/a?ttl={ttl}", b"v") == (204, None)
-    assert node.store.ttls == {b"a": int(ttl)}
+    assert node.sessions.commands[0][0] == [b"SET", b"a", b"v", b"EX", b"%d" % int(ttl)]
 
 
 @pytest.mark.parametrize(
@@ -129,87 +130,80 @@ def test_a_wrong_ttl_writes_nothing(query: str) -> None:
     status, code, message = error(node, "PUT", f"/v1/keys/a?{query}", b"v")
     assert (status, code) == (400, "bad_request")
     assert "ttl" in message
-    assert node.store.values == {}
-    assert node.written == 0
+    assert node.sessions.commands == []
 
 
 @pytest.mark.parametrize(
-    ("query", "level"),
-    [("", None), *((f"?consistency={level.name}", level) for level in Level if level < Level.SERIAL)],
+    ("query", "level"), [("", Level.LOCAL_QUORUM), *((f"?consistency={level.name}", level) for level in Level)]
 )
-def test_replicas_are_asked_before_and_waited_for_after(query: str, level: Level | None) -> None:
+def test_requests_become_commands_at_their_level(query: str, level: Level) -> None:
     node = FakeNode()
     target = f"/v1/keys/a{query}"
     assert call(node, "PUT", target, b"v") == (204, None)
     assert raw(node, "GET", target)[2] == b"v"
     assert call(node, "DELETE", target) == (204, None)
-    assert call(node, "DELETE", target) == (204, None)
-    held = {b"a": b"v"}
-    assert node.coordination.events == [
-        ("admit", [b"a"], level, True),
-        ("before", [b"a"], level, True, {}),
-        # Both phases share the time that the request has.
-        ("after", [b"a"], 1, level, 1.5, held),
-        ("before", [b"a"], level, False, held),
-        ("before", [b"a"], level, True, held),
-        ("after", [b"a"], 2, level, 1.5, {}),
-        ("before", [b"a"], level, True, {}),
-        ("after", [b"a"], 2, level, 1.5, {}),
-    ]
-    assert node.written == 2
+    assert node.sessions.commands == [([b"SET", b"a", b"v"], level), ([b"GET", b"a"], level), ([b"DEL", b"a"], level)]
 
 
 def test_a_level_is_named_in_any_case_and_combines_with_a_ttl() -> None:
     node = FakeNode()
-    assert call(node, "PUT", "/v1/keys/a?ttl=5&consistency=local_quorum", b"v") == (204, None)
-    assert node.store.ttls == {b"a": 5}
-    assert node.coordination.events[0][2] is Level.LOCAL_QUORUM
+    assert call(node, "PUT", "/v1/keys/a?ttl=5&consistency=all", b"v") == (204, None)
+    assert node.sessions.commands == [([b"SET", b"a", b"v", b"EX", b"5"], Level.ALL)]
 
 
 @pytest.mark.parametrize("query", ["consistency=TWO", "consistency=", "consistency=ONE&consistency=ONE", "level=ONE"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
 def test_a_wrong_level_does_nothing(method: str, query: str) -> None:
     node = FakeNode()
-    node.store.values[b"a"] = b"old"
+    node.sessions.data[b"a"] = b"old"
     assert error(node, method, f"/v1/keys/a?{query}", b"v" if method == "PUT" else None)[:2] == (400, "bad_request")
-    assert node.store.values == {b"a": b"old"}
-    assert node.coordination.events == []
+    assert dict(node.sessions.data) == {b"a": b"old"}
+    assert node.sessions.commands == []
+
+
+NOT_APPLIED = {"outcome": "not applied"}
+ALIVE, RECEIVED = {"required": 2, "alive": 1}, {"received": 1, "required": 2}
+ERRORS = [
+    ("UNAVAILABLE too few (required 2, alive 1)", 503, "too_few_replicas", NOT_APPLIED | ALIVE),
+    ("LOADING catching up", 503, "recovering", NOT_APPLIED | {"required": 2, "alive": 3}),
+    ("READTIMEOUT no answer (received 1, required 2)", 504, "read_timeout", NOT_APPLIED | RECEIVED),
+    ("WRITETIMEOUT written (received 1, required 2)", 504, "write_timeout", {"outcome": "unknown"} | RECEIVED),
+    ("BEHIND it lacks (origin 07, wanted 6, held 5)", 504, "behind", NOT_APPLIED | {"origin": f"{7:016x}"}),
+    ("STALE old (limit 20 ms: a 200 ms, b never)", 504, "stale", NOT_APPLIED | {"ages": {"a": 200, "b": None}}),
+    ("UNAVAILABLE this node's clock is ahead, so", 503, "clock_ahead", NOT_APPLIED),
+    ("OVERLOADED too much", 503, "overloaded", {}),
+    ("ERR the node's memory for requests is used up", 503, "overloaded", {}),
+    ("MISCONF Errors writing to the log: the store stopped", 503, "unavailable", {}),
+    ("ERR stored data is damaged", 503, "unavailable", {}),
+]
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
-@pytest.mark.parametrize(
-    ("raised", "wanted"),
-    [
-        (Unavailable("too few", required=2, alive=1), (503, "too_few_replicas", {"required": 2, "alive": 1})),
-        (Recovering("catching up", required=2, alive=3), (503, "recovering", {"required": 2, "alive": 3})),
-        (ReadTimeout("no answer", received=1, required=2), (504, "read_timeout", {"received": 1, "required": 2})),
-    ],
-)
-def test_what_the_replicas_refuse_is_not_applied(
-    method: str, raised: Exception, wanted: tuple[int, str, dict[str, int]]
-) -> None:
+def test_error_replies_become_errors_of_http(method: str) -> None:
     node = FakeNode()
-    node.store.values[b"a"] = b"old"
-    node.coordination.before_raises = raised
-    status, answer = call(node, method, "/v1/keys/a", b"v" if method == "PUT" else None)
-    code = answer["error"].pop("code")
-    assert answer["error"].pop("message") == str(raised)
-    assert (status, code, answer["error"]) == (wanted[0], wanted[1], {"outcome": "not applied", **wanted[2]})
-    assert node.store.values == {b"a": b"old"}
-    assert node.written == 0
+    node.coordination.refusals.clear()
+    for reply, status, code, details in ERRORS:
+        node.sessions.replies = [b"-%s\r\n" % reply.encode()]
+        answer = call(node, method, "/v1/keys/a", b"v" if method == "PUT" else None)
+        assert answer == (status, {"error": {"code": code, "message": reply.partition(" ")[2], **details}})
+    assert node.coordination.refusals == {code: 1 for _, _, code, _ in ERRORS[:4]}
 
 
-@pytest.mark.parametrize("method", ["PUT", "DELETE"])
-def test_a_write_that_is_not_acknowledged_in_time_has_an_unknown_outcome(method: str) -> None:
+def test_a_value_that_too_few_replicas_could_store_is_not_read() -> None:
     node = FakeNode()
-    node.store.values[b"a"] = b"old"
-    node.coordination.after_raises = WriteTimeout("not acknowledged", received=1, required=2)
-    status, answer = call(node, method, "/v1/keys/a", b"v" if method == "PUT" else None)
-    details = {"outcome": "unknown", "received": 1, "required": 2}
-    assert (status, answer["error"]) == (504, {"code": "write_timeout", "message": "not acknowledged", **details})
-    # It is written here, and leaves.
-    assert node.written == 1
-    assert raw(node, "GET", "/v1/keys/a")[0] == (200 if method == "PUT" else 404)
+    node.coordination.too_few = Unavailable("too few", required=2, alive=1)
+    head = b"PUT /v1/keys/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n"
+    assert serve_bytes(make_app(node), [head]).startswith(b"HTTP/1.1 503 ")
+
+
+@pytest.mark.parametrize(("refusal", "then"), [(b"-WRONGTYPE x", b"+register"), (b"-SIBLINGS x", b"_")])
+def test_a_get_starts_over_when_the_key_changes_between_its_commands(refusal: bytes, then: bytes) -> None:
+    node = FakeNode()
+    node.sessions.data[b"a"] = b"new"
+    node.sessions.replies = [refusal + b"\r\n", then + b"\r\n"]
+    assert raw(node, "GET", "/v1/keys/a")[::2] == (200, b"new")
+    node.sessions.replies = [refusal + b"\r\n", then + b"\r\n"] * 3
+    assert error(node, "GET", "/v1/keys/a")[:2] == (504, "read_timeout")
 
 
 @pytest.mark.parametrize("name", ["%", "%1", "a%zz", "%2"])
@@ -251,17 +245,9 @@ def test_unknown_routes_and_methods_are_json_errors() -> None:
     assert sorted(allowed) == [b"DELETE", b"GET", b"HEAD", b"PUT"]
 
 
-def test_a_failed_store_is_unavailable() -> None:
-    node = FakeNode()
-    node.store.failure = DISK_ERROR
-    for method, body in (("GET", None), ("PUT", b"v"), ("DELETE", None)):
-        assert error(node, method, "/v1/keys/a", body) == (503, "unavailable", "the disk said no")
-    assert node.written == 0
-
-
 def test_an_unexpected_failure_is_a_500_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     node = FakeNode()
-    node.store.failure = ZeroDivisionError("on purpose")
+    node.sessions.execute = Mock(side_effect=ZeroDivisionError("on purpose"))  # type: ignore[method-assign]
     status, code, message = error(node, "GET", "/v1/keys/a")
     assert (status, code) == (500, "internal_error")
     assert "purpose" not in message
@@ -343,7 +329,7 @@ class StoreNode(FakeNode):
 
     def __init__(self, store: everwrite.Database) -> None:
         super().__init__()
-        self.store = store  # type: ignore[assignment]
+        self.store = self.sessions.data = store  # type: ignore[assignment]
 
 
 @pytest.fixture
@@ -425,21 +411,35 @@ def test_a_closed_store_is_unavailable(real: StoreNode) -> None:
     assert error(real, "PUT", "/v1/keys/a", b"v")[:2] == (503, "unavailable")
 
 
-def test_requests_of_keys_elsewhere_are_answered_there() -> None:
+def test_only_requests_without_a_command_are_relayed() -> None:
     node = FakeNode()
-    status, headers, content = raw(node, "PUT", "/v1/keys/far%3A1?ttl=5", b"value")
-    assert (status, content) == (203, b"PUT /v1/keys/far%3A1 ttl=5&consistency=LOCAL_QUORUM value")
-    # The level is said here, where the request was taken.
-    assert raw(node, "GET", "/v1/keys/far%3A1?consistency=ONE")[2] == b"GET /v1/keys/far%3A1 consistency=ONE "
-    assert raw(node, "DELETE", "/v1/keys/far%3A1")[2] == b"DELETE /v1/keys/far%3A1 consistency=LOCAL_QUORUM "
-    assert headers[b"content-type"] == b"text/x"
     assert raw(node, "GET", "/v1/keys/far%3A1/why")[2] == b"GET /v1/keys/far%3A1/why  "
-    assert node.written == 0
+    for prefix, home in (("far", None), ("away", b"apac")):
+        status, headers, content = raw(node, "PUT", f"/v1/keys/{prefix}%3A1?type=set", b"[]", token=b"")
+        # The level is said here, where the request was taken.
+        assert content == b"PUT /v1/keys/%s%%3A1 type=set&consistency=LOCAL_QUORUM [] token=" % prefix.encode()
+        assert (status, headers[b"content-type"], headers.get(b"x-everwrite-home")) == (203, b"text/x", home)
+        status, headers, _ = raw(node, "PUT", f"/v1/keys/{prefix}%3A1", b"v")
+        assert (status, headers.get(b"x-everwrite-home")) == (204, home)
+    assert [words[0] for words, _ in node.sessions.commands] == [b"SET", b"SET"]
+
+
+def test_a_type_is_reinstated_between_two_barriers_on_this_node(real: StoreNode) -> None:
+    data, body = real.sessions.data, b'[[{"text": "member"}, {"text": ""}]]'
+    real.sessions.replies = [b"-UNAVAILABLE not here (required 1, alive 0)\r\n"]
+    assert error(real, "PUT", "/v1/keys/a?type=set", body)[:2] == (503, "too_few_replicas")
+    assert data.kind(b"a") == "none"
+    real.sessions.replies = [b":0\r\n", b"-UNAVAILABLE not here (required 1, alive 0)\r\n"]
+    assert error(real, "PUT", "/v1/keys/a?type=set", body)[:2] == (504, "write_timeout")
+    data.expire(b"a", 1000)
+    assert call(real, "PUT", "/v1/keys/a?type=set", body) == (204, None)
+    assert (set(data.set(b"a")), real.sessions.options[2]) == ({b"member"}, True)
 
 
 def test_a_request_of_a_session_is_told_what_it_has_seen() -> None:
     node = FakeNode()
-    node.store.values[b"k"] = b"v"
+    node.sessions.data[b"k"] = b"v"
+    node.sessions.data.set(b"set:s").add(b"member")
     begun = raw(node, "GET", "/v1/keys/k", token=b"")
     assert (begun[0], begun[2]) == (200, b"v")
     token = begun[1][b"x-everwrite-token"]
@@ -455,28 +455,21 @@ def test_a_request_of_a_session_is_told_what_it_has_seen() -> None:
     assert b"x-everwrite-token" not in raw(node, "GET", "/v1/keys/k")[1]
 
 
-def test_a_request_whose_session_has_seen_more_does_nothing() -> None:
+def test_tokens_are_merged_and_not_returned_with_an_error_of_the_server() -> None:
     node = FakeNode()
+    node.sessions.replies = [b"-BEHIND it lacks (origin 07, wanted 6, held 5)\r\n"]
     several = encode_token({7: 6}) + b"," + encode_token({7: 2})
     status, headers, content = raw(node, "PUT", "/v1/keys/k", b"v", token=several)
-    error = json.loads(content)["error"]
-    assert (status, error["code"], error["outcome"], error["origin"]) == (504, "behind", "not applied", "0" * 15 + "7")
-    assert (node.store.values, node.written, b"x-everwrite-token" in headers) == ({}, 0, False)
+    assert (status, node.sessions.options[0], b"x-everwrite-token" in headers) == (504, {7: 6}, False)
     status, _, content = raw(node, "GET", "/v1/keys/k", token=b"nonsense")
     assert (status, json.loads(content)["error"]["code"]) == (400, "bad_token")
 
 
-def test_a_session_goes_along_to_another_node() -> None:
-    answer = raw(FakeNode(), "GET", "/v1/keys/far%3A1?consistency=ONE", token=b"abc")
-    assert answer[2] == b"GET /v1/keys/far%3A1 consistency=ONE  token=abc"
-
-
 def test_a_read_may_bound_how_old_it_is() -> None:
     node = FakeNode()
-    node.store.values[b"k"] = b"v"
+    node.sessions.data[b"k"] = b"v"
     status, headers, content = raw(node, "GET", "/v1/keys/k?max_staleness=200ms")
     assert (status, headers[b"x-everwrite-age"], content) == (200, b"apac=41, eu-west=35", b"v")
-    status, answer = call(node, "GET", "/v1/keys/k?max_staleness=20")
-    assert (status, answer["error"]["code"], answer["error"]["ages"]) == (504, "stale", {"apac": 200, "eu-west": None})
+    assert node.sessions.options[1] == 200
     for wrong in ("0", "soon", "3600001"):
         assert error(node, "GET", f"/v1/keys/k?max_staleness={wrong}")[:2] == (400, "bad_request")
