@@ -8,7 +8,8 @@ else once a majority holds what it has read: not what has come since, so that it
 
 States go to the regions directly, ahead of the log, which brings the same later. What a region tells it holds: each
 state in an answer is with a majority of the key's replicas there before the answer leaves. So any two majorities of
-regions have a replica in common that connects them.
+regions have a replica in common that connects them. A region that takes a written state also has its leader fetch it
+before it answers, since LOCAL_QUORUM reads ask no other replica.
 
 A write may skip the first phase, and turn out to be *overtaken*: so many regions had something newer that every
 majority has one of them. It runs again, with a newer timestamp, if no read has returned it or ever will: then it does
@@ -120,14 +121,16 @@ class _Held(msgspec.Struct, array_like=True, frozen=True):
 
 
 class LocalQuorum(Protocol):
-    """What this node knows of its own region, and does there: a `Coordination`."""
+    """What this node knows of its own region, and does there: a `LocalReplicas`."""
 
     @property
     def node(self) -> str: ...
     def serves(self, key: bytes) -> bool: ...
     def stores(self, key: bytes) -> bool: ...
     def write_sets(self, key: bytes) -> Sequence[Sequence[str]]: ...
-    async def before(self, keys: Sequence[bytes], level: Level, seconds: float) -> float: ...
+    def note_joined(self, keys: Sequence[bytes]) -> None: ...
+    async def read_quorum(self, keys: Sequence[bytes], seconds: float) -> None: ...
+    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None: ...
 
 
 class _Unread(NamedTuple):
@@ -150,8 +153,7 @@ class _Found(NamedTuple):
 class GlobalQuorum:
     """See the module.
 
-    `joined` is called after states were joined, `held` before they count toward a quorum.
-    For acknowledgements nobody waits longer than `patience` seconds,
+    `joined` is called after states were joined. For acknowledgements nobody waits longer than `patience` seconds,
     whatever a client says: a replica that is filled anew counts on that.
     """
 
@@ -164,7 +166,6 @@ class GlobalQuorum:
         joined: Callable[[], object],
         patience: float,
         dispute_ms: int = DISPUTE_MS,
-        held: Callable[[Sequence[bytes]], object] = lambda keys: None,
     ) -> None:
         self._store = store
         self._local = local
@@ -172,7 +173,6 @@ class GlobalQuorum:
         self._states = KeyStates(store, joined)
         self._patience = patience
         self._dispute_ms = dispute_ms
-        self._held = held
         self._shown = Shown(SHOWN_SECONDS)
         self._calls = RegionCalls(
             REGION,
@@ -205,12 +205,11 @@ class GlobalQuorum:
         await _each(keys, lambda key: self._gather(key, deadline))
 
     async def read(
-        self, keys: Sequence[bytes], seconds: float, action: Callable[[float], Awaitable[T]], *, at_once: bool = False
+        self, keys: Sequence[bytes], seconds: float, action: Callable[[float], Awaitable[T]]
     ) -> T:
         """The result of an `action` that reads these keys and is given how many seconds are left.
 
-        A majority of the regions holds what it has read when this returns. `at_once`: it reads before it waits for
-        anything. Raises what `before` raises.
+        A majority of the regions holds what it has read when this returns. Raises what `before` raises.
         """
         self.admit()
         deadline = trio.current_time() + seconds
@@ -223,11 +222,12 @@ class GlobalQuorum:
                 found = {key: self._find(key, each, until - begun) for key, each in told.items()}
                 result = await action(max(0.0, deadline - trio.current_time()))
                 # Else it may show what has come since, or what is older than that.
-                if at_once or self._store.question(keys) == held:
+                if self._store.question(keys) == held:
                     break
                 self._check_time(deadline)
             written_back = await _each(keys, partial(self._write_back, found=found, deadline=until))
             if all(written_back.values()):
+                await self._local.include_leader(keys, deadline - trio.current_time())
                 return result
             self._check_time(deadline)
 
@@ -269,7 +269,7 @@ class GlobalQuorum:
         unread: dict[bytes, _Unread] | None = None
         if overwrites and self._undisputed(keys):
             self.admit()
-            await self._local.before(keys, Level.LOCAL_QUORUM, seconds)
+            await self._local.read_quorum(keys, seconds)
             seen = {key: positions_in(self._store.question([key])) for key in keys}
             begun = trio.current_time()
             since = take_timestamp(self._store)
@@ -450,7 +450,7 @@ class GlobalQuorum:
 
     async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:
         if not asked.states:
-            await self._local.before([asked.key], Level.LOCAL_QUORUM, deadline - trio.current_time())
+            await self._local.read_quorum([asked.key], deadline - trio.current_time())
         states = self._states.beyond(asked.question) if asked.question else []
         self._states.join(asked.states)
         # What is told is what is held. More may come meanwhile, of which nobody knows yet who has it.
@@ -463,6 +463,8 @@ class GlobalQuorum:
         more = [state for answer in answers for state in answer if state not in (UNSEEN, DENIED)]
         self._states.join(more)
         verdicts += answers
+        if asked.states:
+            await self._local.include_leader([asked.key], deadline - trio.current_time())
         return _Told(
             states + more,
             question,
@@ -492,6 +494,12 @@ class GlobalQuorum:
         pieces_by_key = {held.key: held for pieces in together.values() for held in pieces}
         await _each(list(pieces_by_key), lambda key: self._hold(pieces_by_key[key], deadline))
 
+    async def publish(self, keys: Sequence[bytes], seconds: float) -> None:
+        """As `hold`, and have LOCAL_QUORUM reads see it. Raises `ReadTimeout` or `Unavailable`."""
+        deadline = trio.current_time() + seconds
+        await self.hold(keys, seconds)
+        await self._local.include_leader(keys, deadline - trio.current_time())
+
     def _write_sets(self, keys: Iterable[bytes]) -> tuple[tuple[str, ...], ...]:
         """The sets of nodes of each of which a majority has to hold these keys."""
         return tuple(dict.fromkeys(tuple(names) for key in keys for names in self._local.write_sets(key)))
@@ -504,7 +512,7 @@ class GlobalQuorum:
         if not held.states:
             return []
         keys, own = [held.key, *held.others], self._local.node
-        self._held(keys)
+        self._local.note_joined(keys)
         request = Request(self._call, HOLD, msgspec.msgpack.encode(held), _STATES.decode)
 
         def thresholds() -> list[Threshold]:
@@ -534,7 +542,7 @@ class GlobalQuorum:
         self._states.join_soon(held.states)
         # Before anything else can come that would hide what reads get.
         states += self._judge(held)
-        self._held([held.key, *held.others])
+        self._local.note_joined([held.key, *held.others])
         await self._states.kept()
         return msgspec.msgpack.encode(states)
 

@@ -37,6 +37,8 @@ __all__ = [
 
 # Pause before nodes that failed are called again: rings and leaders change.
 RETRY_SECONDS: Final = 0.02
+# How often a retried read checks that the node that it waits for is still a candidate.
+RECHECK_SECONDS: Final = 0.1
 
 T = TypeVar("T")
 
@@ -162,7 +164,8 @@ class InTurn:
     """Call one node at a time until one answers. `nodes` gives the current candidates, best first.
 
     A request that is not `idempotent` ends with the first call that may have been executed. With `retry`, all
-    candidates are called again after a pause. With no candidate the request ends, unless `wait()` is true.
+    candidates are called again after a pause, and an idempotent request moves on from a silent node that is no longer
+    a candidate. With no candidate the request ends, unless `wait()` is true.
     """
 
     def __init__(
@@ -184,10 +187,13 @@ class InTurn:
         if replies.answers or (replies.maybe_executed and not self._idempotent):
             return None
         nodes = self._nodes()
+        recheck_at = now + RECHECK_SECONDS if self._retry and self._idempotent else math.inf
+        if not replies.pending.isdisjoint(nodes):
+            return Step(wake_at=recheck_at)
         node = next((name for name in nodes if name not in self._tried), None)
         if node is not None:
             self._tried.add(node)
-            return Step([node])
+            return Step([node], recheck_at)
         self._tried.clear()
         return Step(wake_at=now + RETRY_SECONDS) if self._retry and (nodes or self._wait()) else None
 

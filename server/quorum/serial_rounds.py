@@ -22,6 +22,7 @@ from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, 
 from everwrite.server.quorum.reservations import Reservations, Window, Written
 from everwrite.server.quorum.rpc import Outcome, Quorum, Request, call_peers
 from everwrite.server.redis.windowed import newest_write
+from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -76,14 +77,17 @@ class Reserved(NamedTuple):
 
 
 class Replicas(Protocol):
-    """What this node knows of its own region: a `Coordination`."""
+    """What this node knows of its own region: a `LocalReplicas`."""
 
     @property
     def node(self) -> str: ...
     def serves(self, key: bytes) -> bool: ...
+    def executes(self, key: bytes, level: Level) -> bool: ...
     def vouches(self, key: bytes) -> bool: ...
     def write_sets(self, key: bytes) -> Sequence[Sequence[str]]: ...
     def partition_of(self, key: bytes) -> int: ...
+    def note_joined(self, keys: Sequence[bytes]) -> None: ...
+    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None: ...
 
 
 class Rounds:
@@ -186,7 +190,7 @@ class Rounds:
     # -- this region ------------------------------------------------------------------------------
 
     async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:
-        """Have a majority of the key's replicas in this region take a step."""
+        """Have a majority of the key's replicas in this region take a step; the leader, too, gets what they accept."""
         thresholds = majorities(self._local.write_sets(asked.key))
         request = Request(self._call, ACCEPTOR, msgspec.msgpack.encode(asked), self._decode)
 
@@ -199,8 +203,11 @@ class Rounds:
 
         quorum = Quorum(lambda: thresholds)
         replies = await call_peers(send, quorum, deadline)
+        done = quorum.is_met(replies)
+        if done and asked.step is _Step.ACCEPT:
+            await self._local.include_leader([asked.key], deadline - trio.current_time())
         return _Told(
-            quorum.is_met(replies),
+            done,
             any(each.is_open for each in replies.answers.values()),
             self._states.beyond(asked.question) if asked.question else [],
             sorted({question for each in replies.answers.values() for question in each.questions}),
@@ -223,6 +230,8 @@ class Rounds:
         if window.end > self._newest_end():
             raise ClockDriftError(f"a reservation until {window.end} is too far ahead: check the nodes' clocks")
         self._states.join(asked.states)
+        if asked.step is _Step.ACCEPT:
+            self._local.note_joined([key])
         if asked.unused is not None:
             self._reservations.abandon(key, asked.unused)
         newest = Written(*newest_write(self._store, key))

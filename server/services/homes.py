@@ -3,7 +3,7 @@
 So writes of one key never meet as concurrent ones of two regions, and nothing has to be resolved. Reads stay local. The
 node that answers for a key sends a write to a node of the home region (which passes it on within it, if need be), and
 joins what the key holds there afterwards, ahead of the log. Unless asked for at ONE, the write is answered once a
-majority of the key's replicas here has that, too: whoever reads at a quorum here sees it from then on.
+majority of the key's replicas here and their leader have that, too: LOCAL_QUORUM reads here see it from then on.
 
 A home moves as home_table.py says. Writes wait meanwhile, and then go to the new one. Of a region that is drained all
 writes go to another one.
@@ -159,12 +159,13 @@ class Homes:
         try:
             # Also when nothing is new: the answer may rest on a write that is still being shown.
             await across.hold(keys, seconds)
-        except ReadTimeout as error:
+        except (ReadTimeout, Unavailable) as error:
+            received = error.received if isinstance(error, ReadTimeout) else error.alive
             raise WriteTimeout(
                 "written in the home region of the key, but too few replicas of this one have taken it in time: others "
                 "may read here what was before, until the log brings it "
-                f"(received {error.received}, required {error.required})",
-                received=error.received, required=error.required,
+                f"(received {received}, required {error.required})",
+                received=received, required=error.required,
             ) from None  # fmt: skip
 
     async def write(self, keys: Sequence[bytes], kind: int, request: bytes, level: Level, seconds: float) -> bytes:

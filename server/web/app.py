@@ -100,7 +100,7 @@ class HttpCoordination(Protocol):
     @property
     def refusals(self) -> Counter[str]: ...
     def level_of(self, keys: Iterable[bytes]) -> Level: ...
-    def check_alive(self, keys: Sequence[bytes], level: Level) -> None: ...
+    def admit(self, keys: Sequence[bytes], level: Level, *, writes: bool) -> None: ...
     def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]: ...
 
 
@@ -333,8 +333,7 @@ class _Routes:
             self.tokens.decode(context.encode())
             if expiry:
                 raise HTTPException(400, f"ttl and {CONTEXT_HEADER} don't go together: the key keeps its deadline")
-        # A value that can't be stored isn't taken in.
-        self.node.coordination.check_alive([key], run.level)
+        self._admit(key, run.level)
         body = await self._body(request)
         if context is None:
             await run(b"SET", key, body, *expiry)
@@ -352,7 +351,7 @@ class _Routes:
         if CONTEXT_HEADER in request.headers:
             raise HTTPException(400, f"type and {CONTEXT_HEADER} don't go together")
         kind = parameters["type"]
-        self.node.coordination.check_alive([key], run.level)
+        self._admit(key, run.level)
         # There may be much of it, and others want answers meanwhile.
         content = await trio.to_thread.run_sync(content_of, kind, await self._body(request))
         # No command does this, so it runs between two writes that never change a key. The first brings the key up to
@@ -378,6 +377,11 @@ class _Routes:
             refuse_conditions(request.headers)
         await delete_if(run, key, request.headers)
         return Response(status_code=204)
+
+    def _admit(self, key: bytes, level: Level) -> None:
+        """Refuse a write before its body is read, if this node knows that it cannot succeed."""
+        if not self.node.relay.needed(key, Level.ONE) and self.node.homes.home_of(key) is None:
+            self.node.coordination.admit([key], level, writes=True)
 
     async def _body(self, request: Request) -> bytes:
         pieces: list[bytes] = []

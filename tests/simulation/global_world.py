@@ -110,6 +110,9 @@ class WorldNode:
     def serves(self, key: bytes) -> bool:
         return True
 
+    def executes(self, key: bytes, level: Level) -> bool:
+        return True
+
     def stores(self, key: bytes) -> bool:
         return True
 
@@ -122,13 +125,18 @@ class WorldNode:
     def write_sets(self, key: bytes) -> Sequence[Sequence[str]]:
         return (self.world.regions[self.region],)
 
-    async def pass_on(self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float) -> bytes:
+    async def pass_on(self, key: bytes, kind: int, payload: bytes, **how: object) -> bytes:
         raise AssertionError("every node serves every key")
 
-    async def before(self, keys: Sequence[bytes], level: Level, seconds: float) -> float:
+    def note_joined(self, keys: Sequence[bytes]) -> None:
+        """These regions have no leaders."""
+
+    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None:
+        """These regions have no leaders."""
+
+    async def read_quorum(self, keys: Sequence[bytes], seconds: float) -> None:
         """Join what a majority of the region has."""
         await self.reach_others(seconds, partial(self.fetch, list(keys)))
-        return seconds
 
     async def fetch(self, keys: list[bytes], other: WorldNode) -> None:
         question = self.store.question(keys)
@@ -225,7 +233,7 @@ class WorldNode:
             store = self.at_its_time()
             if value is None:
                 return b"$" + (self.store.get(key) or b"")
-            await self.before([key], level, seconds)
+            await self.read_quorum([key], seconds)
             store = self.at_its_time()
             store.put(key, value)
             try:

@@ -70,7 +70,7 @@ class FakeCoordination:
     def level_of(self, keys: Iterable[bytes]) -> Level:
         return Level.LOCAL_QUORUM
 
-    def check_alive(self, keys: Sequence[bytes], level: Level) -> None:
+    def admit(self, keys: Sequence[bytes], level: Level, *, writes: bool) -> None:
         if self.too_few is not None:
             raise self.too_few
 

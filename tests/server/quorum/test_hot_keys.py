@@ -39,10 +39,7 @@ def run(world: World, monkeypatch: pytest.MonkeyPatch, main: Callable[[], Awaita
     run_in_virtual_time(0, play_main)
 
 
-@pytest.mark.parametrize("at_once", [False, True])
-def test_reads_take_two_round_trips_however_often_a_key_is_written(
-    monkeypatch: pytest.MonkeyPatch, at_once: bool
-) -> None:
+def test_reads_take_two_round_trips_however_often_a_key_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
     world, nodes = three_nodes()
     reader = nodes[0]
 
@@ -59,21 +56,15 @@ def test_reads_take_two_round_trips_however_often_a_key_is_written(
                 if other is not node:
                     world.nursery.start_soon(bring, node, other)
 
-    async def value(_left: float) -> bytes | None:
-        return reader.store.get(b"k")
-
-    async def read() -> bytes | None:
-        return await (reader.across.read([b"k"], 1.0, value, at_once=True) if at_once else reader.operate(b"k", None))
-
     async def main() -> None:
         for node in nodes:
             world.nursery.start_soon(keep_writing, node)
-        await read()
+        await reader.operate(b"k", None)
         # So long it isn't known what was shown before a start.
         await trio.sleep(2)
         for _ in range(10):
             begun = trio.current_time()
-            seen = await read()
+            seen = await reader.operate(b"k", None)
             assert seen is not None
             assert float(seen) > begun - 0.02
             # In virtual time; a command waits for its turn.

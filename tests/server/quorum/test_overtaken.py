@@ -91,11 +91,11 @@ def test_a_region_tells_what_its_replicas_have_more(monkeypatch: pytest.MonkeyPa
         other.store.join_states(asked.store.answer(other.store.question([b"k"])))
         other.store.put(b"k", b"second")
 
-    async def nothing(*_: object) -> float:
-        return 1.0
+    async def nothing(*_: object) -> None:
+        pass
 
     # That comes when it has asked them already.
-    monkeypatch.setattr(asked, "before", nothing)
+    monkeypatch.setattr(asked, "read_quorum", nothing)
 
     async def main() -> None:
         async with trio.open_nursery() as world.nursery:

@@ -111,6 +111,15 @@ async def test_in_turn_can_wait_for_a_candidate() -> None:
     assert (await nodes.ask(strategy)).answers == {"a": 7}
 
 
+@pytest.mark.parametrize(("idempotent", "answered"), [(True, ["b"]), (False, [])])
+@virtual_time
+async def test_only_a_read_leaves_a_silent_node_for_its_successor(idempotent: bool, answered: list[str]) -> None:
+    nodes = Nodes(a=[SILENT], b=[DONE])
+    strategy = InTurn(lambda: "b" if trio.current_time() > 0.5 else "ab", idempotent=idempotent, retry=True)
+    assert [*(await nodes.ask(strategy)).answers] == answered
+    assert all(at > 0.5 for node, at in nodes.called if node == "b")
+
+
 @virtual_time
 async def test_a_hedge_adds_a_call_and_a_failure_replaces_one() -> None:
     nodes = Nodes(a=[SILENT], b=[REFUSED], c=[SILENT], d=[DONE], e=[DONE])

@@ -69,7 +69,7 @@ def test_whoever_reads_next_at_a_quorum_sees_what_was_written_at_home(other: str
     async def main(world: World) -> None:
         await homes_of(world.nodes["r0-0"]).show([KEY], written_there(world, b"v"), Level.LOCAL_QUORUM, 1.0)
         cut_off(world, "r0-0")
-        await world.nodes[other].before([KEY], Level.LOCAL_QUORUM, 1.0)
+        await world.nodes[other].read_quorum([KEY], 1.0)
         assert world.nodes[other].store.get(KEY) == b"v"
 
     play(main)
