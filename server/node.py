@@ -54,6 +54,7 @@ from everwrite.server.placement.file import RingFile
 from everwrite.server.placement.region_paths import Topology
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.global_quorum import GlobalQuorum
+from everwrite.server.quorum.local_quorum import LocalReplicas
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.region_calls import Reach
 from everwrite.server.quorum.remote import Remote, ask_for_key
@@ -68,6 +69,7 @@ from everwrite.server.services.causal_sessions import Sessions
 from everwrite.server.services.convergence import Convergence
 from everwrite.server.services.homes import Homes
 from everwrite.server.services.journal import Journal
+from everwrite.server.services.orphan_waits import OrphanWaits
 from everwrite.server.services.resolvers import Resolvers
 from everwrite.server.services.rights import Rights
 from everwrite.server.services.scatter import Scatter
@@ -199,17 +201,17 @@ class Node:
 
         pass_on = partial(ask_for_key, self.coordination, self.remote)
         reach = Reach(config.region, reachable, self.remote.ask, pass_on, choice)
+        replicas = LocalReplicas(self.coordination, self.remote, config.request_timeout_ms / 1000)
         across = GlobalQuorum(
             store,
-            self.coordination,
+            replicas,
             reach,
             joined=self.transport.local_write,
             patience=config.request_timeout_ms / 1000,
-            held=self.coordination.note_joined,
         )
         serial = Serial(
             store,
-            self.coordination,
+            replicas,
             reach,
             joined=self.transport.local_write,
             patience=config.request_timeout_ms / 1000,
@@ -217,15 +219,6 @@ class Node:
         )
         self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
         self.coordination.across, self.coordination.serial, self.serial = across, serial, serial
-        self.scatter = Scatter(
-            self.frontend,
-            self.coordination,
-            self.remote,
-            timeout_seconds=config.request_timeout_ms / 1000,
-            wait=lambda regions, seconds, done: self.wait_for_regions(
-                store.last_timestamp, regions, seconds, done, lambda: False
-            ),
-        )
         self.watermarks = Watermarks(
             store,
             arrivals,
@@ -234,6 +227,22 @@ class Node:
             required=membership.enough_to_know,
             call=self.remote.ask,
             stores=lambda: membership.stores,
+        )
+        self.orphan_waits = OrphanWaits(
+            store,
+            region=config.region,
+            positions=self.watermarks.positions,
+            acknowledged=lambda origin: self.replicator.peers.region_positions(origin, membership.ring_of),
+        )
+        self.scatter = Scatter(
+            self.frontend,
+            self.coordination,
+            self.remote,
+            timeout_seconds=config.request_timeout_ms / 1000,
+            wait=lambda regions, seconds, done: self.wait_for_regions(
+                store.last_timestamp, regions, seconds, done, lambda: False
+            ),
+            wait_orphaned=self.orphan_waits,
         )
         self.convergence = Convergence(
             store,
@@ -295,6 +304,7 @@ class Node:
             reply=self.frontend.reply,
             names=self.origin_names,
             timeout_seconds=config.resolver_timeout_ms / 1000,
+            replicas=replicas,
         )
         self.journal = Journal(
             store,
@@ -359,9 +369,7 @@ class Node:
             homes=self.homes,
         )
         app = make_app(self)
-        self.relay = HttpRelay(
-            self.frontend, self.coordination, self.remote, self.homes, app, config.request_timeout_ms / 1000
-        )
+        self.relay = HttpRelay(self.coordination, self.remote, self.homes, app, config.request_timeout_ms / 1000)
         gate, shedding = self.coordination.gate, self.frontend.shedding
         gate.open, shedding.client_seconds = config.admit_all, config.client_timeout_ms / 1000
         self.replicator.filling.reconciliations.pace = RepairPace(self.frontend.latency, lambda: gate.crowded)
@@ -523,6 +531,7 @@ class Node:
                     self.certificates, self.coordination, self.remote, self.sessions, self.serial, self.watermarks,
                     self.convergence, self.homes, self.drains, self.configuration, self.resolvers, self.journal,
                     self.rights, self.health, self.failing.missed, self.tokens, self.coordination.gate,
+                    self.orphan_waits,
                     RingKeeper(self.configuration, self.ring, config.node, self.coordination.living_neighbours),
                 ):  # fmt: skip
                     nursery.start_soon(part.run)

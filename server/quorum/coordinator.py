@@ -1,27 +1,25 @@
-"""The coordinator of a node: what clients ask at a consistency level, between the tick, HTTP and replication.
+"""Connects the reactor's quorum coordination to replication.
 
-The two phases are those of `levels.pxd`: before an operation, the other replicas are asked for what they have of its
-keys; after a write, their acknowledgements are awaited. The tick does both natively for its connections and only
-hands its questions through here; `before` and `after` are the same for whoever serves one request at a time.
+The reactor coordinates every command natively. This module tells it the ring, the members, their acknowledgements and
+the leaders, carries its quorum reads to the replicas, and answers Python's questions about placement.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.tokens import positions_in
-from everwrite.errors import EverwriteError, ReadTimeout, Recovering, Unavailable, WriteTimeout
+from everwrite.errors import EverwriteError, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
 from everwrite.server.peers.effects import CachesChanged, KeysChanged, RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, bitmap_of
-from everwrite.server.quorum.acknowledgements import AcknowledgementWaits, Quorum
 from everwrite.server.quorum.admission_queue import Gate
 from everwrite.server.quorum.leadership import Leadership
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
@@ -43,8 +41,6 @@ CACHE_BYTES_MIN: Final = 1 << 18
 TIMESTAMP_MAX: Final = (1 << 64) - 1
 # The bits of a mask: this node, and all that a ring may name.
 MEMBERS_MAX: Final = NODES_MAX + 1
-
-T = TypeVar("T")
 
 
 class _Replicas(Protocol):
@@ -81,7 +77,7 @@ class Coordination:
         cache_unwell_factor: int = 1,
     ) -> None:
         self.region = RegionChanged(("",), (True,), (TIMESTAMP_MAX,))
-        # What `before` and `after` have raised, by the error code of HTTP.
+        # HTTP requests that failed for lack of replicas, by error code; the HTTP routes count them.
         self.refusals: Counter[str] = Counter()
         # What GLOBAL_QUORUM adds; without it that is LOCAL_QUORUM.
         self.across: GlobalQuorum | None = None
@@ -94,10 +90,8 @@ class Coordination:
         self._store = store
         self._frontend = frontend
         self._replicas = replicas
-        self._timeout_seconds = timeout_seconds
         self._asks: dict[int, Callable[[int], object]] = {}
         self._on_write = on_write
-        self._writes: AcknowledgementWaits[trio.Event] = AcknowledgementWaits()
         self._waits = trio.Event()
         self._ring: Ring | None = None
         self._filled: frozenset[int] = frozenset()
@@ -139,14 +133,12 @@ class Coordination:
         others = region.members != self.region.members
         self.region = region
         if others:
-            self._renew_quorums()
             self._place()
         self._count()
 
     def ring_changed(self, changed: RingChanged) -> None:
         """The region's ring is another one, or this node has filled other partitions."""
         if changed.ring is not self._ring:
-            self._renew_quorums()
             if self._caching.cache is not None:
                 # Who held a key may not any more, and tells nothing of it then.
                 self._caching.cache.clear()
@@ -165,11 +157,6 @@ class Coordination:
         self._frontend.set_ring(1, partitions.bit_length() - 1, bitmap_of((), partitions), nobody, nobody, nobody)
         self._frontend.set_routes([[]] * partitions)
         self._count()
-
-    def _renew_quorums(self) -> None:
-        """Have the writes that wait look for whom they wait now."""
-        for write in self._writes.clear():
-            write.set()
 
     def _place(self) -> None:
         """Tell the tick which members each partition's quorums are made of."""
@@ -280,6 +267,11 @@ class Coordination:
         """How many partitions the region has; 1 as long as there is no ring."""
         return self._ring.partitions if self._ring is not None else 1
 
+    @property
+    def holds_all_keys(self) -> bool:
+        """Whether this node, like every data node of the region, holds every key."""
+        return not self._frontend.quorums.sharded
+
     def name_of(self, member: int) -> str:
         """The name of a member by its bit in masks; empty when there is none."""
         return self._members[member] if member < len(self._members) else ""
@@ -295,6 +287,14 @@ class Coordination:
     def serves(self, key: bytes) -> bool:
         """Whether this node answers for a key."""
         return self._frontend.quorums.serves(key)
+
+    def executes(self, key: bytes, level: Level) -> bool:
+        """Whether this node runs commands on a key at a level now."""
+        return self._frontend.executes(key, level)
+
+    def has_leader(self, key: bytes) -> bool:
+        """Whether this node is the leader of a key, or can reach it."""
+        return self.leadership.leader_of(self.partition_of(key)) is not None
 
     def stores(self, key: bytes) -> bool:
         """Whether this node is among those that hold a key, or are to."""
@@ -367,7 +367,7 @@ class Coordination:
         return {node: frozenset(each) for node, each in found.items()}
 
     def _count(self) -> None:
-        """Tell the tick who is alive and has acknowledged what, and whoever waits for it."""
+        """Tell the tick who is alive and has acknowledged what."""
         region = self.region
         places = self._places
         alive = sum(region.alive[place] << number for number, place in enumerate(places) if place is not None)
@@ -375,8 +375,6 @@ class Coordination:
         self._frontend.set_members(alive, acked, recovering=self.recovering)
         caches = sum(1 << self._members.index(name) for name in self._caches if name in self._members)
         self._frontend.set_reachable((alive | caches) & ~1)
-        for write in self._writes.covered(self._frontend.quorums.too_few_hold):
-            write.set()
 
     @property
     def recovering(self) -> bool:
@@ -407,7 +405,7 @@ class Coordination:
         return Level(self._frontend.level_of_keys(keys))
 
     def admit(self, keys: Sequence[bytes], level: Level | None = None, *, writes: bool = False) -> None:
-        """Raise `Unavailable` or `Recovering` when an operation on these keys can't be carried out now.
+        """Check ahead of time, and raise `Unavailable` or `Recovering`, if a command on these keys would be refused.
 
         `writes`: enough replicas have to be alive for its updates, too.
         """
@@ -419,7 +417,6 @@ class Coordination:
         for key in keys:
             mask, required = quorums.to_ask(key, level)
             if (self.recovering and required > 1) or not quorums.serves(key):
-                self.refusals["recovering"] += 1
                 raise Recovering(
                     "this node is catching up with its region; nothing was done: ask another node, or again soon",
                     required=required, alive=(quorums.alive & mask).bit_count(),
@@ -427,131 +424,27 @@ class Coordination:
             lack = quorums.too_few_alive(key, level, writes=writes)
             if lack is not None:
                 alive, required = lack
-                self.refusals["too_few_replicas"] += 1
                 raise Unavailable(
                     "too few replicas of this region are alive; nothing was done: try again, or ask for the level ONE "
                     f"(required {required}, alive {alive})",
                     required=required, alive=alive,
                 )  # fmt: skip
 
-    async def before(
-        self, keys: Sequence[bytes], level: Level | None = None, seconds: float | None = None, *, writes: bool = False
-    ) -> float:
-        """Bring what enough replicas have of these keys into the store; for reads at levels of regions see `read`.
-
-        Returns how many of the `seconds` that the whole operation may wait for others are left. Raises what `admit`
-        raises, and `ReadTimeout`; nothing was done then.
-        """
-        level = self.level_of(keys) if level is None else level
-        seconds = self._timeout_seconds if seconds is None else seconds
-        deadline = trio.current_time() + seconds
-        if level.of_regions and self.across is not None:
-            self.admit(keys, level.within_region, writes=writes)
-            await self.across.before(keys, seconds)
-            return max(0.0, deadline - trio.current_time())
-        level, quorums = level.within_region, self._frontend.quorums
-        while True:
-            epoch = quorums.epoch
-            self.admit(keys, level, writes=writes)
-            parts = self._parts_of(keys, level)
-            outcome = await self._ask_and_wait(parts, max(0.0, deadline - trio.current_time())) if parts else None
-            if outcome is not None and outcome.received < outcome.required:
-                self.refusals["read_timeout"] += 1
-                raise ReadTimeout(
-                    "too few replicas answered in time; nothing was done: try again "
-                    f"(received {outcome.received}, required {outcome.required})",
-                    received=outcome.received, required=outcome.required,
-                )  # fmt: skip
-            # Another ring has other quorums: what was asked for under an older one says too little.
-            if epoch == quorums.epoch and all(quorums.serves(key) for key in keys):
-                return max(0.0, deadline - trio.current_time())
-
-    async def read(self, keys: Sequence[bytes], action: Callable[[], Awaitable[T]], level: Level | None = None) -> T:
-        """The result of an `action` that reads these keys before it waits for anything. Raises what `before` raises."""
-        level = self.level_of(keys) if level is None else level
-        if level.of_regions and self.across is not None:
-            self.admit(keys, level.within_region)
-            return await self.across.read(keys, self._timeout_seconds, lambda _left: action(), at_once=True)
-        await self.before(keys, level)
-        return await action()
-
-    async def operate(self, words: Sequence[bytes]) -> bytes:
-        """Carry out a command of Redis at SERIAL; its reply in RESP3. Raises what `Serial.operate` raises."""
-        assert self.serial is not None, "a node has it"
-        return await self.serial.operate(list(words), self._timeout_seconds, 3)
-
-    async def after(
-        self, keys: Sequence[bytes], timestamp: int, level: Level | None = None, seconds: float | None = None
-    ) -> None:
-        """Wait until enough replicas of these keys hold this node's updates up to `timestamp`, and no longer than
-        any write may.
-
-        Raises `WriteTimeout`: whether the update survives is unknown then.
-        """
-        level = self.level_of(keys) if level is None else level
-        seconds = self._timeout_seconds if seconds is None else min(seconds, self._timeout_seconds)
-        if level.of_regions and self.across is not None:
-            deadline = trio.current_time() + seconds
-            await self.after(keys, timestamp, level.within_region, seconds)
-            await self.across.after(keys, max(0.0, deadline - trio.current_time()))
-            return
-        level = level.within_region
-        if level is Level.ONE:
-            return
-        with trio.move_on_after(seconds):
-            while (found := self._lack(keys, level, timestamp)) is not None:
-                await self._acknowledged(found[0], level, timestamp)
-            return
-        found = self._lack(keys, level, timestamp)
-        if found is None:
-            return
-        _, (received, required) = found
-        self.refusals["write_timeout"] += 1
-        raise WriteTimeout(
-            "written here, but not acknowledged by enough replicas in time: it still spreads, but whether it survives "
-            f"is unknown (received {received}, required {required})",
-            received=received, required=required,
-        )  # fmt: skip
-
-    def _lack(self, keys: Sequence[bytes], level: Level, timestamp: int) -> tuple[bytes, tuple[int, int]] | None:
-        """The first of the keys whose replicas lack something, and how many have it and are required."""
-        lacks = ((key, self._frontend.quorums.too_few_hold(key, level, timestamp)) for key in keys)
-        return next(((key, lack) for key, lack in lacks if lack is not None), None)
-
-    async def _acknowledged(self, key: bytes, level: Level, timestamp: int) -> None:
-        """Wait until enough replicas of a key hold this, or others are to."""
-        event = trio.Event()
-        quorum = Quorum(*self._frontend.quorums.to_hold(key), level)
-        wait = self._writes.add(quorum, key, timestamp, event)
-        try:
-            await event.wait()
-        finally:
-            self._writes.remove(quorum, wait)
+    def replica_counts(self, key: bytes, level: Level) -> tuple[int, int]:
+        """How many replicas of a key a level requires, and how many are alive."""
+        mask, required = self._frontend.quorums.to_ask(key, level.within_region)
+        return required, (self._frontend.quorums.alive & mask).bit_count()
 
     # -- questions ------------------------------------------------------------------------------------
 
-    def _parts_of(self, keys: Sequence[bytes], level: Level) -> list[tuple[int, int, bytes]]:
-        """What has to be asked about the keys, divided by whom it goes to, as the tick does it."""
-        asked: dict[tuple[int, int], list[bytes]] = {}
-        for key in keys:
-            mask, required = self._frontend.quorums.to_ask(key, level)
-            if required > (mask & 1):
-                asked.setdefault((mask, required - (mask & 1)), []).append(key)
-        return [(mask, answers, self._store.question(group)) for (mask, answers), group in asked.items()]
-
-    def _ask(
-        self, parts: Iterable[tuple[int, int, bytes]], seconds: float, over: Callable[[_Outcome], object]
-    ) -> list[int]:
-        """Ask each part's members; `over` is called once for all parts. Returns the tokens."""
+    def _ask(self, parts: Iterable[tuple[int, int, bytes]], seconds: float, over: Callable[[_Outcome], object]) -> None:
+        """Ask each part's members; `over` is called once for all parts."""
         outcome = _Outcome(0)
-        tokens = []
         for mask, answers, question in parts:
             own = mask & 1
             token = self._replicas.ask(question, answers, seconds, self._names_of(mask))
             self._asks[token] = partial(self._part_over, outcome, over, own, own + answers)
             outcome.parts += 1
-            tokens.append(token)
-        return tokens
 
     def _part_over(
         self, outcome: _Outcome, over: Callable[[_Outcome], object], own: int, required: int, received: int
@@ -567,22 +460,6 @@ class Coordination:
         if mask not in self._names:
             self._names[mask] = tuple(name for number, name in enumerate(self._members) if mask >> number & 1)
         return self._names[mask]
-
-    async def _ask_and_wait(self, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> _Outcome:
-        event = trio.Event()
-        found: list[_Outcome] = []
-
-        def over(outcome: _Outcome) -> None:
-            found.append(outcome)
-            event.set()
-
-        tokens = self._ask(parts, seconds, over)
-        try:
-            await event.wait()
-        finally:
-            for token in tokens:
-                self._asks.pop(token, None)
-        return found[0]
 
     def _ask_for_tick(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
         if self.leadership.shown.catching_up:

@@ -204,9 +204,7 @@ class GlobalQuorum:
         deadline = trio.current_time() + seconds
         await _each(keys, lambda key: self._gather(key, deadline))
 
-    async def read(
-        self, keys: Sequence[bytes], seconds: float, action: Callable[[float], Awaitable[T]]
-    ) -> T:
+    async def read(self, keys: Sequence[bytes], seconds: float, action: Callable[[float], Awaitable[T]]) -> T:
         """The result of an `action` that reads these keys and is given how many seconds are left.
 
         A majority of the regions holds what it has read when this returns. Raises what `before` raises.

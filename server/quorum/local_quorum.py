@@ -1,22 +1,21 @@
-"""This region's part in GLOBAL_QUORUM, SERIAL and home-region writes, carried out by the reactor's request path."""
+"""What Python needs of this region's quorums and leaders, obtained by commands on the reactor's request path."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import trio
 
-from everwrite.crdt.tokens import positions_in
 from everwrite.errors import Recovering
 from everwrite.server.quorum.error_replies import exception_of
 from everwrite.server.quorum.remote import request_of
 from everwrite.server.quorum.rpc import no_answer
+from everwrite.server.redis.commands import keys_of
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.request_flags import ASK, LEADERLESS
 
 if TYPE_CHECKING:
-    from everwrite.api.database import Database
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
 
@@ -24,25 +23,15 @@ __all__ = ["LocalReplicas"]
 
 
 class LocalReplicas:
-    """The replicas of this region. `note_joined` is that of `Leases`; `on_write` is called after it has written."""
+    """The replicas of this region. `timeout_seconds` is the default timeout of a request."""
 
-    def __init__(
-        self,
-        store: Database,
-        coordination: Coordination,
-        remote: Remote,
-        *,
-        note_joined: Callable[[Mapping[int, int]], bool],
-        on_write: Callable[[], object],
-    ) -> None:
-        self.serves, self.executes = coordination.serves, coordination.executes
-        self.stores, self.vouches = coordination.stores, coordination.vouches
+    def __init__(self, coordination: Coordination, remote: Remote, timeout_seconds: float) -> None:
+        self.serves, self.stores, self.vouches = coordination.serves, coordination.stores, coordination.vouches
         self.write_sets, self.partition_of = coordination.write_sets, coordination.partition_of
-        self._store = store
+        self.has_leader, self.note_joined = coordination.has_leader, coordination.note_joined
         self._coordination = coordination
         self._remote = remote
-        self._note_joined = note_joined
-        self._on_write = on_write
+        self._timeout_seconds = timeout_seconds
 
     @property
     def node(self) -> str:
@@ -59,26 +48,36 @@ class LocalReplicas:
             raise Recovering("this node doesn't answer for the key; nothing was done: try again", required=1, alive=0)
         _check(reply)
 
-    def note_joined(self, keys: Sequence[bytes]) -> None:
-        """This store's states of the keys are about to count toward a majority: tell the next leader's takeover."""
-        if self._note_joined(positions_in(self._store.question(keys))):
-            self._on_write()
-
-    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None:
+    async def include_leader(self, keys: Sequence[bytes], seconds: float, *, stored: bool = True) -> None:
         """Return once the leaders of these keys have, under a valid lease, what a majority holds of them by now.
 
-        Later leaders get it in their takeover. Raises `Unavailable` or `ReadTimeout`.
+        Later leaders get it in their takeover. `stored`: this store has it. Raises `Unavailable` or `ReadTimeout`.
         """
-        if not self._coordination.leased:
+        if not self._coordination.leadership.shown.leased:
             return
-        deadline = trio.current_time() + seconds
-        by_partition: dict[int, list[bytes]] = {}
-        for key in keys:
-            if not self.executes(key, Level.LOCAL_QUORUM):
-                by_partition.setdefault(self.partition_of(key), []).append(key)
-        for group in by_partition.values():
+        deadline, request = trio.current_time() + seconds, _exists(keys)
+        # At the leader this only checks the lease.
+        reply = await self._remote.run_here(request, Level.LOCAL_QUORUM, 2, seconds) if stored else None
+        if reply is None:
             left = deadline - trio.current_time()
-            _check(await self._remote.run_anywhere(_exists(group), Level.LOCAL_QUORUM, 2, left, flags=ASK))
+            reply = await self._remote.run_anywhere(request, Level.LOCAL_QUORUM, 2, left, flags=ASK)
+        _check(reply)
+
+    def is_ordered(self, words: Sequence[bytes], level: int) -> bool:
+        """Whether a command at this level (0: that of its keys) runs at a leader."""
+        leased = self._coordination.leadership.shown.leased
+        return leased and (level or self._coordination.level_of(keys_of(words))) > Level.ONE
+
+    async def confirm(self, words: Sequence[bytes], reply: bytes, protocol: int) -> bytes:
+        """What to send for a read whose `reply` Python has just computed at the leader.
+
+        That is `reply` once a majority holds this node's writes to the keys, or else the next leader's reply.
+        """
+        seconds = self._timeout_seconds
+        barrier = await self._remote.run_here(_exists(keys_of(words)), Level.LOCAL_QUORUM, protocol, seconds)
+        if barrier is None:
+            return await self._remote.run_anywhere(request_of(words), Level.LOCAL_QUORUM, protocol, seconds)
+        return barrier if barrier.startswith(b"-") else reply
 
 
 def _exists(keys: Sequence[bytes]) -> bytes:

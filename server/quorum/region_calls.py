@@ -18,7 +18,6 @@ from everwrite.replica.read_repair import Conversation
 from everwrite.server.placement.ring import quorum_of
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.rpc import Call, Hedge, Hedged, Outcome, Quorum, Request, Threshold, call_peers
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -32,9 +31,7 @@ ATTEMPTS_PART: Final = 0.5
 class PassOn(Protocol):
     """Has a node of this region do something that answers for a key: one alone if it `writes`."""
 
-    def __call__(
-        self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float, level: Level
-    ) -> Awaitable[bytes]: ...
+    def __call__(self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float) -> Awaitable[bytes]: ...
 
 
 class Reach(NamedTuple):
@@ -111,7 +108,7 @@ class RegionCalls(Generic[Asked, Told]):
 
     `serves` tells whether this node answers for a key. `carry_out` does here what is asked; `learn` takes what another
     region has told, and may raise what makes it no answer. One more node of a region is asked when the first one takes
-    long, so that both may do it; what must be done `once` is only served here, by the leader.
+    long, so that both may do it; what must be done `once` is only served here.
     """
 
     def __init__(
@@ -206,8 +203,7 @@ class RegionCalls(Generic[Asked, Told]):
             raise Unavailable("this node doesn't answer for the key", required=1, alive=0)
         passed_on = msgspec.structs.replace(asked, passed_on=True)  # type: ignore[type-var]
         payload = msgspec.msgpack.encode(passed_on)
-        level = Level.LOCAL_QUORUM if self._once else Level.ONE
-        return await self._pass_on(asked.key, self._kind, payload, writes=self._once, seconds=seconds, level=level)
+        return await self._pass_on(asked.key, self._kind, payload, writes=self._once, seconds=seconds)
 
 
 def required_regions(regions: Mapping[str, Sequence[str]]) -> int:

@@ -36,6 +36,9 @@ logger = logging.getLogger("everwrite.forward")
 # Of what a call may take the part that the target gets: it can say more than that it hasn't answered.
 TARGETS_PART: Final = 0.9
 
+# Gets the replies of a virtual connection, whether it was refused, and the members that ran its writes.
+_Done = Callable[[bytes, bool, int], object]
+
 
 class _Carrier(Protocol):
     """What moves requests and answers: a `Transport`."""
@@ -124,47 +127,49 @@ class Remote:
 
         `done` gets the replies, later, and a mask of the other members that have run writes among them.
         """
-        pieces: list[bytes] = []
+        self._run(text, level, protocol, seconds, lambda replies, _, mask: done(replies, mask), 0, roams=True)
 
-        def take(replies: bytes, more: bool, _refused: str, wrote_at: int) -> None:
-            pieces.append(replies)
-            if not more:
-                done(b"".join(pieces), wrote_at)
+    async def run_anywhere(self, text: bytes, level: int, protocol: int, seconds: float, *, flags: int = 0) -> bytes:
+        """As `run_commands`, but returns the replies."""
+        return await self._run_and_wait(text, level, protocol, seconds, flags, roams=True) or b""
 
-        token = next(self._tokens)
-        self._serving[token] = take
-        if not self._frontend.serve_forward(token, level, protocol, int(seconds * 1e9), text, roams=True, bypass=True):
-            del self._serving[token]
-            done(self._refusal(), 0)
+    async def run_here(self, text: bytes, level: int, protocol: int, seconds: float, *, flags: int = 0) -> bytes | None:
+        """Run commands as a client of this node does, but only here; the replies. None: another node has to."""
+        return await self._run_and_wait(text, level, protocol, seconds, flags, roams=False)
 
-    async def run_here(self, text: bytes, level: int, protocol: int, seconds: float) -> bytes | None:
-        """Run commands as a client of this node does, but only here; the replies. None: it doesn't serve their keys."""
+    async def _run_and_wait(
+        self, text: bytes, level: int, protocol: int, seconds: float, flags: int, *, roams: bool
+    ) -> bytes | None:
         over = trio.Event()
-        pieces: list[bytes] = []
-        refusals: list[str] = []
+        found: list[bytes | None] = []
 
-        def take(replies: bytes, more: bool, refused: str, _wrote_at: int) -> None:
-            pieces.append(replies)
-            if refused:
-                refusals.append(refused)
-            if not more:
-                over.set()
+        def done(replies: bytes, refused: bool, _wrote_at: int) -> None:
+            found.append(None if refused else replies)
+            over.set()
 
-        token = next(self._tokens)
-        self._serving[token] = take
-        # 0 would be the default.
-        if not self._frontend.serve_forward(token, level, protocol, max(1_000_000, int(seconds * 1e9)), text):
-            del self._serving[token]
-            return self._refusal()
+        self._run(text, level, protocol, seconds, done, flags, roams=roams)
         self._go_on()
         await over.wait()
-        return None if refusals else b"".join(pieces)
+        return found[0]
 
-    def _refusal(self) -> bytes:
-        """The reply to commands that the frontend has not accepted."""
-        if self._frontend.is_draining:
-            return b"-UNAVAILABLE the node is draining; nothing was done: use another node\r\n"
-        return b"-ERR the node's memory for requests is used up; try again later\r\n"
+    def _run(
+        self, text: bytes, level: int, protocol: int, seconds: float, done: _Done, flags: int, *, roams: bool
+    ) -> None:
+        pieces: list[bytes] = []
+
+        def take(replies: bytes, more: bool, refused: str, wrote_at: int) -> None:
+            pieces.append(replies)
+            if not more:
+                done(b"".join(pieces), bool(refused), wrote_at)
+
+        token = next(self._tokens)
+        self._serving[token] = take
+        timeout_ns = max(1_000_000, int(seconds * 1e9))  # 0 would be the default
+        if not self._frontend.serve_forward(
+            token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags
+        ):
+            del self._serving[token]
+            done(b"-ERR the node's memory for requests is used up; try again later\r\n", False, 0)
 
     def _go_on(self) -> None:
         """Let the tick serve what it was given at once: another turn of the loop would cost more than it."""
@@ -222,7 +227,7 @@ class Remote:
     def _serve_commands(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         token = next(self._tokens)
         self._serving[token] = lambda replies, more, refused, _wrote_at: answer(replies, more, refused)
-        taken = self._frontend.serve_forward(
+        taken = not self._frontend.is_draining and self._frontend.serve_forward(
             token,
             forward.level,
             forward.protocol,

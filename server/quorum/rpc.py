@@ -165,21 +165,13 @@ class InTurn:
 
     A request that is not `idempotent` ends with the first call that may have been executed. With `retry`, all
     candidates are called again after a pause, and an idempotent request moves on from a silent node that is no longer
-    a candidate. With no candidate the request ends, unless `wait()` is true.
+    a candidate. With no candidate the request ends.
     """
 
-    def __init__(
-        self,
-        nodes: Callable[[], Sequence[str]],
-        *,
-        idempotent: bool = True,
-        retry: bool = False,
-        wait: Callable[[], bool] = bool,
-    ) -> None:
+    def __init__(self, nodes: Callable[[], Sequence[str]], *, idempotent: bool = True, retry: bool = False) -> None:
         self._nodes = nodes
         self._idempotent = idempotent
         self._retry = retry
-        self._wait = wait
         self._tried: set[str] = set()
 
     def step(self, replies: Replies[Any], now: float) -> Step | None:
@@ -195,7 +187,7 @@ class InTurn:
             self._tried.add(node)
             return Step([node], recheck_at)
         self._tried.clear()
-        return Step(wake_at=now + RETRY_SECONDS) if self._retry and (nodes or self._wait()) else None
+        return Step(wake_at=now + RETRY_SECONDS) if self._retry and nodes else None
 
 
 class Hedge(NamedTuple):
@@ -281,21 +273,15 @@ def everybody(nodes: Collection[str]) -> Quorum:
 
 
 async def call_one(
-    request: Request[bytes],
-    nodes: Callable[[], Sequence[str]],
-    *,
-    writes: bool,
-    seconds: float,
-    lacking: str,
-    wait: Callable[[], bool] = bool,
+    request: Request[bytes], nodes: Callable[[], Sequence[str]], *, writes: bool, seconds: float, lacking: str
 ) -> bytes:
     """Have one of `nodes()` execute a client's request, with retries; a write is executed at most once.
 
     Raises `Unavailable` (nothing was done; its text is `lacking` unless a node gave a reason), `ReadTimeout`, or
-    `WriteTimeout` if the write may have been executed. `wait`: see `InTurn`.
+    `WriteTimeout` if the write may have been executed.
     """
     deadline = trio.current_time() + seconds
-    replies = await call_peers(request, InTurn(nodes, idempotent=not writes, retry=True, wait=wait), deadline)
+    replies = await call_peers(request, InTurn(nodes, idempotent=not writes, retry=True), deadline)
     if replies.first is not None:
         return replies.first
     if replies.maybe_executed and (writes or trio.current_time() >= deadline):

@@ -28,7 +28,6 @@ from everwrite.server.quorum.rpc import Server, no_answer
 from everwrite.server.quorum.serial_rounds import Replicas, Reserved, Rounds
 from everwrite.server.redis.resp import Error, encode
 from everwrite.server.redis.windowed import run_windowed
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -165,8 +164,7 @@ class Serial:
         self._rounds = Rounds(store, local, reach, joined=joined, drift_ms=drift_ms, window_ms=window_ms)
         self._operating = RegionCalls(
             OPERATE, _Operations, list[_Ended], reach,
-            serves=lambda key: local.executes(key, Level.SERIAL), carry_out=self._operate_for_others,
-            learn=lambda replies: None, once=True,
+            serves=local.serves, carry_out=self._operate_for_others, learn=lambda replies: None, once=True,
         )  # fmt: skip
         self.servers: dict[int, Server] = {
             SERIAL: self._rounds.serve, ACCEPTOR: self._rounds.take, OPERATE: self._operating.serve,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
@@ -22,7 +23,6 @@ from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, 
 from everwrite.server.quorum.reservations import Reservations, Window, Written
 from everwrite.server.quorum.rpc import Outcome, Quorum, Request, call_peers
 from everwrite.server.redis.windowed import newest_write
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -82,12 +82,12 @@ class Replicas(Protocol):
     @property
     def node(self) -> str: ...
     def serves(self, key: bytes) -> bool: ...
-    def executes(self, key: bytes, level: Level) -> bool: ...
+    def has_leader(self, key: bytes) -> bool: ...
     def vouches(self, key: bytes) -> bool: ...
     def write_sets(self, key: bytes) -> Sequence[Sequence[str]]: ...
     def partition_of(self, key: bytes) -> int: ...
     def note_joined(self, keys: Sequence[bytes]) -> None: ...
-    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None: ...
+    async def include_leader(self, keys: Sequence[bytes], seconds: float, *, stored: bool) -> None: ...
 
 
 class Rounds:
@@ -163,7 +163,8 @@ class Rounds:
         """Have a majority hold what this store has just written of a key. Raises `WriteTimeout`."""
         self._states.joined()
         states, written = self._states.beyond(question_about(key, {})), newest_write(self._store, key)
-        told = await self._ask(_Asked(key, _Step.ACCEPT, window, states=states, written=written), deadline)
+        asked = _Asked(key, _Step.ACCEPT, window, states=states, written=written)
+        told = await self._ask(asked, deadline)
         if len(told) < self.required:
             missing = ", ".join(sorted({self._own_region, *self._regions()} - told.keys()))
             raise WriteTimeout(
@@ -171,6 +172,10 @@ class Rounds:
                 f"it counts is unknown: read the key at SERIAL (received {len(told)}, required {self.required})",
                 received=len(told), required=self.required,
             )  # fmt: skip
+        if self._own_region not in told and self._local.has_leader(key):
+            # Other regions were faster. The write counts without this one, but its client reads here next.
+            with suppress(EverwriteError):
+                await self._carry_out(asked, (trio.current_time() + deadline) / 2)
 
     async def _ask(self, asked: _Asked, deadline: float, *, everybody: bool = False) -> dict[str, _Told]:
         """Have the regions do something; what those told who did, a majority of them if there is one."""
@@ -205,7 +210,8 @@ class Rounds:
         replies = await call_peers(send, quorum, deadline)
         done = quorum.is_met(replies)
         if done and asked.step is _Step.ACCEPT:
-            await self._local.include_leader([asked.key], deadline - trio.current_time())
+            stored = self._local.node in replies.answers
+            await self._local.include_leader([asked.key], deadline - trio.current_time(), stored=stored)
         return _Told(
             done,
             any(each.is_open for each in replies.answers.values()),

@@ -122,9 +122,7 @@ cdef class Forwarder:
               bint bypass):
         """Run commands on a connection without a socket; see `Frontend.serve_forward`."""
         cdef Connection* c
-        if self.connections.draining or self.connections.closed:
-            return False
-        if self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+        if self.connections.closed or self.connections.buffer_bytes > self.connections.buffer_bytes_max:
             return False
         c = open_virtual(self.connections, token, level, protocol, flags, timeout_ns, bytes_slice(text))
         if c == NULL:

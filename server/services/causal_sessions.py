@@ -87,6 +87,12 @@ class _Asked(msgspec.Struct, array_like=True, frozen=True):
     until: int = 0
     # Of one that another region carries out: what that is to tell more of its keys than this covers.
     question: bytes = b""
+    # Whether a node that does not lead all its keys may pass it on, once, to those that do.
+    relay: bool = False
+
+    @property
+    def routed_as(self) -> Level:
+        return Level(self.level).routed_as
 
 
 class _Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -98,6 +104,8 @@ class _Answer(msgspec.Struct, array_like=True, frozen=True):
     states: list[bytes] = []
     # With a staleness bound: the age of each region in seconds at the node that ran it.
     ages: dict[str, float] = {}
+    # Further nodes that have run parts of it.
+    others: list[str] = []
 
 
 class Result(NamedTuple):
@@ -233,7 +241,7 @@ class Sessions:
 
         `within_ms`: a staleness bound. With `here` it is refused unless this node can run it itself.
         """
-        asked, seconds = _Asked(list(words), level, 3, positions, within_ms), self._timeout_seconds
+        asked, seconds = _Asked(list(words), level, 3, positions, within_ms, relay=True), self._timeout_seconds
         if here:
             local = None if self.home_of(words) else await self._carry_out(asked, seconds)
             answer = local or _Answer(error_reply(Unavailable(NOT_HERE, required=1, alive=0)), {})
@@ -303,19 +311,29 @@ class Sessions:
         level = Level(level or client.across or client.level or self._frontend.level_of_keys(keys_of(args)))
         if level is Level.SERIAL and (refusal := refusal_of(args, keys_of(args))) is not None:
             return refusal
-        parts, put_together = self._parts(args, level)
-        answers = await _together(
-            [
-                partial(self._run_part, _Asked(part, level, protocol, client.positions, within_ms), seconds)
-                for part in parts
-            ]
-        )
+        answer = await self._run_parts(_Asked(args, level, protocol, client.positions, within_ms, relay=True), seconds)
         if _writes(args):
-            client.wrote_at |= self._coordination.mask_of(answer.node for answer in answers)
-        failure = failure_of([answer.reply for answer in answers], writes=_writes(args))
+            client.wrote_at |= self._coordination.mask_of([answer.node, *answer.others])
         if client.positions is not None:
-            client.positions = self._merged(client.positions, *(answer.positions for answer in answers))
-        return put_together([answer.reply for answer in answers]) if failure is None else failure
+            client.positions = self._merged(client.positions, answer.positions)
+        return answer.reply
+
+    async def _run_parts(self, asked: _Asked, seconds: float) -> _Answer:
+        """Run a command at the nodes that run its keys, in parts if they are several."""
+        parts, put_together = self._parts(asked.words, asked.routed_as)
+        if len(parts) == 1:
+            return await self._run_part(asked, seconds)
+        answers = await _together(
+            [partial(self._run_part, msgspec.structs.replace(asked, words=part), seconds) for part in parts]
+        )
+        replies = [answer.reply for answer in answers]
+        failure = failure_of(replies, writes=_writes(asked.words))
+        return _Answer(
+            put_together(replies) if failure is None else failure,
+            merge(*(answer.positions for answer in answers)),
+            states=[state for answer in answers for state in answer.states],
+            others=[node for answer in answers for node in (answer.node, *answer.others) if node],
+        )
 
     def _parts(self, args: list[bytes], level: int) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
         keys = keys_of(args)
@@ -325,12 +343,13 @@ class Sessions:
         return self._take_apart(args, level)
 
     async def _run_part(self, asked: _Asked, seconds: float) -> _Answer:
-        keys = keys_of(asked.words)
+        keys, deadline = keys_of(asked.words), trio.current_time() + seconds
         try:
-            if all(self._frontend.executes(key, _routed_at(asked)) for key in keys):
+            if all(self._frontend.executes(key, asked.routed_as) for key in keys):
                 answer = await self._carry_out(asked, seconds)
                 if answer is not None:
                     return answer
+                seconds = deadline - trio.current_time()
             data = await ask_for_key(
                 self._coordination,
                 self._remote,
@@ -339,7 +358,7 @@ class Sessions:
                 msgspec.msgpack.encode(self._bounded(asked, seconds)),
                 writes=_writes(asked.words),
                 seconds=seconds,
-                level=_routed_at(asked),
+                level=asked.routed_as,
             )
         except EverwriteError as error:
             return _Answer(error_reply(error), {})
@@ -361,19 +380,27 @@ class Sessions:
         if self._frontend.is_draining:
             # A refusal, unlike an error reply, makes the caller try another replica.
             raise Unavailable("the node that answers for the key is draining", required=1, alive=0)
-        asked = msgspec.msgpack.decode(payload, type=_Asked)
+        asked, deadline = msgspec.msgpack.decode(payload, type=_Asked), trio.current_time() + seconds * WAITED_PART
         try:
             answer = await self._carry_out(asked, seconds * WAITED_PART)
+            if answer is None and self._relays(asked):
+                relayed = msgspec.structs.replace(asked, relay=False)
+                answer = await self._run_parts(relayed, deadline - trio.current_time())
         except (Behind, ReadTimeout, Stale, TooLargeError, Unavailable, WriteTimeout) as error:
             answer = _Answer(error_reply(error), {})
         if answer is None:
             raise Unavailable(NOT_HERE, required=1, alive=0)
         return msgspec.msgpack.encode(answer)
 
+    def _relays(self, asked: _Asked) -> bool:
+        """Whether to pass a command on: its sender cannot reach the leader, or its keys have several by now."""
+        ordered = asked.routed_as is not Level.ONE
+        return asked.relay and ordered and self._coordination.has_leader(keys_of(asked.words)[0])
+
     async def _carry_out(self, asked: _Asked, seconds: float) -> _Answer | None:
         """Run a command here, once what its session has seen is here. None: it wasn't run, as it isn't served here."""
         keys = keys_of(asked.words)
-        if not all(self._frontend.executes(key, _routed_at(asked)) for key in keys):
+        if not all(self._frontend.executes(key, asked.routed_as) for key in keys):
             return None
         if self._homes is not None and self.home_of(asked.words) is not None:
             return await self._carry_out_at_home(asked, keys, seconds)
@@ -417,20 +444,8 @@ class Sessions:
 
     async def _serve_region(self, payload: bytes, seconds: float) -> bytes:
         """Carry out another region's command, at whichever nodes of this one answer for its keys."""
-        asked = msgspec.msgpack.decode(payload, type=_Asked)
-        parts, put_together = self._parts(asked.words, asked.level)
-        answers = await _together(
-            [partial(self._run_part, msgspec.structs.replace(asked, words=part), seconds) for part in parts]
-        )
-        replies = [answer.reply for answer in answers]
-        failure = failure_of(replies, writes=True)
-        return msgspec.msgpack.encode(
-            _Answer(
-                put_together(replies) if failure is None else failure,
-                merge(*(answer.positions for answer in answers)),
-                states=[state for answer in answers for state in answer.states],
-            )
-        )
+        asked = msgspec.structs.replace(msgspec.msgpack.decode(payload, type=_Asked), relay=True)
+        return msgspec.msgpack.encode(await self._run_parts(asked, seconds))
 
     async def _run(self, asked: _Asked, keys: list[bytes], seconds: float) -> bytes | None:
         """Run a command at its level; see `Remote.run_here`."""
@@ -448,11 +463,6 @@ class Sessions:
             writes=_writes(asked.words),
             overwrites=_overwrites(asked.words),
         )
-
-
-def _routed_at(asked: _Asked) -> Level:
-    """The level that decides which node runs a command. SERIAL orders its operations without a leader."""
-    return Level.ONE if asked.level == Level.SERIAL else Level(asked.level).within_region
 
 
 def _writes(words: Sequence[bytes]) -> bool:

@@ -158,7 +158,7 @@ class Homes:
             return
         try:
             # Also when nothing is new: the answer may rest on a write that is still being shown.
-            await across.hold(keys, seconds)
+            await across.publish(keys, seconds)
         except (ReadTimeout, Unavailable) as error:
             received = error.received if isinstance(error, ReadTimeout) else error.alive
             raise WriteTimeout(

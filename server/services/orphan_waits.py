@@ -41,12 +41,26 @@ class OrphanWaits:
         self._region = region
         self._positions = positions
         self._acknowledged = acknowledged
+        self._nursery: trio.Nursery | None = None
 
-    async def wait(self, node: str, regions: int, deadline: float, gone: Callable[[], bool]) -> int:
-        """How many other regions hold the quorum writes of `node`: once `regions` do, or at the deadline (trio time).
+    async def run(self) -> None:
+        """Serve waits, until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            await trio.sleep_forever()
 
-        Ends early when `gone()` is true.
+    def __call__(
+        self, node: str, regions: int, deadline: float, done: Callable[[int], object], gone: Callable[[], bool]
+    ) -> None:
+        """Call `done` with the number of other regions that hold the quorum writes of `node`.
+
+        That happens once `regions` do, at the deadline (trio time), or when `gone()` is true.
         """
+        assert self._nursery is not None, "run comes first"
+        self._nursery.start_soon(self._wait, node, regions, deadline, done, gone)
+
+    async def _wait(
+        self, node: str, regions: int, deadline: float, done: Callable[[int], object], gone: Callable[[], bool]
+    ) -> None:
         count, written = 0, None
         with trio.move_on_at(deadline):
             while not gone():
@@ -56,7 +70,7 @@ class OrphanWaits:
                 if count >= regions:
                     break
                 await trio.sleep(POLL_SECONDS)
-        return count
+        done(count)
 
     async def _written(self, node: str) -> dict[int, int] | None:
         """Positions that cover every acknowledged write of a node; None if too few replicas answer."""

@@ -27,6 +27,7 @@ from everwrite.server.services.resolver_worker import FRAME, Answer, Question, S
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.bindings.siblings import Siblings
+    from everwrite.server.quorum.local_quorum import LocalReplicas
     from everwrite.server.reactor.client import Client
 
 __all__ = ["Resolvers"]
@@ -61,7 +62,9 @@ class Resolvers:
         reply: Callable[[int, bytes], object],
         names: Callable[[], Mapping[int, tuple[str, str]]],
         timeout_seconds: float,
+        replicas: LocalReplicas | None = None,
     ) -> None:
+        self._replicas = replicas
         self.outcomes: Counter[str] = Counter()
         self._store = store
         self._policies = policies
@@ -93,18 +96,22 @@ class Resolvers:
         """Answer a GET, MGET or STRLEN that has met a key with several values: now, if it is known, or later."""
         several = {key: self._several(key) for key in keys_of(args)}
         known = {key: self._known(key, siblings) for key, siblings in several.items() if siblings is not None}
-        if None not in known.values():
+        ordered = self._replicas is not None and self._replicas.is_ordered(args, client.level)
+        if None not in known.values() and not ordered:
             return encode(self._answer(args, known), client.protocol)
         assert self._nursery is not None, "run comes first"
-        self._nursery.start_soon(self._answer_later, client.id, client.protocol, args)
+        self._nursery.start_soon(self._answer_later, client.id, client.protocol, args, ordered)
         return None
 
-    async def _answer_later(self, number: int, protocol: int, args: list[bytes]) -> None:
+    async def _answer_later(self, number: int, protocol: int, args: list[bytes], ordered: bool) -> None:
         found: dict[bytes, bytes | None] = {}
         for key in keys_of(args):
             with suppress(WrongTypeError):
                 found[key] = await self.value(key)
-        self._reply(number, encode(self._answer(args, found), protocol))
+        reply = encode(self._answer(args, found), protocol)
+        if ordered and self._replicas is not None:
+            reply = await self._replicas.confirm(args, reply, protocol)
+        self._reply(number, reply)
 
     def _answer(self, args: Sequence[bytes], found: Mapping[bytes, bytes | None]) -> object:
         """The reply; `found` has the values of keys with several."""

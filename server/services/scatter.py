@@ -72,7 +72,8 @@ class Scatter:
     """See the module. Its commands answer later, by `frontend.reply`.
 
     `wait(regions, seconds, done)` calls `done` with how many other regions hold all that this node has written by now,
-    once so many do, or later.
+    once so many do, or later. `wait_orphaned(node, regions, deadline, done, gone)` does so for a node that cannot be
+    asked; see `OrphanWaits`.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Scatter:
         *,
         timeout_seconds: float,
         wait: Callable[[int, float, Callable[[int], object]], object],
+        wait_orphaned: Callable[[str, int, float, Callable[[int], object], Callable[[], bool]], object],
     ) -> None:
         self._frontend = frontend
         self._coordination = coordination
@@ -93,6 +95,7 @@ class Scatter:
         self._counting = 0
         self._counts_waiting: deque[Client] = deque()
         self._wait_here = wait
+        self._wait_orphaned = wait_orphaned
         # Where a key is written, if not here: see homes.py.
         self.home_of: Callable[[bytes], str | None] = lambda _key: None
         remote.servers[WAIT] = self.wait
@@ -164,11 +167,22 @@ class Scatter:
             if len(counts) == len(nodes):
                 self._frontend.reply(number, encode(min(counts)))
 
+        def answered(node: str, outcome: Outcome) -> None:
+            if outcome.data is not None:
+                done(int(outcome.data))
+            elif self._coordination.holds_all_keys:
+                self._wait_orphaned(node, regions, deadline, done, lambda: client.closed)
+            else:
+                done(0)
+
+        deadline, living = trio.current_time() + seconds, self._coordination.living_neighbours()
         for node in nodes:
             if node == self._coordination.node:
                 self._wait_here(regions, seconds, done)
+            elif node in living or not self._coordination.holds_all_keys:
+                self._remote.call(node, WAIT, b"%d" % regions, seconds, partial(answered, node))
             else:
-                self._remote.call(node, WAIT, b"%d" % regions, seconds, lambda outcome: done(int(outcome.data or b"0")))
+                answered(node, Outcome(None, sent=False))
 
     async def wait(self, payload: bytes, seconds: float) -> bytes:
         """How many other regions hold what this node has written by now, as digits."""

@@ -33,6 +33,11 @@ class Level(enum.IntEnum):
         """What it asks of each region."""
         return Level.LOCAL_QUORUM if self.of_regions else self
 
+    @property
+    def routed_as(self) -> Level:
+        """The level that decides which node runs a command. SERIAL orders its operations without a leader."""
+        return Level.ONE if self is Level.SERIAL else self.within_region
+
     @classmethod
     def parse(cls, text: str) -> Level:
         """The level of this name, in any case. Raises ValueError that lists the names."""

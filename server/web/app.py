@@ -75,7 +75,7 @@ READ_ATTEMPTS = 3
 # The replies of EW.TYPE for which GET does not answer WRONGTYPE.
 _WITH_VALUE = ("none", "register", "counter", "siblings")
 # The error codes that `everwrite_http_refusals_total` counts.
-_REPLICA_ERRORS = {
+_REPLICA_ERRORS: Mapping[type, str] = {
     Recovering: "recovering",
     Unavailable: "too_few_replicas",
     ReadTimeout: "read_timeout",

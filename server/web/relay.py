@@ -50,9 +50,9 @@ class RelayedRequest(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def level(self) -> Level:
-        """The level in the query, where the sender puts it; ONE for `why`, which has none."""
+        """The level that routes it, from the query, where the sender puts it; ONE for `why`, which has none."""
         with suppress(ValueError):
-            return Level.parse(dict(parse_qsl(self.query.decode("latin-1"))).get("consistency", ""))
+            return Level.parse(dict(parse_qsl(self.query.decode("latin-1"))).get("consistency", "")).routed_as
         return Level.ONE
 
 
@@ -86,7 +86,7 @@ class HttpRelay:
 
     def needed(self, key: bytes, level: Level) -> bool:
         """Whether another node of the region runs requests of this key at this level."""
-        return not self._coordination.executes(key, level)
+        return not self._coordination.executes(key, level.routed_as)
 
     async def fetch(self, request: RelayedRequest, level: Level) -> RelayedResponse:
         """The answer of the node that runs requests of the key or, if that is this one, of the key's home region.

@@ -19,7 +19,7 @@ from tests.support import eventually
 
 pytestmark = pytest.mark.slow
 
-OPTIONS = ("--bucket=orders:=@far", "--request-timeout-ms=10000", "--partitions=16")
+OPTIONS = ("--bucket=orders:=@far", "--request-timeout-ms=4000", "--partitions=16")
 LINK_BYTES_PER_SECOND = 20_000
 LOCAL = ("EW.CONSISTENCY", "LOCAL_QUORUM")
 
@@ -30,16 +30,25 @@ class Cluster:
     def __init__(self, near: Region, far: Node, links: Links, client: Client) -> None:
         self.near, self.far, self.links, self.client = near, far, links, client
 
+    def wait_whole(self) -> None:
+        """Wait until all nodes are connected and take part in quorums."""
+
+        def connected() -> bool:
+            peers = [peer for status in self.near.statuses() for peer in status["peers"]]
+            return all(peer["connected" if peer["region"] == "near" else "sending"] for peer in peers)
+
+        eventually(connected, seconds=10, what="all nodes are connected")
+        self.near.wait_whole()
+
     def leader_first(self) -> list[Node]:
         """The nodes of `near`, once all are up and the first one leads and has caught up."""
 
-        def leaders() -> list[Node]:
-            figures = zip(self.near.nodes, (status["replication"] for status in self.near.statuses()), strict=True)
-            return [node for node, each in figures if each["partitions_led"] and not each["partitions_catching_up"]]
+        def leads(node: Node) -> bool:
+            metrics = http_get(node.http_port, "/metrics")[1]
+            return b"_partitions_led 16" in metrics and b"_partitions_catching_up 0" in metrics
 
-        self.near.wait_connected()
-        self.near.wait_whole()
-        [leader] = eventually(leaders, seconds=READY_SECONDS, what="a leader")
+        self.wait_whole()
+        [leader] = eventually(lambda: [*filter(leads, self.near.nodes)], seconds=READY_SECONDS, what="a leader")
         return [leader, *(node for node in self.near.nodes if node is not leader)]
 
     def run(self, node: Node, *commands: tuple[Any, ...]) -> Any:
@@ -79,8 +88,7 @@ def test_writes_through_a_follower_run_at_the_leader(cluster: Cluster) -> None:
     assert http(follower, "PUT", "/v1/keys/typed?type=set", '[[{"text": "m"}, {"text": ""}]]') == (204, b"")
     cluster.run(follower, ("EW.TOKEN", ""), ("MSET", "session", "v", "session2", "v"))
     cluster.run(follower, ("EW.CONSISTENCY", "GLOBAL_QUORUM"), ("SET", "global", "v"))
-    cluster.run(follower, ("EW.CONSISTENCY", "SERIAL"), ("SET", "serial", "v"))
-    for key in ("http", "typed", "session", "session2", "global", "serial"):
+    for key in ("http", "typed", "session", "session2", "global"):
         check(key)
     assert http(follower, "GET", "/v1/keys/http") == (200, b"v")
     status, body = http(follower, "GET", "/v1/keys/typed")
@@ -143,8 +151,7 @@ def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cl
     cluster.run(far, ("EW.CONSISTENCY", "GLOBAL_QUORUM"), ("SET", "around", "v"))
     assert cluster.run(leader, LOCAL, ("GET", "around")) == b"v"
     links.heal()
-    cluster.near.wait_connected()
-    cluster.near.wait_whole()
+    cluster.wait_whole()
 
     # Whichever follower takes over, one of the two keys is only at the other.
     for follower, key in ((one, "without:one"), (other, "without:other")):
@@ -152,8 +159,7 @@ def test_writes_from_another_region_are_read_at_local_quorum_ahead_of_the_log(cl
             links.cut(follower.name, node.name)
         cluster.run(leader, ("SET", f"orders:{key}", "v"))
         links.heal()
-        cluster.near.wait_connected()
-        cluster.near.wait_whole()
+        cluster.wait_whole()
     write(b"second", other)
     leader.end()
     check(b"second", one, other)

@@ -152,9 +152,11 @@ class Clerk:
             self.world.count("unavailable" if isinstance(error, Unavailable) else "loading")
             done("")
             return
-        parts = self.coordination._parts_of(keys, LEVEL)
+        mask, required = self.quorums.to_ask(keys[0], LEVEL)
+        answers = required - (mask & 1)
         asked = partial(self._asked, self.quorums.epoch, operation, done)
-        if parts:
+        if answers:
+            parts = [(mask, answers, self.coordination._store.question(keys))]
             self.coordination._ask(parts, max(0.0, operation.deadline - self.world.now), asked)
         else:
             self._run(operation, done)

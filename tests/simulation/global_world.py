@@ -110,8 +110,8 @@ class WorldNode:
     def serves(self, key: bytes) -> bool:
         return True
 
-    def executes(self, key: bytes, level: Level) -> bool:
-        return True
+    def has_leader(self, key: bytes) -> bool:
+        return False
 
     def stores(self, key: bytes) -> bool:
         return True
@@ -125,13 +125,13 @@ class WorldNode:
     def write_sets(self, key: bytes) -> Sequence[Sequence[str]]:
         return (self.world.regions[self.region],)
 
-    async def pass_on(self, key: bytes, kind: int, payload: bytes, **how: object) -> bytes:
+    async def pass_on(self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float) -> bytes:
         raise AssertionError("every node serves every key")
 
     def note_joined(self, keys: Sequence[bytes]) -> None:
         """These regions have no leaders."""
 
-    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None:
+    async def include_leader(self, keys: Sequence[bytes], seconds: float, *, stored: bool = True) -> None:
         """These regions have no leaders."""
 
     async def read_quorum(self, keys: Sequence[bytes], seconds: float) -> None:

@@ -22,6 +22,7 @@ from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.policies import Policies
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.quorum.coordinator import Coordination
+from everwrite.server.quorum.local_quorum import LocalReplicas
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.region_calls import Reach
 from everwrite.server.quorum.remote import Remote
@@ -198,15 +199,6 @@ def sessions_of(host: Serving) -> tuple[Sessions, Serial]:
         timeout_seconds=0.2,
         on_write=lambda: None,
     )
-    coordination.serial = Serial(
-        host.store,
-        coordination,
-        Reach("local", dict, nobody, nobody, NodeChoice(dict)),
-        joined=lambda: None,
-        patience=0.2,
-        drift_ms=0,
-        window_ms=20,
-    )
     remote = Remote(
         host.frontend,
         nobody,
@@ -214,6 +206,15 @@ def sessions_of(host: Serving) -> tuple[Sessions, Serial]:
         name_of=coordination.name_of,
         on_write=host.frontend.wake_up,
         choice=NodeChoice(dict),
+    )
+    coordination.serial = Serial(
+        host.store,
+        LocalReplicas(coordination, remote, 0.2),
+        Reach("local", dict, nobody, nobody, NodeChoice(dict)),
+        joined=lambda: None,
+        patience=0.2,
+        drift_ms=0,
+        window_ms=20,
     )
     arrivals = Arrivals(host.store)
     sessions = Sessions(

@@ -1,22 +1,25 @@
-"""The coordinator of single requests: whom it asks, whom it waits for, and what it makes of a ring that changes."""
+"""Commands that Python runs through the reactor: whom they ask, whom they wait for, and what a ring change does."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 import trio
 import trio.testing
 
 from everwrite.crdt.digest import partition_of
-from everwrite.errors import ReadTimeout, Recovering, Unavailable, WriteTimeout
-from everwrite.replica.read_repair import question
+from everwrite.errors import ReadTimeout, Recovering, Unavailable
+from everwrite.replica.read_repair import keys_in
 from everwrite.server.peers.effects import RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, Assignment, Phase, Ring, RingNode
 from everwrite.server.quorum.coordinator import Coordination
+from everwrite.server.quorum.local_quorum import LocalReplicas
+from everwrite.server.quorum.node_choice import NodeChoice
+from everwrite.server.quorum.remote import Remote, request_of
 from everwrite.server.reactor.hot_cache import HotCache
 from everwrite.server.util.consistency import Level
 from tests.support.serving import Serving, ticking
@@ -82,6 +85,11 @@ class Node:
             timeout_seconds=2.0,
             on_write=lambda: None,
         )
+        nobody: Any = None
+        self.remote = Remote(
+            host.frontend, nobody, node="a", name_of=str, on_write=lambda: None, choice=NodeChoice(dict)
+        )
+        self.local = LocalReplicas(self.coordination, self.remote, 2.0)
 
     def region(self, acked: dict[str, int] | None = None, *, dead: str = "", names: str = NAMES, **more: bool) -> None:
         """Tell who is there."""
@@ -105,8 +113,8 @@ def node(tmp_path: Path) -> Iterator[Node]:
         yield node
 
 
-def during(operation: Callable[[], Awaitable[object]], *steps: Callable[[], object]) -> object:
-    """Run an operation; whenever it waits, do the next step, and let a tenth of a second pass."""
+def during(node: Node, operation: Callable[[], Awaitable[object]], *steps: Callable[[], object]) -> object:
+    """Run an operation; whenever it waits, do the next step, and let the reactor go on."""
     outcome: list[object] = []
 
     async def run() -> None:
@@ -115,43 +123,43 @@ def during(operation: Callable[[], Awaitable[object]], *steps: Callable[[], obje
             async def operate() -> None:
                 try:
                     outcome.append(await operation())
-                except (ReadTimeout, Recovering, Unavailable, WriteTimeout) as error:
+                except (ReadTimeout, Unavailable) as error:
                     outcome.append(error)
 
             nursery.start_soon(operate)
             for step in steps:
                 await trio.testing.wait_all_tasks_blocked()
                 assert not outcome, f"it was over before {step}: {outcome}"
-                await trio.sleep(0.1)
                 step()
+                node.frontend.tick()
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
 
-    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+    trio.run(run)
     return outcome[0]
 
 
 def test_the_replicas_of_each_key_are_asked(node: Node) -> None:
     def answer() -> None:
-        assert node.replicas.asked == [
-            (question(node.store, [ABC]), 1, 2.0, ("a", "b", "c")),
-            (question(node.store, [ABE]), 2 - 1, 2.0, ("a", "b", "e")),
+        assert [(keys_in(asked.question), asked.answers, asked.replicas) for asked in node.replicas.asked] == [
+            ([ABC], 1, ("a", "b", "c")),
+            ([ABE], 1, ("a", "b", "e")),
         ]
         node.coordination.answered(1, 1)
 
-    left = during(lambda: node.coordination.before([ABC, ABE]), answer, lambda: node.coordination.answered(0, 1))
-    # The second phase gets what the first one has left.
-    assert left == pytest.approx(1.8)
-    assert during(lambda: node.coordination.before([ABC], Level.ONE)) == 2.0
+    steps = answer, lambda: node.coordination.answered(0, 1)
+    assert during(node, lambda: node.local.read_quorum([ABC, ABE], 60.0), *steps) is None
 
 
 def test_the_part_that_lacks_most_is_told(node: Node) -> None:
     error = during(
-        lambda: node.coordination.before([ABC, ABE], Level.ALL),
-        lambda: node.coordination.answered(0, 2),
+        node,
+        lambda: node.local.read_quorum([ABC, ABE], 60.0),
+        lambda: node.coordination.answered(0, 1),
         lambda: node.coordination.answered(1, 0),
     )
     assert isinstance(error, ReadTimeout)
-    assert (error.received, error.required) == (1, 3)
-    assert node.coordination.refusals == {"read_timeout": 1}
+    assert (error.received, error.required) == (1, 2)
 
 
 def test_another_ring_is_asked_anew(node: Node) -> None:
@@ -164,12 +172,10 @@ def test_another_ring_is_asked_anew(node: Node) -> None:
         node.coordination.answered(0, 1)
 
     def answer() -> None:
-        assert len(node.replicas.asked) == 2
-        assert node.replicas.asked[1].replicas == ("a", "d", "e")
-        assert node.replicas.asked[1].seconds == pytest.approx(1.9)
+        assert [asked.replicas for asked in node.replicas.asked] == [("a", "b", "c"), ("a", "d", "e")]
         node.coordination.answered(1, 1)
 
-    assert during(lambda: node.coordination.before([ABC], writes=True), change, answer) == pytest.approx(1.8)
+    assert during(node, lambda: node.local.read_quorum([ABC], 60.0), change, answer) is None
 
 
 def test_another_ring_may_take_a_key_away(node: Node) -> None:
@@ -177,7 +183,7 @@ def test_another_ring_may_take_a_key_away(node: Node) -> None:
         node.ring(make_ring(1, spread), EVERYTHING - {0})
         node.coordination.answered(0, 1)
 
-    assert isinstance(during(lambda: node.coordination.before([ABC]), lose), Recovering)
+    assert isinstance(during(node, lambda: node.local.read_quorum([ABC], 60.0), lose), Recovering)
 
 
 def test_what_is_not_filled_is_not_served(node: Node) -> None:
@@ -247,79 +253,17 @@ def test_whom_the_region_does_not_know_yet_counts_as_down(node: Node) -> None:
     node.coordination.admit([ABC, ABE])
 
 
-def test_writes_wait_for_the_replicas_of_their_key(node: Node) -> None:
-    def acknowledge(**acked: int) -> Callable[[], None]:
-        return lambda: node.region(acked)
-
-    steps = acknowledge(d=7, e=7), acknowledge(d=7, e=7, b=6), acknowledge(d=7, e=7, b=7)
-    assert during(lambda: node.coordination.after([ABC], 7), *steps) is None
-    node.region()
-    assert during(lambda: node.coordination.after([ABC], 7, Level.ONE)) is None
-    error = during(lambda: node.coordination.after([ABE, ABC], 7, Level.ALL, 0.3), acknowledge(b=7, e=7))
-    assert isinstance(error, WriteTimeout)
-    assert (error.received, error.required) == (2, 3)
-
-
-class Steps(trio.abc.Instrument):
-    """Counts the steps of all tasks."""
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    def before_task_step(self, _task: trio.lowlevel.Task) -> None:
-        """One more."""
-        self.count += 1
-
-
-def test_an_acknowledgement_wakes_only_the_writes_that_it_covers(node: Node) -> None:
-    waiting, over = 200, []
-
-    async def write(key: bytes, timestamp: int) -> None:
-        await node.coordination.after([key], timestamp)
-        over.append((key, timestamp))
-
-    async def acknowledge(acked: dict[str, int]) -> int:
-        """How many steps it costs."""
-        before = steps.count
-        node.region(acked)
-        await trio.testing.wait_all_tasks_blocked()
-        return steps.count - before
-
-    async def run() -> None:
-        trio.lowlevel.add_instrument(steps)
-        async with trio.open_nursery() as nursery:
-            for timestamp in range(waiting, 0, -1):
-                nursery.start_soon(write, ABC, timestamp)
-                nursery.start_soon(write, ABE, timestamp)
-            await trio.testing.wait_all_tasks_blocked()
-            of_none = await acknowledge({"b": 0, "d": 7})
-            assert of_none < 5
-            assert await acknowledge({"b": 2, "d": 7}) <= of_none + 4
-            assert sorted(over) == sorted([(ABC, 1), (ABE, 1), (ABC, 2), (ABE, 2)])
-            # b is gone, and others have come as far.
-            assert await acknowledge({"c": 3, "e": 2}) <= of_none + 1
-            assert over[4:] == [(ABC, 3)]
-            await acknowledge({"c": waiting, "e": waiting})
-        assert len(over) == 2 * waiting
-
-    steps = Steps()
-    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-def test_writes_that_are_given_up_leave_nothing_behind(node: Node) -> None:
-    assert isinstance(during(lambda: node.coordination.after([ABC], 7, Level.ALL, 0.3)), WriteTimeout)
-    assert not node.coordination._writes._waits
-
-
-def test_a_write_that_waits_follows_the_ring(node: Node) -> None:
+def test_a_write_waits_for_the_replicas_of_its_key_and_follows_the_ring(node: Node) -> None:
     joining = Assignment(("a", "b", "c"), ("c", "d", "e"), Phase.JOINING)
     steps = (
+        lambda: node.coordination.answered(0, 1),
+        lambda: node.region({"d": HELD, "e": HELD}),
         lambda: node.ring(make_ring(2, lambda p: joining if p == 0 else spread(p))),
-        lambda: node.region({"b": 7}),
-        lambda: node.region({"b": 7, "d": 7}),
-        lambda: node.region({"d": 7, "b": 7, "e": 7}),
+        lambda: node.region({"b": HELD, "d": HELD}),
+        lambda: node.region({"b": HELD, "d": HELD, "e": HELD}),
     )
-    assert during(lambda: node.coordination.after([ABC], 7), *steps) is None
+    write = request_of([b"SET", ABC, b"v"])
+    assert during(node, lambda: node.remote.run_here(write, Level.LOCAL_QUORUM, 2, 60.0), *steps) == b"+OK\r\n"
 
 
 def test_answers_of_others_last_longer_while_the_region_is_unwell(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A draining node refuses internal commands with a retryable error that names the cause."""
+"""A draining node finishes what its own clients have asked, and refuses what other nodes ask."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ import pytest
 import trio
 
 from everwrite.errors import Unavailable
-from everwrite.server.peers.request_kinds import SESSION
+from everwrite.server.peers.request_kinds import COMMANDS, SESSION
 from everwrite.server.quorum.remote import request_of
 from tests.support.serving import serving
 
 
-def test_commands_are_refused_as_unavailable(tmp_path: Path) -> None:
+def test_own_commands_run_and_those_of_other_nodes_are_refused(tmp_path: Path) -> None:
     async def main() -> None:
         async with serving(tmp_path) as host:
             remote, command = host.sessions._remote, request_of([b"INCR", b"n"])
             assert await remote.run_here(command, 0, 2, 10.0) == b":1\r\n"
             host.frontend.drain()
-            replies = [await remote.run_here(command, 0, 2, 10.0)]
-            remote.run_commands(command, 0, 2, 10.0, lambda reply, _wrote_at: replies.append(reply))
-            assert replies == [b"-UNAVAILABLE the node is draining; nothing was done: use another node\r\n"] * 2
+            assert await remote.run_here(command, 0, 2, 10.0) == b":2\r\n"
+            assert await remote.run_anywhere(command, 0, 2, 10.0) == b":3\r\n"
+            outcome = await remote.ask("local-0", COMMANDS, command, 10.0)
+            assert (outcome.data, outcome.sent) == (None, False)
             with pytest.raises(Unavailable, match="is draining"):
                 await remote.servers[SESSION](b"", 10.0)
 

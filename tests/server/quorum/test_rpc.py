@@ -104,13 +104,6 @@ async def test_the_error_names_the_cause(
     assert trio.current_time() == pytest.approx(seconds)
 
 
-@virtual_time
-async def test_in_turn_can_wait_for_a_candidate() -> None:
-    nodes = Nodes(a=[DONE])
-    strategy = InTurn(lambda: "a" if trio.current_time() > 0.5 else "", retry=True, wait=lambda: True)
-    assert (await nodes.ask(strategy)).answers == {"a": 7}
-
-
 @pytest.mark.parametrize(("idempotent", "answered"), [(True, ["b"]), (False, [])])
 @virtual_time
 async def test_only_a_read_leaves_a_silent_node_for_its_successor(idempotent: bool, answered: list[str]) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 import pytest
+import trio
 
 from everwrite import errors
 from everwrite.client.replies import Remedy, error_of
@@ -50,6 +51,11 @@ class Cluster:
     postpones: bool = False
     node: str = "a"
     partitions: int = PARTITIONS
+    holds_all_keys: bool = False
+    living: str = "bc"
+
+    def living_neighbours(self) -> list[str]:
+        return list(self.living)
 
     def reply(self, _number: int, data: bytes) -> bool:
         self.replies.append(data)
@@ -102,11 +108,15 @@ def scatter_of(cluster: Cluster, here: int = 2) -> Scatter:
         cast(Remote, cluster),
         timeout_seconds=2.0,
         wait=lambda regions, seconds, done: done(here),
+        wait_orphaned=lambda node, regions, deadline, done, gone: done(1),
     )
 
 
 def run(scatter: Scatter, *args: bytes, **client: int) -> None:
-    scatter(cast(Client, FakeClient(**client)), list(args))
+    async def main() -> None:
+        scatter(cast(Client, FakeClient(**client)), list(args))
+
+    trio.run(main)
 
 
 @pytest.mark.parametrize(
@@ -126,6 +136,15 @@ def test_a_wait_counts_what_every_node_with_writes_of_the_client_says(
     run(scatter_of(cluster), b"wait", b"1", b"100", wrote_at=wrote_at)
     assert [node for node, _, _ in cluster.calls] == asked
     assert cluster.replies == [reply]
+
+
+@pytest.mark.parametrize(("living", "asked"), [("bc", ["c"]), ("b", [])])
+def test_a_wait_counts_for_a_lost_leader_where_every_node_holds_every_key(
+    cluster: Cluster, living: str, asked: list[str]
+) -> None:
+    cluster.holds_all_keys, cluster.living, cluster.answers = True, living, {("c", WAIT): [None]}
+    run(scatter_of(cluster), b"wait", b"1", b"100", wrote_at=0b100)
+    assert ([node for node, _, _ in cluster.calls], cluster.replies) == (asked, [b":1\r\n"])
 
 
 def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided(cluster: Cluster) -> None:
