@@ -391,9 +391,14 @@ def test_hands_out_large_replies_in_pieces(node: Node) -> None:
     assert b"".join(replies for _, replies, _, _, _ in node.served) == (b"$%d\r\n%s\r\n" % (MIB, b"v" * MIB)) * 5
 
 
-def test_takes_nothing_on_while_it_drains(node: Node) -> None:
+def test_virtual_connections_are_served_while_it_drains_but_not_once_it_is_closed(node: Node) -> None:
+    node.route(set(range(PARTITIONS)), [[0, 1]] * PARTITIONS)
     node.frontend.drain()
-    assert not node.frontend.serve_forward(9, Level.ONE, 2, 10**9, request("GET", "k"))
+    assert node.frontend.serve_forward(9, Level.ONE, 2, 10**9, request("GET", "k"))
+    node.tick(lambda: node.served)
+    assert node.served[0][1] == b"$-1\r\n"
+    node.frontend.close_all()
+    assert not node.frontend.serve_forward(10, Level.ONE, 2, 10**9, request("GET", "k"))
 
 
 class Pair:

@@ -25,6 +25,7 @@ from tests.faults.full_disk import Space
 from tests.support import ROOT, eventually
 from tests.support.fake_node import FakeNode
 from tests.support.http import headers_of, parse, serve_bytes
+from tests.support.stores import exchange, open_store
 
 
 def raw(
@@ -367,6 +368,31 @@ def test_counters_read_as_decimal_text_and_collections_not_at_all(real: StoreNod
         assert call(real, "GET", f"/v1/keys/{kind}/why")[1]["type"] == kind
         assert call(real, "PUT", f"/v1/keys/{kind}", b"text") == (204, None)
         assert raw(real, "GET", f"/v1/keys/{kind}")[2] == b"text"
+
+
+def test_siblings_are_listed_with_a_context_that_a_put_resolves() -> None:
+    node, other = FakeNode(), open_store(4)
+    data = node.sessions.data
+    for store, value in ((data, b"here"), (other, b"\xff")):
+        store.set_policies({b"": "siblings"})
+        store[b"k"] = value
+    exchange(data, other)
+    status, headers, content = raw(node, "GET", "/v1/keys/k")
+    shown = {b"here": {"text": "here"}, b"\xff": {"base64": "/w=="}}
+    values = [
+        {
+            "origin": f"{each.origin:016x}",
+            "at_ms": each.timestamp >> 16,
+            "timestamp": str(each.timestamp),
+            "value": shown[each.value],
+        }
+        for each in data.siblings(b"k").values
+    ]
+    context = headers[b"x-everwrite-context"]
+    assert (status, json.loads(content)) == (300, {"context": context.decode(), "values": values})
+    put = b"PUT /v1/keys/k HTTP/1.1\r\nHost: x\r\nX-Everwrite-Context: %s\r\nContent-Length: 1\r\n\r\nv" % context
+    assert serve_bytes(make_app(node), [put]).startswith(b"HTTP/1.1 204 ")
+    assert raw(node, "GET", "/v1/keys/k")[::2] == (200, b"v")
 
 
 def test_a_ttl_shows_as_a_deadline_and_a_put_without_one_removes_it(real: StoreNode) -> None:
