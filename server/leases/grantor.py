@@ -24,8 +24,8 @@ class Grantor:
     `floor` is a timestamp above every write made under a promise that has ended.
     """
 
-    def __init__(self, duration: float) -> None:
-        self.floor = 0
+    def __init__(self, duration: float, floor: int = 0) -> None:
+        self.floor = floor
         self._duration = duration
         self._promises: dict[int, _Promise] = {}
 
@@ -35,7 +35,11 @@ class Grantor:
         Under the new lease it issues no timestamp above `ceiling`; so far it has issued none above `issued`. Returns
         the partitions granted, and those of them that were not promised to it before.
         """
-        previous = self._promises.pop(holder, None)
+        previous = self._promises.get(holder)
+        if previous is not None and previous.expires_at > now and ceiling < previous.ceiling:
+            # Ceilings rise, so a later request has overtaken this one on another connection. It releases nothing.
+            return 0, 0
+        self._promises.pop(holder, None)
         before = previous.partitions if previous is not None else 0
         if before & ~wanted:
             self.floor = max(self.floor, issued)

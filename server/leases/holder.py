@@ -45,19 +45,24 @@ class Vote:
     until: float = 0.0
     ceiling: int = 0
 
+    @property
+    def bound(self) -> int:
+        """A timestamp above all writes under this grantor's earlier promises."""
+        return max(self.floor, self.forgotten)
+
 
 class Holder:
-    """Counts the grants of leases of `duration` seconds.
+    """Counts the grants of leases of `duration` seconds to `node`.
 
     After `evaluate`: `tenure` are the partitions in a tenure, `valid` those of them with a valid lease. That lease ends
     at `until` and allows timestamps below `ceiling`. The leader's timestamps must be above `floor`.
     """
 
-    def __init__(self, duration: float) -> None:
+    def __init__(self, node: str, duration: float) -> None:
         self.tenure = self.valid = 0
         self.until = 0.0
         self.ceiling = self.floor = 0
-        self._duration = duration
+        self._node, self._duration = node, duration
         self._sets: ReplicaSets | None = None
         self._dropped: list[tuple[float, Members, int]] = []  # sets of earlier rings, and until when they count
         self._quarantined_until = -math.inf
@@ -97,7 +102,12 @@ class Holder:
     def count(self, now: float, node: str, number: int, vote: Vote) -> None:
         """Take the answer of `node` to the request `number`. Call `evaluate` afterwards."""
         sent, before = self._rounds.get(number), self._votes.get(node)
-        if sent is None or (vote.probation and before is not None and not before.probation and before.until > now):
+        if sent is None:
+            # Too late to count, but it may be the only answer that tells of a break.
+            if before is not None:
+                before.steady &= vote.granted & ~vote.fresh
+            return
+        if vote.probation and before is not None and not before.probation and before.until > now:
             return
         vote.granted &= sent.partitions
         vote.until, vote.ceiling = sent.until, sent.ceiling
@@ -112,12 +122,10 @@ class Holder:
         """Bring the attributes up to date. Returns the partitions whose tenure has just begun."""
         self._dropped = [each for each in self._dropped if each[0] > now]
         live = {node: vote for node, vote in self._votes.items() if vote.until > now}
-        granted = self._quorum(live, lambda vote: vote.granted) if now >= self._quarantined_until else 0
-        begun = granted & ~(self.tenure & self._quorum(live, lambda vote: vote.steady))
+        granted = self._leased(live) if now >= self._quarantined_until else 0
+        begun = granted and granted & ~(self.tenure & self._quorum(live, lambda vote: vote.steady))
         if begun:
-            everyone = self._unanimous({node: vote.granted for node, vote in live.items()}, begun) == begun
-            floors = (max(vote.floor, 0 if everyone else vote.forgotten) for vote in live.values())
-            self.floor = max(self.floor, *floors)
+            self.floor = max(self.floor, self._lowest_floor(live, begun))
             for vote in self._votes.values():
                 vote.steady &= ~begun
         self.valid = granted
@@ -132,13 +140,29 @@ class Holder:
         times = (self.until, self._quarantined_until, *(each[0] for each in self._dropped[:1]))
         return min((at for at in times if at > now), default=None)
 
+    def _lowest_floor(self, live: dict[str, Vote], partitions: int) -> int:
+        """Any quorum meets that of each earlier leader, so the one with the lowest floors will do."""
+        floors = []
+        if self._unanimous({node: vote.granted for node, vote in live.items()}, partitions) == partitions:
+            floors.append(max(vote.floor for vote in live.values()))
+        for bound in {vote.bound for vote in live.values()}:
+            below = {node: vote for node, vote in live.items() if vote.bound <= bound}
+            if not partitions & ~self._quorum(below, lambda vote: vote.granted):
+                floors.append(bound)
+        return min(floors)
+
     def _extent(self, live: dict[str, Vote]) -> tuple[float, int]:
         """The end and the ceiling of the newest round that covers all of `valid`."""
         for until in sorted({vote.until for vote in live.values()}, reverse=True):
             recent = {node: vote for node, vote in live.items() if vote.until >= until}
-            if not self.valid & ~self._quorum(recent, lambda vote: vote.granted):
+            if not self.valid & ~self._leased(recent):
                 return until, min(vote.ceiling for vote in recent.values())
         raise AssertionError("the votes that made the lease valid are among them")
+
+    def _leased(self, votes: dict[str, Vote]) -> int:
+        """What a quorum has granted, this node included: `_unanimous` relies on each leader's promise to itself."""
+        own = votes.get(self._node)
+        return own.granted & self._quorum(votes, lambda vote: vote.granted) if own is not None and own.granted else 0
 
     def _quorum(self, votes: dict[str, Vote], mask: Callable[[Vote], int]) -> int:
         assert self._sets is not None, "follow comes first"

@@ -64,7 +64,9 @@ class Leases:
         self._emit, self._is_alive, self._complete = emit, alive, complete
         self._node = membership.identity.node
         self._duration, self._interval = settings.lease_duration, settings.lease_renewal
-        self._grantor, self._holder = Grantor(self._duration), Holder(self._duration)
+        # An earlier process of this node may have led; its writes that survive are in this store.
+        self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
+        self._holder = Holder(self._node, self._duration)
         self._takeover, self._claims = Takeover(), Claims(self._duration)
         self._election = Election(self._node, self._duration, rng)
         self._positions = Positions(store, membership.identity.region, committed)
@@ -80,7 +82,7 @@ class Leases:
         self._sent = 0, 0
         # A handover under way: its partitions, when it began, and this node's last write before it.
         self._resigning = 0
-        self._resigning_since = 0.0
+        self._resigning_since = self._resign_at = 0.0
         self._last_write: int | None = None
 
     # -- events ------------------------------------------------------------------------------------
@@ -88,8 +90,7 @@ class Leases:
     def start(self, now: float) -> None:
         """Begin. An earlier process of this node may have made promises, which expire within one duration."""
         self._probation_until = now + self._duration
-        forgotten_ms = self._store.now_ms() + int(self._duration * 1000) + self._settings.max_clock_drift_ms
-        self._forgotten = forgotten_ms << 16
+        self._forgotten = self._highest_ceiling()
         self.wake(now)
 
     def wake(self, now: float) -> None:
@@ -98,8 +99,11 @@ class Leases:
 
     def tick(self, now: float) -> None:
         """Do what is due."""
-        if self._due_at <= now:
-            self._step(now)
+        if self._resigning and self._resign_at <= now:
+            self._finish_handover(now)
+        elif self._due_at > now:
+            return
+        self._step(now)
 
     def next_time(self) -> float | None:
         """When `tick` is due; None if not before another event."""
@@ -132,14 +136,21 @@ class Leases:
 
         If not, a leader that is catching up writes the keys back to a majority before it uses them.
         """
-        return self._takeover.is_replicated(self._of_others(self._positions.of_region(context)))
+        others = self._of_others(self._positions.of_region(context))
+        return not others or (self._sets is not None and self._takeover.is_replicated(self._sets, others))
 
     def note_joined(self, context: Mapping[int, int]) -> bool:
         """Record that key states with this context were stored for a quorum, ahead of their logs.
 
         Call it before acknowledging them. Returns whether it wrote to the log; raises what a write raises.
         """
-        return self._sets is not None and self._positions.note_joined(context)
+        ring = self._membership.ring
+        alone = ring is not None and len(ring.nodes) == 1
+        return bool(self._features.own) and not alone and self._positions.note_joined(context)
+
+    def known(self) -> dict[int, int]:
+        """A bound on all that this node holds for a quorum. A node that fills from it passes that to `note_joined`."""
+        return self._positions.known() if self._features.own else {}
 
     def statistics(self) -> dict[str, int]:
         """Counters and gauges by name."""
@@ -157,8 +168,7 @@ class Leases:
         assert self._sets is not None
         wanted = decode_mask(request.wanted) & self._sets.all
         # A ceiling far in the future would keep every successor waiting.
-        limit_ms = self._store.now_ms() + 2 * self._settings.max_clock_drift_ms + int(self._duration * 1000)
-        if max(request.ceiling, request.issued) >> 16 > limit_ms:
+        if max(request.ceiling, request.issued) > self._highest_ceiling():
             granted = fresh = 0
         else:
             granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
@@ -171,6 +181,10 @@ class Leases:
             self._positions.committed() if request.positions else None,
             self._positions.known() if request.positions and settled else None,
         )  # fmt: skip
+
+    def _highest_ceiling(self) -> int:
+        """The highest ceiling that this node accepts now."""
+        return (self._store.now_ms() + self._settings.max_clock_drift_ms + int(self._duration * 1000)) << 16
 
     # -- as a candidate or leader ------------------------------------------------------------------
 
@@ -225,7 +239,7 @@ class Leases:
             self._counters["leases_lost"] += 1
             self._log(logging.WARNING, "lease_lost", f"the lease on {lost.bit_count()} partitions has expired")
             holder.keep(~lost)
-        self._hand_over(now, sets, alive)
+        self._begin_handover(now, sets, alive)
         takeover.keep(holder.tenure)
         if takeover.unconfirmed and self._timestamp() > holder.floor:
             takeover.confirm(sets)
@@ -233,8 +247,8 @@ class Leases:
             takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()))
         return begun
 
-    def _hand_over(self, now: float, sets: ReplicaSets, alive: set[str]) -> None:
-        """Stop running commands, wait for their acknowledgements, then release the lease."""
+    def _begin_handover(self, now: float, sets: ReplicaSets, alive: set[str]) -> None:
+        """Stop running commands on the partitions that another node should lead."""
         holder, able = self._holder, self._able()
         self._resigning &= holder.tenure
         staying = holder.valid & able & ~self._resigning
@@ -242,7 +256,18 @@ class Leases:
         if leaving := leaving | (holder.tenure & ~able & ~self._resigning):
             self._resigning |= leaving
             self._resigning_since, self._last_write = now, None
-        if not self._resigning or now < self._resigning_since + POLL * self._interval:
+            self._resign_at = now + POLL * self._interval
+
+    def _finish_handover(self, now: float) -> None:
+        """Release the lease once the last write is acknowledged.
+
+        Only from a timer: an acknowledgement in the same read as a lease message has not reached the shell yet, which
+        would fail the replies that it holds.
+        """
+        sets, alive = self._sets, self._alive(now)
+        self._resign_at = now + POLL * self._interval
+        if sets is None:
+            self._resigning = 0
             return
         # Not earlier: commands run until the shell has been told.
         if self._last_write is None:
@@ -256,7 +281,7 @@ class Leases:
         if (safe and not (patient and alive - holding.keys())) or waited >= self._duration:
             self._counters["handovers"] += 1
             self._log(logging.INFO, "handover", f"handed over {self._resigning.bit_count()} partitions")
-            holder.keep(~self._resigning)
+            self._holder.keep(~self._resigning)
             self._resigning = 0
 
     def _request(self, now: float, wanted: int) -> None:
@@ -290,7 +315,9 @@ class Leases:
             # A pause of this process shows only as a late timer.
             now + RECENT * self._interval,
         ]
-        if self._resigning or self._takeover.unconfirmed & self._holder.valid:
+        if self._resigning:
+            times.append(max(now, self._resign_at))
+        if self._takeover.unconfirmed & self._holder.valid:
             times.append(now + POLL * self._interval)
         if (self._holder.tenure | self._election.standing, self._holder.valid) != self._sent:
             times.append(now)

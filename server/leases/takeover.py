@@ -54,8 +54,9 @@ class Takeover:
         """Take the positions with which `node` has answered the request `number`."""
         if number < self._first_round:
             return
-        if (before := self._reports.get(node)) is not None and before.known is not None:
-            # A target that moved with each answer might never be reached.
+        before = self._reports.get(node)
+        # A target that moved with each answer might never be reached. It moves when the replica has filled more.
+        if before is not None and before.known is not None and not report.able & ~before.able:
             report.known = before.known
         self._reports[node] = report
 
@@ -75,6 +76,7 @@ class Takeover:
         holding = {node: sets.all for node, each in reports if covers(each.committed, self._mark)}
         self.behind &= ~majority(sets.writes, holding, self._applied & self.behind)
 
-    def is_replicated(self, context: Vector) -> bool:
+    def is_replicated(self, sets: ReplicaSets, context: Vector) -> bool:
         """Whether the logs have brought these updates to a majority, as far as the reports show."""
-        return bool(self._reports) and all(covers(each.committed, context) for each in self._reports.values())
+        holding = {node: sets.all for node, each in self._reports.items() if covers(each.committed, context)}
+        return majority(sets.writes, holding, self.behind) == self.behind
