@@ -35,6 +35,8 @@ def run(words: Sequence[bytes], value: bytes | None) -> tuple[bytes | int | None
             return int(value or b"0") + 1, b"%d" % (int(value or b"0") + 1)
         case [b"SET", new, b"GET"]:
             return value, new
+        case [b"SET", new, b"NX"]:
+            return (b"OK", new) if value is None else (None, value)
         case [b"SET", new, b"NX", b"GET"]:
             return value, new if value is None else value
         case [b"SET", new, b"XX", b"GET"]:

@@ -57,6 +57,11 @@ class Connection:
     def cut(self) -> bool:
         return self.pair in self.network.cuts
 
+    def blocked(self, end: End) -> bool:
+        """Whether nothing arrives at this end."""
+        one_way = self.network.one_way_cuts
+        return self.cut or (bool(one_way) and (self.other(end.node).node, end.node) in one_way)
+
     def send(self, sender: Node, data: bytes) -> None:
         """Put bytes on the way."""
         end = self.other(sender)
@@ -80,7 +85,7 @@ class Connection:
     def _deliver(self, end: End) -> None:
         if not self.open or not end.alive:
             return
-        if self.cut:
+        if self.blocked(end):
             end.held += 1
             return
         data = end.coming.popleft()
@@ -111,7 +116,7 @@ class Connection:
         self.open = False
         self.network.connections.pop(self, None)
         # A peer behind a cut that has stopped talking is for its time-out to find.
-        if end.alive and not self.cut:
+        if end.alive and not self.blocked(end):
             end.node.lost(end.number, reason)
 
     def break_off(self) -> None:
@@ -132,13 +137,15 @@ class Network:
         self.world = world
         self.latencies = latencies
         self.cuts: set[frozenset[Node]] = set()
+        self.one_way_cuts: set[tuple[Node, Node]] = set()  # sender, receiver
         self.connections: dict[Connection, None] = {}  # a dictionary keeps the order
         self.rates: dict[frozenset[Node], float] = {}
         self._latencies: dict[frozenset[Node], float] = {}
         self._slow: dict[frozenset[Node], float] = {}
 
-    def is_cut(self, *pair: Node) -> bool:
-        return frozenset(pair) in self.cuts
+    def is_cut(self, one: Node, other: Node) -> bool:
+        """Whether the link is cut in either direction, so that no connection can be made."""
+        return frozenset((one, other)) in self.cuts or not self.one_way_cuts.isdisjoint(((one, other), (other, one)))
 
     def latency(self, *pair: Node) -> float:
         """One way, in seconds; the same for a pair throughout a run, but for the times when it is slow."""
@@ -164,8 +171,12 @@ class Network:
     def cut(self, *pair: Node) -> None:
         self.cuts.add(frozenset(pair))
 
+    def cut_one_way(self, sender: Node, receiver: Node) -> None:
+        self.one_way_cuts.add((sender, receiver))
+
     def heal(self, *pair: Node) -> None:
         self.cuts.discard(frozenset(pair))
+        self.one_way_cuts -= {pair, pair[::-1]}
         for connection in self.between(*pair):
             connection.healed()
 

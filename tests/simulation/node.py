@@ -68,6 +68,7 @@ class Node:
         self.peers: list[Any] = []
         self.topology = MESH
         self.skew_ms = 0
+        self.rate = 1.0  # of its monotonic clock
         self.latest_ms = 0  # of all that its clock has shown
         self._within_bound: dict[int, int] = {}  # what was applied when it was last checked
         self.up = False
@@ -129,7 +130,7 @@ class Node:
         )
         self.begin()
         try:
-            effects = self.replicator.start(self.world.now)
+            effects = self.replicator.start(self.steady)
         except StorageError as error:
             self.fail(error)
         else:
@@ -169,7 +170,7 @@ class Node:
         """A clean stop."""
         self.world.tell(f"{self.name} stops")
         self.enter()
-        self.perform(self.replicator.stop(self.world.now))
+        self.perform(self.replicator.stop(self.steady))
         self.note_durable()
         self._end()
         try:
@@ -229,12 +230,17 @@ class Node:
     def wall_ms(self) -> int:
         return START_MS + int(self.world.now * 1000) + self.skew_ms
 
+    @property
+    def steady(self) -> float:
+        """Its monotonic clock, in seconds."""
+        return self.world.now * self.rate
+
     def enter(self) -> float:
         """Set the store's clock before anything runs on this node; returns the steady time."""
         wall_ms = self.wall_ms
         self.store.set_time(wall_ms)
         self.latest_ms = max(self.latest_ms, wall_ms)
-        return self.world.now
+        return self.steady
 
     # What clients do.
 
@@ -298,7 +304,9 @@ class Node:
             elif type(effect) is SetTimer:
                 self.timer_at = at = effect.at
                 if at is not None:
-                    self.world.after(max(0.0, at - self.world.now), self._timer, life, at)
+                    # Rounding must not make a timer fire early for ever.
+                    due = at if self.rate == 1.0 else at / self.rate + 1e-9
+                    self.world.after(max(0.0, due - self.world.now), self._timer, life, at)
             else:
                 self._perform(effect)
 

@@ -11,6 +11,7 @@ from tests.simulation.clocks import ClockScenario
 from tests.simulation.direct import DirectScenario
 from tests.simulation.disks import EngineDisk, ModelDisk
 from tests.simulation.expiry import ExpiryScenario
+from tests.simulation.leases import LeaseScenario
 from tests.simulation.policies import PoliciesScenario
 from tests.simulation.quorum import QuorumScenario
 from tests.simulation.regions import RegionsScenario
@@ -21,8 +22,7 @@ from tests.simulation.sharded import ShardScenario
 MODES: Final = {
     "sessions": Scenario, "direct": DirectScenario, "quorum": QuorumScenario, "sharded": ShardScenario,
     "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario, "clocks": ClockScenario,
-    "bandwidth": BandwidthScenario,
-    "expiry": ExpiryScenario,
+    "bandwidth": BandwidthScenario, "expiry": ExpiryScenario, "leases": LeaseScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -95,6 +95,14 @@ class Scenario:
 
     def run(self) -> dict[str, int]:
         """Run to the end. Returns counts of what happened; raises AssertionError when something is wrong."""
+        self.begin()
+        self.world.run_until(self.plan.seconds)
+        self.settle()
+        self.check()
+        return self.world.counts
+
+    def begin(self) -> None:
+        """Start the nodes, and schedule the workload and the faults."""
         for node in self.living():
             node.start()
         for _ in range(self.plan.operations):
@@ -103,10 +111,6 @@ class Scenario:
             self.world.after(self.random.random() * self.plan.seconds, self.random.choice(self.faults()), self)
         for _ in range(self.plan.collections):
             self.world.after(self.random.random() * self.plan.seconds, self.collect)
-        self.world.run_until(self.plan.seconds)
-        self.settle()
-        self.check()
-        return self.world.counts
 
     def faults(self) -> tuple[Callable[[Any], None], ...]:
         """What may go wrong, each as often as it is named."""

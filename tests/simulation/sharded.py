@@ -6,7 +6,7 @@ the replicas of each partition hold the same, and nobody else holds anything of 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,7 @@ from everwrite.server.peers.effects import (
     ForwardAnswered,
     ForwardLost,
     ForwardReceived,
+    LeadersChanged,
     RegionChanged,
     RingChanged,
 )
@@ -176,7 +177,7 @@ class ShardNode(Node):
         self.clerk.route(self.scenario.operation(request, timeout))
 
 
-TOLD = (Answered, RegionChanged, RingChanged, ForwardReceived, ForwardAnswered, ForwardLost)
+TOLD = (Answered, RegionChanged, RingChanged, LeadersChanged, ForwardReceived, ForwardAnswered, ForwardLost)
 
 
 def shown(ring: Ring) -> str:
@@ -195,6 +196,7 @@ class ShardScenario(RegionScenario):
 
     plan: ShardPlan
     nodes: list[ShardNode]  # type: ignore[assignment]
+    keys: Collection[bytes] = (*KEYS, HEAVY_KEY)
 
     def make_plan(self) -> Plan:
         random = self.random
@@ -234,7 +236,7 @@ class ShardScenario(RegionScenario):
         """The nodes of the first ring."""
         return self.nodes[: self.plan.members]
 
-    def run(self) -> dict[str, int]:
+    def begin(self) -> None:
         """As the others do, with changes of the ring."""
         names = [node.as_named for node in self.members]
         self.first_ring = initial_ring(REGION, names, PARTITIONS_MIN, self.plan.factor)
@@ -246,7 +248,7 @@ class ShardScenario(RegionScenario):
             self.world.after(self.random.random() * self.plan.seconds, self.ambush)
         for _ in range(self.plan.merges):
             self.world.after(self.random.random() * self.plan.seconds, self.merge_tables)
-        return super().run()
+        super().begin()
 
     def faults(self) -> tuple[Callable[[Any], None], ...]:
         # By name, since what a crash may do here is different.
@@ -508,7 +510,7 @@ class ShardScenario(RegionScenario):
 
     def awaited(self) -> bool:
         """Whether some replica of a key has yet to hear of something that was acknowledged."""
-        return any(self.lost(node, key) for key in (*KEYS, HEAVY_KEY) for node in self.holders(key))
+        return any(self.lost(node, key) for key in self.keys for node in self.holders(key))
 
     def holders(self, key: bytes) -> list[ShardNode]:
         """The replicas of a key."""
@@ -540,7 +542,7 @@ class ShardScenario(RegionScenario):
             for name in ("filled", "handed_off", "purged"):
                 self.world.count(name, node.replicator.statistics()[f"partitions_{name}_total"])
             self.world.count("collections", node.replicator.statistics()["collections"])
-        for key in (*KEYS, HEAVY_KEY):
+        for key in self.keys:
             holders = self.holders(key)
             for node in self.up():
                 if node in holders:

@@ -1,0 +1,348 @@
+"""The request path of a node in a region with leaders, one command at a time.
+
+It follows "Commands" and "Takeover" in docs/protocols/leases.md, as the reactor does natively. It knows only what the
+replicator's effects tell it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from everwrite.crdt.digest import partition_of
+from everwrite.errors import ClockDriftError, StorageError
+from everwrite.replica.read_repair import Conversation, question_about
+from everwrite.server.peers.effects import (
+    Answered,
+    Effect,
+    ForwardAnswered,
+    ForwardLost,
+    ForwardReceived,
+    LeadersChanged,
+    RegionChanged,
+    RingChanged,
+)
+from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.request_kinds import COMMANDS, HOLD
+from everwrite.server.placement.ring import Ring, quorum_of
+from everwrite.server.util.request_flags import RELAY
+from tests.reference.model_store import LOGICAL_BITS
+from tests.reference.vocabulary import Request, Verb
+from tests.simulation.lease_judge import Command, Run
+from tests.simulation.sharded import BITS
+
+if TYPE_CHECKING:
+    from tests.simulation.leases import LeaseNode
+
+RETRY_SECONDS: Final = 0.1
+# Outcomes besides a `Run`: nothing was done, or a write may have been.
+REFUSED: Final = b"refused"
+UNKNOWN: Final = b"unknown"
+Done = Callable[[Run | bytes], None]
+
+
+@dataclass(slots=True, eq=False)
+class Task:
+    """A command at the node that is to run it. `deadline` is on that node's monotonic clock."""
+
+    command: Command
+    deadline: float
+    done: Done
+    bit: int
+    # Set when the tenure ends, or the ring or the mode changes: what was asked until then says too little.
+    stale: bool = False
+
+
+class LeaseClerk:
+    """The request path of one process of `node`."""
+
+    def __init__(self, node: LeaseNode) -> None:
+        self.node, self.world, self.judge = node, node.world, node.scenario.judge
+        self.leaders = LeadersChanged()
+        self.ring: Ring | None = None
+        self._name = node.identity.node
+        self._filled: frozenset[int] = frozenset()
+        self._region = RegionChanged((self._name,), (True,), (0,), recovering=True)
+        self._numbers = count(1)
+        self._parked: list[Callable[[], None]] = []
+        self._asking: list[Task] = []
+        self._asks: dict[int, Callable[[int], None]] = {}
+        self._forwards: dict[int, Callable[[bytes], None]] = {}
+        self._held: dict[Task, Run] = {}
+
+    @property
+    def idle(self) -> bool:
+        """Whether no command is under way here."""
+        return not (self._parked or self._asking or self._forwards or self._held)
+
+    def tell(self, effect: Effect) -> None:
+        """Take an effect of the replicator."""
+        match effect:
+            case Answered(token, received):
+                self._asks.pop(token)(received)
+            case RegionChanged():
+                self._region = effect
+                self._release()
+            case RingChanged(ring, filled):
+                self._invalidate(0 if ring is self.ring else -1)
+                self.ring, self._filled = ring, filled
+                self._release()
+            case LeadersChanged():
+                self._leaders_changed(effect)
+            case ForwardReceived(connection, forward):
+                self._serve(connection, forward)
+            case ForwardAnswered(_, answer):
+                self._forwards.pop(answer.number)(answer.replies)
+            case ForwardLost(number, sent):
+                self._forwards.pop(number)(UNKNOWN if sent else REFUSED)
+
+    def _leaders_changed(self, leaders: LeadersChanged) -> None:
+        before, self.leaders = self.leaders, leaders
+        ended = before.tenure & ~leaders.tenure
+        self._invalidate(ended if before.leased == leaders.leased else -1)
+        for task in [task for task in self._held if task.bit & ended]:
+            self.world.count("replies lost with a tenure")
+            task.done(UNKNOWN if self._held.pop(task).wrote else REFUSED)
+        self._release()
+        if roles(before) != roles(leaders):
+            self._unpark()
+
+    def _invalidate(self, partitions: int) -> None:
+        for task in self._asking:
+            task.stale |= bool(task.bit & partitions)
+
+    # Routing.
+
+    def invoke(self, command: Command) -> None:
+        """A command of a client of this node."""
+        self._route(command, self.node.steady + self.node.settings.request_timeout)
+
+    def _route(self, command: Command, deadline: float) -> None:
+        if self.node.steady >= deadline:
+            self.judge.failed(command, "timed out")
+        else:
+            self._dispatch(command, deadline, partial(self._finished, command, deadline), forwards=2)
+
+    def _finished(self, command: Command, deadline: float, outcome: Run | bytes) -> None:
+        if isinstance(outcome, Run):
+            self.judge.answered(command, outcome)
+        elif outcome == UNKNOWN and command.words[0] != b"GET":
+            self.judge.failed(command, "unknown")
+        else:
+            self._parked.append(partial(self._route, command, deadline))
+            if len(self._parked) == 1:
+                self.node.later(RETRY_SECONDS, self._unpark)
+
+    def _unpark(self) -> None:
+        parked, self._parked = self._parked, []
+        for action in parked:
+            self.node.step(action)
+
+    def _dispatch(self, command: Command, deadline: float, done: Done, *, forwards: int) -> None:
+        """Run a command here, or forward it, at most `forwards` more times."""
+        task = Task(command, deadline, done, 1 << partition_of(command.key, BITS))
+        target, relays = self._target(task)
+        if self._executes(task):
+            self._begin(task)
+        elif target is None or forwards < 1 + relays:
+            done(REFUSED)
+        else:
+            self.world.count("relayed commands" if relays else "forwards")
+            payload = b"%d" % command.number
+            self._forward(target, COMMANDS, payload, deadline, partial(self._forwarded, done), RELAY if relays else 0)
+
+    def _target(self, task: Task) -> tuple[str | None, bool]:
+        """The node to forward to, and whether it is only a relay."""
+        if self.leaders.leased:
+            for relays, routes in enumerate((self.leaders.leaders, self.leaders.relays)):
+                for name, partitions in routes:
+                    if partitions & task.bit:
+                        return name, bool(relays)
+            return None, False
+        alive = {name for name, alive in zip(self._region.members[1:], self._region.alive[1:], strict=True) if alive}
+        names = self.ring.coordinators(partition_of(task.command.key, BITS)) if self.ring is not None else ()
+        return next((name for name in names if name in alive), None), False
+
+    def _forward(
+        self, target: str, kind: int, payload: bytes, deadline: float, done: Callable[[bytes], None], flags: int = 0
+    ) -> None:
+        number = next(self._numbers)
+        self._forwards[number] = done
+        timeout_ms = max(1, int((deadline - self.node.steady) * 1000))
+        forward = Forward(number, kind, 0, 2, timeout_ms, 1, payload, flags)
+        self.node.perform(self.node.replicator.forwards.send(target, forward))
+
+    def _forwarded(self, done: Done, reply: bytes) -> None:
+        done(reply if reply in (REFUSED, UNKNOWN) else self.judge.runs[int(reply)])
+
+    def _serve(self, connection: int, forward: Forward) -> None:
+        def done(outcome: Run | bytes) -> None:
+            reply = b"%d" % outcome.number if isinstance(outcome, Run) else outcome
+            if self.node.clerk is self and self.node.up:
+                forwards = self.node.replicator.forwards
+                self.node.perform(forwards.answer(connection, forward.number, reply, more=False, refused=""))
+
+        if forward.kind == HOLD:
+            key, context, states = msgspec.msgpack.decode(forward.requests)
+            done(b"" if self._store_states(key, context, states) else REFUSED)
+        else:
+            command, deadline = self.judge.commands[int(forward.requests)], self.node.steady + forward.timeout_ms / 1000
+            self._dispatch(command, deadline, done, forwards=int(bool(forward.flags & RELAY)))
+
+    # Running a command.
+
+    def lease_is_valid(self) -> bool:
+        """Whether the lease that the replicator has last shown is still running."""
+        return self.node.steady < self.leaders.until
+
+    def must_ask(self, task: Task) -> bool:
+        """Whether a majority has to be asked for the key first."""
+        return not self.leaders.leased or bool(self.leaders.catching_up & task.bit)
+
+    def is_durable(self, run: Run) -> bool:
+        """Whether a majority holds this node's own writes to the key, as of the run."""
+        assert self.ring is not None
+        acked = dict(zip(self._region.members, self._region.acked, strict=True))
+        holding = [name for name, timestamp in acked.items() if timestamp >= run.own or name == self._name]
+        return _is_majority(self.ring.write_sets(run.partition), holding)
+
+    def _executes(self, task: Task) -> bool:
+        ring, leaders = self.ring, self.leaders
+        if ring is None or self.node.steady >= task.deadline:
+            return False
+        if leaders.leased:
+            hlc = max(self.node.wall_ms << LOGICAL_BITS, *self.node.store.applied.values())
+            return bool(leaders.leading & task.bit) and self.lease_is_valid() and hlc + 1 < leaders.ceiling
+        partition = partition_of(task.command.key, BITS)
+        complete = partition in self._filled if ring.sharded else not self._region.recovering
+        return complete and self._name in ring.coordinators(partition)
+
+    def _begin(self, task: Task) -> None:
+        if not self.must_ask(task):
+            self._check_and_run(task)
+            return
+        assert self.ring is not None
+        self.world.count("asks at a new leader" if self.leaders.leased else "leaderless asks")
+        key, now = task.command.key, self.node.enter()
+        replicas = tuple(self.ring.read_set(partition_of(key, BITS)))
+        needed = quorum_of(len(replicas)) - 1
+        token, effects = self.node.replicator.ask(now, self.node.store.question([key]), needed, task.deadline, replicas)
+        self._asking.append(task)
+        self._asks[token] = lambda received: self._asked(task, enough=received >= needed)
+        self.node.perform(effects)
+
+    def _asked(self, task: Task, *, enough: bool) -> None:
+        key, node = task.command.key, self.node
+        context = node.store.kept_context(key)
+        if not enough or task.stale or not self.leaders.leased or node.replicator.leases.is_replicated(context):
+            self._prepared(task, ready=enough)
+            return
+        assert self.ring is not None
+        self.world.count("write-backs")
+        states, _ = node.store.answer_piece(question_about(key, {}), 0)
+        if not self._store_states(key, context, []):
+            self._prepared(task, ready=False)
+            return
+        sets, answers = self.ring.write_sets(partition_of(key, BITS)), {self._name: b""}
+        others = sorted({name for names in sets for name in names} - {self._name})
+
+        def answered(name: str, reply: bytes) -> None:
+            answers[name] = reply
+            held = _is_majority(sets, [name for name, reply in answers.items() if not reply])
+            if held or len(answers) > len(others):
+                self._prepared(task, ready=held)
+
+        node.later(max(0.0, task.deadline - node.steady), partial(self._prepared, task, ready=False))
+        for name in others:
+            payload = msgspec.msgpack.encode((key, context, states))
+            self._forward(name, HOLD, payload, task.deadline, partial(answered, name))
+
+    def _store_states(self, key: bytes, context: Mapping[int, int], states: Iterable[bytes]) -> bool:
+        """Durably join the states of a write-back; False if this node cannot."""
+        node = self.node
+        if not node.up or self.ring is None or partition_of(key, BITS) not in self.ring.holdings(self._name):
+            return False
+        try:
+            node.store.join_piece(list(states), Conversation())
+            node.replicator.leases.note_joined(context)
+            node.store.commit()
+        except ClockDriftError:
+            return False
+        except StorageError as error:
+            node.fail(error)
+            return False
+        node.perform(node.replicator.local_write(node.enter()))
+        return node.up
+
+    def _prepared(self, task: Task, *, ready: bool) -> None:
+        if task in self._asking and self.node.up:
+            self._asking.remove(task)
+            if ready and not task.stale and self._executes(task):
+                self._check_and_run(task)
+            else:
+                task.done(REFUSED)
+
+    def _check_and_run(self, task: Task) -> None:
+        """The lease has been checked. The process may pause before the command runs, at the time read before."""
+        node = self.node
+        run = self.judge.begin(node, task.command, leased=self.leaders.leased)
+        node.maybe_pause(partial(self._run, task, run, node.wall_ms))
+
+    def _run(self, task: Task, run: Run, wall_ms: int) -> None:
+        node, key = self.node, task.command.key
+        node.store.set_time(wall_ms)
+        issued, seen = node.store.last_timestamp, node.store.context(key)
+        try:
+            run.found = node.replica.execute(Request(Verb.GET, key))
+            if (request := _write_of(task.command, run.found)) is not None:
+                node.replica.execute(request)
+        except StorageError as error:
+            self.judge.ran(run, seen, node.store.last_timestamp if node.store.last_timestamp > issued else 0)
+            node.fail(error)
+            return
+        self.judge.ran(run, seen, node.store.last_timestamp if node.store.last_timestamp > issued else 0)
+        run.own = node.store.kept_context(key).get(node.store.origin, 0)
+        self._held[task] = run
+        node.later(max(0.0, task.deadline - node.steady) / node.rate + 1e-6, self._release)
+        node.maybe_pause(self._ship)
+
+    def _ship(self) -> None:
+        self.node.perform(self.node.replicator.local_write(self.node.enter()))
+        self._release()
+
+    def _release(self) -> None:
+        for task, run in list(self._held.items()):
+            if task not in self._held or not self.node.up:
+                continue
+            if self.node.steady >= task.deadline:
+                task.done(UNKNOWN if self._held.pop(task).wrote else REFUSED)
+            elif self.is_durable(run) and (not run.leased or (self.leaders.valid & task.bit and self.lease_is_valid())):
+                del self._held[task]
+                self.node.scenario.replied(self.node, run)
+                task.done(run)
+
+
+def roles(shown: LeadersChanged) -> tuple[object, ...]:
+    """What a renewal does not change."""
+    return shown.leased, shown.tenure, shown.valid, shown.leading, shown.catching_up, shown.leaders, shown.relays
+
+
+def _is_majority(sets: Iterable[Collection[str]], nodes: Collection[str]) -> bool:
+    return all(sum(name in nodes for name in names) >= quorum_of(len(names)) for names in sets)
+
+
+def _write_of(command: Command, found: object) -> Request | None:
+    """The write that a command makes when it finds this value."""
+    match command.words:
+        case [b"INCR"]:
+            return Request(Verb.INCREMENT, command.key, amount=1)
+        case [b"SET", value, b"NX"] if found is None:
+            return Request(Verb.SET, command.key, values=(value,))
+        case [b"GETDEL"] if found is not None:
+            return Request(Verb.DELETE, command.key)
+    return None

@@ -1,0 +1,227 @@
+"""What must hold in a region with leaders: the history of its commands, and the invariants of leases.
+
+Each key's history must be linearizable. The one exception is a key with a *late* write: one that its leader never
+acknowledged, and that reached a later leader only after that had taken over. On every key, late writes or not, each
+reply reflects all acknowledged writes, and no earlier write overwrites them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.digest import partition_of
+from everwrite.server.peers.effects import LeadersChanged
+from tests.reference.history import History
+from tests.reference.serial_history import Call, explained
+from tests.reference.serial_history import run as outcome_of
+from tests.reference.vocabulary import Dot, covers
+from tests.simulation.sharded import BITS
+from tests.simulation.world import World
+
+if TYPE_CHECKING:
+    from tests.simulation.leases import LeaseNode
+
+
+@dataclass(slots=True, eq=False)
+class Command:
+    """A client's command. `words` are those of `serial_history`; `end` is infinite until it gets the reply of `run`."""
+
+    number: int
+    key: bytes
+    words: tuple[bytes, ...]
+    start: float
+    end: float = math.inf
+    run: Run | None = None
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """An execution of a command. Runs are numbered in the order in which they passed the lease check."""
+
+    number: int
+    command: Command
+    partition: int
+    origin: int
+    leased: bool
+    # The context of the key at the leader when it began to serve in this tenure.
+    inherited: Mapping[int, int]
+    found: Any = None
+    seen: Mapping[int, int] = field(default_factory=dict)
+    wrote: Dot | None = None
+    own: int = 0  # the newest write of this node to the key
+    replied_at: float = math.inf  # the number of the first run that began after the reply
+
+    def __str__(self) -> str:
+        return f"run {self.number} of {self.command.words} on {self.command.key!r} at {self.origin:#x}"
+
+
+class LeaseJudge:
+    """Collects what happens; `violations` judges it."""
+
+    def __init__(self, world: World, history: History) -> None:
+        self.commands: list[Command] = []
+        self.runs: list[Run] = []
+        self.leader_changes: list[tuple[float, LeaseNode, int]] = []  # when a node began to lead which partitions
+        self._world, self._history = world, history
+        self._broken: list[str] = []
+        self._shown: dict[LeaseNode, LeadersChanged] = {}
+        self._overtaken: defaultdict[LeaseNode, int] = defaultdict(int)
+        self._serving: defaultdict[LeaseNode, int] = defaultdict(int)
+        self._inherited: dict[tuple[LeaseNode, bytes], Mapping[int, int]] = {}
+
+    # Leases.
+
+    def leaders_changed(self, node: LeaseNode, shown: LeadersChanged) -> None:
+        """A node's request path is told what it leads."""
+        self._shown[node] = shown
+        self._overtaken[node] &= shown.tenure
+        self._serving[node] &= shown.tenure
+        if node.steady >= shown.until:
+            return
+        if shown.valid & self._overtaken[node]:
+            self._break(f"the tenure of {node} has survived that of another leader")
+        for other, theirs in self._shown.items():
+            if other is not node:
+                self._overtaken[other] |= theirs.tenure & shown.leading
+                if other.up and other.steady < theirs.until and theirs.valid & shown.valid:
+                    self._break(f"two valid leases: {node} and {other} on {theirs.valid & shown.valid:#x}")
+        if begun := shown.leading & ~self._serving[node]:
+            self._serving[node] |= begun
+            self.leader_changes.append((self._world.now, node, begun))
+            for key in self._history.effects:
+                if begun >> partition_of(key, BITS) & 1:
+                    self._inherited[node, key] = node.store.context(key)
+
+    def _break(self, what: str) -> None:
+        self._world.tell(f"VIOLATION: {what}")
+        self._broken.append(f"at {self._world.now:.4f} {what}")
+
+    # Commands.
+
+    def invoked(self, key: bytes, words: tuple[bytes, ...]) -> Command:
+        """A client sends a command."""
+        self.commands.append(Command(len(self.commands), key, words, self._world.now))
+        return self.commands[-1]
+
+    def begin(self, node: LeaseNode, command: Command, *, leased: bool) -> Run:
+        """A node is about to run a command."""
+        partition, inherited = partition_of(command.key, BITS), self._inherited.get((node, command.key), {})
+        self.runs.append(Run(len(self.runs), command, partition, node.store.origin, leased, inherited))
+        return self.runs[-1]
+
+    def ran(self, run: Run, seen: Mapping[int, int], timestamp: int) -> None:
+        """It found the key with the context `seen`, and wrote at `timestamp` unless that is 0."""
+        run.seen = merge(seen, self._history.collected)
+        run.wrote = Dot(timestamp, run.origin) if timestamp else None
+        self._world.tell(f"{run} finds {run.found!r}, writes {run.wrote}")
+
+    def replied(self, run: Run) -> None:
+        """The node sends the reply."""
+        run.replied_at = len(self.runs)
+        self._world.tell(f"{run} is answered")
+
+    def answered(self, command: Command, run: Run) -> None:
+        """The client gets the reply."""
+        command.end, command.run = self._world.now, run
+        self._world.count("answered")
+
+    def failed(self, command: Command, why: str) -> None:
+        """The client gets an error."""
+        self._world.tell(f"command {command.number} {command.words} on {command.key!r}: {why}")
+        self._world.count(why)
+
+    # The verdict.
+
+    def violations(self) -> list[str]:
+        """Everything that was wrong."""
+        by_key: defaultdict[bytes, list[Run]] = defaultdict(list)
+        for run in self.runs:
+            by_key[run.command.key].append(run)
+        found = [*self._broken[:3], *self._timestamps_out_of_order()]
+        for key, runs in by_key.items():
+            found += _acknowledged_writes_missed(runs)
+            if not all(run.leased for run in runs):
+                self._world.count("leaderless keys")
+                continue
+            found += _acknowledged_writes_overwritten(runs)
+            late = _has_late_write(runs)
+            self._world.count("keys with late writes", late)
+            if explained(_calls(runs)):
+                self._world.count("linearizable keys")
+            elif late:
+                self._world.count("keys excused for late writes")
+            else:
+                found.append(f"the history of {key!r} is not linearizable")
+        return found
+
+    def _timestamps_out_of_order(self) -> Iterator[str]:
+        newest: dict[int, tuple[Dot, Run]] = {}
+        for run in self.runs:
+            if run.leased and run.wrote is not None:
+                dot, before = newest.get(run.partition, (run.wrote, run))
+                if run.wrote < dot:
+                    yield f"{run} has a lower timestamp than the earlier {before}"
+                    return
+                newest[run.partition] = run.wrote, run
+
+
+def _calls(runs: list[Run]) -> list[Call]:
+    """The history of a key. Commands without a reply are part of it only if they wrote."""
+    calls = []
+    for run in runs:
+        command = run.command
+        if command.run is run:
+            calls.append(Call(command.words, outcome_of(command.words, run.found)[0], command.start, command.end))
+        elif run.wrote is not None:
+            calls.append(Call(command.words, None, command.start, math.inf))
+    return calls
+
+
+def _acknowledged_writes_missed(runs: list[Run]) -> Iterator[str]:
+    for run in runs:
+        for write in runs if run.replied_at < math.inf else ():
+            # Without a leader, a write that is acknowledged while a command asks may be missed.
+            due = (
+                write.replied_at <= run.number if run.leased and write.leased else write.command.end < run.command.start
+            )
+            if write.wrote is not None and due and not covers(run.seen, write.wrote):
+                yield f"{run} misses the acknowledged {write}"
+                return
+
+
+def _acknowledged_writes_overwritten(runs: list[Run]) -> Iterator[str]:
+    """A reply shows the last acknowledged write or a later one; a counter has all increments since the last GETDEL."""
+    writes: list[Run] = []
+    for run in runs:
+        acknowledged = [write for write in writes if write.replied_at <= run.number]
+        if acknowledged and run.replied_at < math.inf:
+            if any(write.command.words[0] == b"INCR" for write in writes):
+                reset = max((write.number for write in writes if write.command.words[0] == b"GETDEL"), default=-1)
+                kept = int(run.found or 0) >= sum(write.number > reset for write in acknowledged)
+            else:
+                since = writes[writes.index(acknowledged[-1]) :]
+                kept = run.found in [outcome_of(write.command.words, None)[1] for write in since]
+            if not kept:
+                yield f"{run} finds {run.found!r}: the acknowledged {acknowledged[-1]} is overwritten"
+                return
+        if run.wrote is not None:
+            writes.append(run)
+
+
+def _has_late_write(runs: list[Run]) -> bool:
+    """Whether an unacknowledged write first showed at a later leader, which did not have it when it took over."""
+    for write in runs:
+        if write.wrote is not None and write.replied_at == math.inf:
+            showing = (run for run in runs if run.replied_at < math.inf and covers(run.seen, write.wrote))
+            first = min(showing, key=lambda run: run.replied_at, default=None)
+            if first is None:
+                continue
+            missed = any(write.number < run.number < first.number and run.replied_at < math.inf for run in runs)
+            if not covers(first.inherited, write.wrote) if first.origin != write.origin else missed:
+                return True
+    return False

@@ -1,0 +1,187 @@
+"""Leader leases in the simulator: histories under faults, what failover and handover cost, and planted bugs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+from everwrite.server.leases.machine import Leases
+from everwrite.server.placement.plan import Change
+from everwrite.server.placement.ring import PARTITIONS_MIN
+from tests.simulation.lease_clerk import LeaseClerk
+from tests.simulation.lease_region import Region
+from tests.simulation.runner import SeedFailed, run_seeds
+from tests.support.sampling import seeds
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_histories_are_linearizable(seed: int) -> None:
+    counts = run_seeds("leases", "engine", [seed])
+    assert counts["linearizable keys"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(0, 600, 100))
+def test_histories_are_linearizable_in_many_runs(first: int) -> None:
+    counts = run_seeds("leases", "engine", range(first, first + 100))
+    for what in (
+        "crashes", "keys with late writes", "log handover", "losses", "one-way cuts", "pauses within a step",
+        "relayed commands", "ring changes", "upgrades", "write-backs",
+    ):  # fmt: skip
+        assert counts[what], f"no run had any {what}"
+
+
+SHAPES = pytest.mark.parametrize("members", [3, pytest.param(5, marks=pytest.mark.slow)])
+
+
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(20, 1))
+@pytest.mark.parametrize("fault", ["crash", "restart", "pause"])
+def test_commands_resume_within_a_second_and_a_half_of_a_leaders_failure(members: int, seed: int, fault: str) -> None:
+    region = Region(members, seed=seed)
+    leader, follower = region.leader, region.followers[0]
+    assert region.incr(follower) == 1
+    failed_at = region.world.now
+    if fault == "pause":
+        leader.pause(5.0)
+        # A write that is forwarded before the leader is suspected has an unknown outcome.
+        region.wait(1.2)
+    else:
+        region.scenario.crash_one(leader, 0.3 if fault == "restart" else 5.0)
+        region.wait(0.01)
+    assert region.incr(follower) == 2
+    assert region.world.now - failed_at <= 1.5
+
+
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_a_stall_of_all_nodes_changes_no_leader_and_fails_no_command(members: int, seed: int) -> None:
+    region = Region(members, seed=seed)
+    region.load(1.0)
+    region.wait(0.5)
+    for node in region.nodes:
+        node.pause(1.5 + region.world.random.random() * 0.1)
+    region.wait(2.5)
+    for node in region.nodes:
+        node.pause(4.0 + region.world.random.random() * 0.1)
+    region.wait(5.0)
+    region.assert_no_errors()
+    assert region.judge.leader_changes == []
+
+
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_a_busy_machine_changes_no_leader(members: int, seed: int) -> None:
+    region = Region(members, seed=seed)
+    random = region.world.random
+    region.load(5.0, 5)
+    for _ in range(50):
+        if (node := random.choice(region.nodes)).awake:
+            node.pause(random.random() * 0.3)
+        region.network.slow_down(random.sample(region.nodes, 2), random.random() * 0.05)
+        region.wait(0.1)
+    region.wait(1.0)
+    region.assert_no_errors()
+    assert region.judge.leader_changes == []
+
+
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_a_rolling_restart_fails_no_command(members: int, seed: int) -> None:
+    region = Region(members, seed=seed)
+    for node in region.nodes:
+        life = node.life
+        region.scenario.restart(node)
+        while node.life == life or not region.scenario.is_connected(node):
+            region.load(0.1, 30)
+            region.wait(0.1)
+    region.wait(1.5)
+    region.assert_no_errors()
+    assert region.world.counts["log handover"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(20, 1))
+@pytest.mark.parametrize("change", ["add", "replace"])
+def test_a_ring_change_fails_no_command(change: str, seed: int) -> None:
+    region = Region(3, seed=seed, spares=1)
+    scenario = region.scenario
+    new = scenario.taken(scenario.nodes[3])
+    region.wait(1.0)
+    scenario.ask_for(Change(add=(new,)) if change == "add" else Change(replace=((region.leader.identity.node, new),)))
+    while not scenario.settled() or scenario.newest().epoch == 1:
+        assert region.world.now < 30
+        for _ in range(4):
+            scenario.send(scenario.some_key(), region.world.random.choice(region.nodes[1:]))
+        region.wait(0.05)
+    region.wait(1.5)
+    region.assert_no_errors()
+
+
+@pytest.mark.slow
+def test_leaders_are_spread_over_a_sharded_region_also_after_a_crash() -> None:
+    region = Region(5)
+
+    def shares() -> list[int]:
+        return [node.clerk.leaders.leading.bit_count() for node in region.nodes]
+
+    before = shares()
+    assert sum(before) == PARTITIONS_MIN
+    assert 2 <= min(before) <= max(before) <= 5
+    region.scenario.crash_one(region.leader, 2.0)
+    region.wait(9.0)
+    assert shares() == before
+
+
+def test_a_node_that_cannot_reach_the_leader_relays_through_another() -> None:
+    region = Region(3)
+    leader, follower = region.leader, region.followers[0]
+    region.network.cut_one_way(leader, follower)
+    region.wait(2.0)
+    assert region.incr(follower) == 1
+    assert region.world.counts["relayed commands"]
+    assert region.judge.leader_changes == []
+
+
+# Planted bugs.
+
+_grant = Leases._grant
+
+
+def _granting(**fields: Any) -> Callable[..., Any]:
+    return lambda *arguments: msgspec.structs.replace(_grant(*arguments), **fields)
+
+
+# What is replaced, by what, the finding, and a seed that shows it.
+BUGS: dict[str, tuple[type, str, Callable[..., Any], str, int]] = {
+    "no catch-up at takeover": (
+        LeaseClerk,
+        "must_ask",
+        lambda clerk, task: not clerk.leaders.leased,
+        "not lineariz",
+        0,
+    ),
+    "a read after lease expiry": (LeaseClerk, "lease_is_valid", lambda clerk: True, "not lineariz", 0),
+    "a reply before the quorum": (LeaseClerk, "is_durable", lambda clerk, run: True, "not lineariz", 0),
+    "no write-back": (Leases, "is_replicated", lambda leases, context: True, "not lineariz", 0),
+    "no probation": (Leases, "_grant", _granting(probation=False), "two valid leases", 0),
+    "no timestamp floor": (Leases, "_grant", _granting(floor=0, forgotten=0), "is overwritten", 0),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_simulator_finds(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, name, planted, finding, first = BUGS[bug]
+    monkeypatch.setattr(owner, name, planted)
+
+    def stop_if_found(error: SeedFailed) -> None:
+        if finding in str(error):
+            raise error
+
+    # A change to the protocol may move the finding to a later seed.
+    with pytest.raises(SeedFailed):
+        run_seeds("leases", "engine", range(first, first + 300), stop_if_found)
