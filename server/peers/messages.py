@@ -229,10 +229,14 @@ class Reconcile(msgspec.Struct, array_like=True, frozen=True, tag=16):
 
 
 class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
-    """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over."""
+    """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over.
+
+    `known`, in the first answer: a bound on the writes that the speaker holds for a quorum; see leases/positions.py.
+    """
 
     number: Unsigned
     payload: bytes
+    known: Vector = {}
 
 
 class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
@@ -323,9 +327,13 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, tag=27):
 
 
 class FeatureNews(msgspec.Struct, array_like=True, frozen=True, tag=28):
-    """The features that the speaker knows all data nodes of the region to have."""
+    """The features that the speaker knows all data nodes of the region to have.
+
+    `advertised`: by node, the time and the features of the newest `Hello` that the speaker has heard of.
+    """
 
     active: Unsigned
+    advertised: dict[Name, tuple[Unsigned, Unsigned]]
 
 
 class LeaseRequest(msgspec.Struct, array_like=True, frozen=True, tag=29):

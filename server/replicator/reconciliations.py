@@ -52,6 +52,7 @@ class _Asking:
     initiator: Initiator
     done: Done
     deadline: float
+    thorough: bool
 
 
 @dataclass(slots=True)
@@ -92,6 +93,9 @@ class Reconciliations:
         self.covers: Callable[[Mapping[int, int]], bool] = lambda after: True
         # Whether this node may be asked about some partitions.
         self.holds: Callable[[bytes], bool] = lambda partitions: True
+        # A fill brings states ahead of their logs, which a new leader must learn of: see `Leases.known`.
+        self.known: Callable[[], dict[int, int]] = dict
+        self.note_joined: Callable[[Mapping[int, int]], object] = lambda known: None
         self.pace = RepairPace()
         self.finished = 0
         self.unfinished = 0
@@ -155,7 +159,7 @@ class Reconciliations:
         assert name not in self._asking, "one at a time"
         initiator = Initiator(self._store, partitions, bits, thorough=thorough, dry_run=dry_run)
         number, self._next_number = self._next_number, self._next_number + 1
-        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS)
+        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough)
         self._queue(now, link, Reconcile(number, initiator.start(), dict(after)))
 
     def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
@@ -169,8 +173,13 @@ class Reconciliations:
             self._end(now, name, None)
             return
         asking.deadline = math.inf  # the next word is this node's
-        portions = asking.initiator.portions(message.payload)
+        portions = self._join(asking, message)
         self._resume(now, _Work(link, message.number, portions, partial(self._go_on_asking, name, asking)))
+
+    def _join(self, asking: _Asking, message: Reconciling) -> Generator[None, None, bytes | None]:
+        if asking.thorough and message.known:
+            self.note_joined(message.known)
+        return (yield from asking.initiator.portions(message.payload))
 
     def _go_on_asking(self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool) -> None:
         if self._asking.get(name) is not asking:
@@ -255,25 +264,29 @@ class Reconciliations:
         assert self._store is not None, "what can't reconcile was about to answer"
         connection = link.session.connection
         number, responder = self._answering.get(connection, (0, None))
+        known: dict[int, int] = {}
         if responder is None or number != question.number:
             first = decode_message(question.payload)
             if not isinstance(first, Root) or not self.holds(first.partitions):
                 self.refused += 1
                 self._queue(now, link, Reconciling(question.number, b""))
                 return
-            responder = Responder(self._store)
+            responder, known = Responder(self._store), self.known()
             self._answering[connection] = question.number, responder
         # Whoever asks anew before it has its answer doesn't want that any more.
         self._working = deque(work for work in self._working if work.link is not link)
         portions = responder.portions(question.payload)
-        self._resume(now, _Work(link, question.number, portions, partial(self._go_on_answering, link, question.number)))
+        done = partial(self._go_on_answering, link, question.number, known)
+        self._resume(now, _Work(link, question.number, portions, done))
 
-    def _go_on_answering(self, link: Sender, number: int, now: float, payload: bytes | None, worked: bool) -> None:
+    def _go_on_answering(
+        self, link: Sender, number: int, known: dict[int, int], now: float, payload: bytes | None, worked: bool
+    ) -> None:
         if not worked:
             self._answering.pop(link.session.connection, None)
         self.answered += 1
         self.uncommitted = True
-        self._queue(now, link, Reconciling(number, payload or b""))
+        self._queue(now, link, Reconciling(number, payload or b"", known))
 
     def _pause(self, now: float) -> None:
         self._work_at = now + PORTION_INTERVAL * self.pace.slowdown(now)

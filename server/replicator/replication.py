@@ -128,6 +128,7 @@ class Replicator:
             store, self.membership, self.features, self.settings, self._emit, rng,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: self._committed,
         )  # fmt: skip
+        reconciliations.known, reconciliations.note_joined = self.leases.known, self.leases.note_joined
         parts = (
             self._gateways, self._relays, self.forwards, self.leases, self.filling, self.membership, self.watching,
             self.features,

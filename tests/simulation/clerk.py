@@ -61,6 +61,9 @@ class Tick:
     def set_reachable(self, members: int) -> None:
         """So is who can be reached."""
 
+    def set_leaders(self, *leaders: object) -> None:
+        """This region has none; `lease_clerk.py` is for one that has."""
+
 
 class Clerk:
     """The clients' side of one process of a node."""

@@ -439,7 +439,8 @@ class ShardScenario(RegionScenario):
 
     def end_for_good(self, node: ShardNode) -> None:
         """A machine is lost; another one has to take its place in the ring."""
-        if node.up and self.may_lose(node):
+        # Of two voters, the one that is left cannot change the ring.
+        if node.up and self.may_lose(node) and len(self.newest().voters()) > 2:
             self.world.count("losses")
             self.world.tell(f"{node} is gone for good")
             node.crash()

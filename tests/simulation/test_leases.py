@@ -12,7 +12,7 @@ from everwrite.server.leases.machine import Leases
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import PARTITIONS_MIN
 from tests.simulation.lease_clerk import LeaseClerk
-from tests.simulation.lease_region import Region
+from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import SeedFailed, run_seeds
 from tests.support.sampling import seeds
 
@@ -144,6 +144,31 @@ def test_a_node_that_cannot_reach_the_leader_relays_through_another() -> None:
     assert region.incr(follower) == 1
     assert region.world.counts["relayed commands"]
     assert region.judge.leader_changes == []
+
+
+@pytest.mark.slow
+def test_a_write_that_a_new_replica_got_by_filling_is_found_at_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its leader is lost, so no log brings it to the replica that missed it, which leads next."""
+    # With many keys, anti-entropy takes longer than the ring change.
+    monkeypatch.setattr("everwrite.server.replicator.anti_entropy.Comparisons.due", lambda *_: set())
+    region = Region(4, spares=1)
+    scenario, lost = region.scenario, region.leader
+    holder, lacking = (node for node in scenario.holders(KEY) if node is not lost)
+    for node in lost.peers:
+        if node is not holder:
+            region.network.cut(lost, node)
+    assert region.incr(lost) == 1
+    lost.crash()
+    lost.gone_for_good = True
+    holder.willing = scenario.nodes[4].willing = False
+    scenario.replace(lost)
+    while lost in scenario.holders(KEY):
+        assert region.world.now < 30
+        region.wait(0.05)
+    region.wait(1.5)
+    holder.crash()
+    region.wait(2.0)
+    assert region.incr(lacking) == 2
 
 
 # Planted bugs.

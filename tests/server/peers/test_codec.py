@@ -251,7 +251,7 @@ EXAMPLES: list[Message] = [
     Fragment(1, b"\x01\x02\x03"),
     Probe(70_000),
     Receipt(70_000),
-    FeatureNews(1),
+    FeatureNews(1, {"a": (9, 1)}),
     LeaseRequest(7, b"\x05", b"\x01", TIMESTAMP, 9, b"\x0f", True, False),
     LeaseGrant(7, 1, b"\x05", b"\x04", False, 9, TIMESTAMP, b"\x0f", True, b"", None, None),
 ]
