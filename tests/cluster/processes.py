@@ -185,6 +185,7 @@ class Node:
         self.redis_port, self.http_port, self.peer_port = (base + offset for offset in NODE_OFFSETS)
         self.options = [*options]
         self.python = sys.executable  # the interpreter, and thus the installed version, of the next start
+        self.variables: dict[str, str] = {}  # added to its environment
         self._background: Background | None = None
 
     @property
@@ -212,7 +213,7 @@ class Node:
             f"--peer-port={self.peer_port}",
         ]
         arguments = ["serve", "--data=data", *ports, *self.options]
-        self._background = Background(arguments, self.folder, "node", python=self.python)
+        self._background = Background(arguments, self.folder, "node", self.variables, python=self.python)
 
     def wait_ready(self) -> Self:
         self.background.wait_ready([self.http_port])
@@ -340,6 +341,18 @@ class Region:
             return all(each["region_alive"] == len(self.nodes) and not each["recovering"] for each in figures)
 
         eventually(whole, seconds=READY_SECONDS, what="all nodes take part")
+
+    def leadership(self) -> list[dict[str, Any]]:
+        """What each node says of its ring and the leaders."""
+        return [json.loads(http_get(node.http_port, "/v1/ring")[1]) for node in self.nodes]
+
+    def wait_leaders(self) -> None:
+        """Wait until leases are active, and each node knows a leader for every partition."""
+
+        def led() -> bool:
+            return all(each["leases_active"] and not each["partitions_without_leader"] for each in self.leadership())
+
+        eventually(led, seconds=READY_SECONDS, what="every partition has a leader")
 
     def quiet(self) -> bool:
         """Whether all that the nodes have written is where their links are to carry it."""

@@ -19,8 +19,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.cluster.processes import HOST, READY_SECONDS, Node, Region
+from tests.cluster.processes import HOST, READY_SECONDS, Node, Region, everwrite
 from tests.cluster.quorum_history import Event, History, Outcome
+from tests.faults.preload import Switches
 from tests.support import eventually
 
 __all__ = ["Load", "Nemesis", "check_end"]
@@ -35,6 +36,8 @@ CLAIM_EVERY = 40
 PIPELINE = 5
 UNKNOWN_PAUSE_SECONDS = 0.005
 REFUSED_PAUSE_SECONDS = 0.01
+SKEW_MS = 200
+CHANGE_SECONDS = 600.0  # only bounds a hang
 
 
 class NotApplied(Exception):
@@ -344,29 +347,42 @@ class Nemesis:
 
     "kill": one is killed without warning, and started again at once or a little later. "freeze": one stands still and
     goes on. "kill all": all are killed at the same time. "lose": one is killed, and its data are gone. "cut": one is
-    cut off from one or all of the others for a while, if the region has links.
+    cut off from one or all of the others for a while, if the region has links; "one way": only in one direction.
+    "skew": the `clocks` are set up to 400 ms apart. "ring": a node is added, or removed again.
+
+    Each fault comes once before any is repeated. Most of them hit a leader.
     """
 
-    FAULTS = ("kill", "freeze", "kill all", "lose", "cut")
+    FAULTS = ("kill", "freeze", "kill all", "lose", "cut", "one way", "skew", "ring")
 
-    def __init__(self, region: Region, seed: int = 0, faults: Sequence[str] = ("kill",)) -> None:
+    def __init__(
+        self, region: Region, seed: int = 0, faults: Sequence[str] = ("kill",), clocks: Sequence[Switches] = ()
+    ) -> None:
         self.region = region
+        self._clocks = clocks
+        self._added: Node | None = None
         self.done: Counter[str] = Counter()
         self._faults = list(faults)
         self._rng = random.Random(seed)
 
     def run(self, seconds: float) -> None:
-        """Go on for so long; all nodes run and are connected at the end."""
+        """Go on for so long, and until each fault has come; all nodes run and are connected at the end."""
         end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            fault = self._rng.choice(self._faults)
+        while time.monotonic() < end or len(self.done) < len(set(self._faults)):
+            fewest = min(self.done[fault] for fault in self._faults)
+            fault = self._rng.choice([fault for fault in self._faults if self.done[fault] == fewest])
             self.done[fault] += 1
-            node = self._rng.choice(self.region.nodes)
+            node = self._victim()
             match fault:
                 case "freeze":
                     self._freeze(node)
-                case "cut":
-                    self._cut(node)
+                case "cut" | "one way":
+                    self._cut(node, one_way=fault == "one way")
+                case "skew":
+                    for clock in self._clocks:
+                        clock.set(clock_ms=self._rng.randint(-SKEW_MS, SKEW_MS))
+                case "ring":
+                    self._change_ring()
                 case "kill all":
                     self._kill(*self.region.nodes)
                 case "lose":
@@ -378,6 +394,25 @@ class Nemesis:
             self.region.wait_connected()
             time.sleep(self._rng.choice((0, 0.5, 1.0)))
 
+    def _victim(self) -> Node:
+        ring = self._rng.choice(self.region.leadership())
+        names = {node["name"] for node in ring["nodes"] if node["partitions_led"]}
+        leaders = [node for node in self.region.nodes if node.name in names]
+        return self._rng.choice(leaders if leaders and self._rng.random() < 0.8 else self.region.nodes)
+
+    def _change_ring(self) -> None:
+        first, removed = self.region.nodes[0], self._added
+        if removed is None:
+            self._added = self.region.join(f"{self.region.name}-added-{self.done['ring']}")
+            change = f"--add={self._added.name}={HOST}:{self._added.peer_port}"
+        else:
+            self._added, change = None, f"--remove={removed.name}"
+            self.region.leave(removed)
+        where = f"--node={HOST}:{first.http_port}"
+        everwrite("ring", "apply", where, "--wait", change, cwd=first.folder, seconds=CHANGE_SECONDS)
+        if removed is not None:
+            assert removed.background.stop(signal.SIGTERM) == 0, removed.background.output()
+
     def _recovered(self) -> bool:
         return not any(status["replication"]["recovering"] for status in self.region.statuses())
 
@@ -385,18 +420,19 @@ class Nemesis:
         process = node.background.process
         process.send_signal(signal.SIGSTOP)
         try:
-            time.sleep(self._rng.choice((0.3, 1.0, 3.0)))
+            time.sleep(self._rng.choice((0.3, 2.0, 3.0)) if self.done["freeze"] > 1 else 2.0)
         finally:
             process.send_signal(signal.SIGCONT)
 
-    def _cut(self, node: Node) -> None:
+    def _cut(self, node: Node, *, one_way: bool) -> None:
         links = self.region.links
         assert links is not None, "the region has no links that could be cut"
         others = [other for other in self.region.nodes if other is not node]
+        cut, direction = links.cut_one_way if one_way else links.cut, self._rng.choice((1, -1))
         for other in self._rng.choice((others, [self._rng.choice(others)])):
-            links.cut(node.name, other.name)
+            cut(*(node.name, other.name)[::direction])
         try:
-            time.sleep(self._rng.choice((0.3, 2.0, 6.0)))
+            time.sleep(self._rng.choice((0.3, 2.0, 6.0)) if self.done["one way"] > 1 or not one_way else 2.0)
         finally:
             links.heal()
 

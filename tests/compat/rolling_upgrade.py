@@ -2,7 +2,8 @@
 
 A region of three nodes and a region of one start on the release. Each node in turn is stopped and restarted on the
 current code with the same data directory. At every stage, writes and session tokens must pass between all pairs of
-nodes. At the end, every node must hold every acknowledged write, and all stores must be equal.
+nodes. Leases must stay inactive until the region's last node is upgraded; from then on its histories must be
+linearizable. At the end, every node must hold every acknowledged write, and all stores must be equal.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from typing import Any
 import redis
 
 import everwrite
-from tests.cluster.processes import Node, Region, environment
+from tests.cluster.contention import contending
+from tests.cluster.processes import Node, Region, environment, http_get
 from tests.cluster.quorum_history import violations
 from tests.cluster.quorum_load import NOT_APPLIED, Client, Load, NotApplied, Unknown, check_end
 from tests.golden.make import SHOW
@@ -141,7 +143,21 @@ def check_replication(nodes: list[Node], stage: str) -> None:
             eventually(partial(answers, node, command, expected), seconds=TIMEOUT_SECONDS, what=what)
 
 
-def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionLoad, writes: int) -> None:
+def check_leases(region: Region, upgraded: list[Node], seed: int) -> None:
+    """Check that a region has leaders if and only if all its nodes are `upgraded`."""
+    if not set(region.nodes) <= set(upgraded):
+        for node in set(region.nodes) & set(upgraded):
+            assert b"\neverwrite_leases_active 0" in http_get(node.http_port, "/metrics")[1], node.name
+            assert "event=features" not in node.background.output(), f"{node.name} had leases beside an old node"
+        return
+    region.wait_leaders()
+    with contending(region, seed) as contention:
+        eventually(lambda: all(contention.answered[node] >= 200 for node in region.nodes), seconds=TIMEOUT_SECONDS)
+    problems = contention.errors + contention.violations()
+    assert not problems, "\n".join(problems[:20])
+
+
+def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionLoad, writes: int, seed: int) -> None:
     """Replace the nodes one at a time while both workloads run."""
     nodes = home.nodes + away.nodes
     with ThreadPoolExecutor(1) as pool, ExitStack() as cleanup:
@@ -167,11 +183,13 @@ def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionL
 
         check_stage("release")
         # One region after the other, so that at one stage every cross-region link joins different versions.
-        for node in nodes:
+        for number, node in enumerate(nodes, 1):
             assert node.background.stop(signal.SIGTERM) == 0, node.background.output()
             node.python = sys.executable
             node.start()
             check_stage(f"upgraded {node.name}")
+            if node in home.nodes:
+                check_leases(home, nodes[:number], seed)
     running.result()
 
 
@@ -188,7 +206,7 @@ def run(folder: Path, release_python: str, writes: int, seed: int) -> None:
             node.launch()
         for node in nodes:
             node.wait_ready()
-        upgrade_under_load(home, away, load, session, writes)
+        upgrade_under_load(home, away, load, session, writes, seed)
         check_end(home, load)
         problems = load.errors + violations(load.history)
         assert not problems, "\n".join(problems[:20])

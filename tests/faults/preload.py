@@ -78,7 +78,11 @@ int sync_file_range(int file, off64_t from, off64_t size, unsigned int flags) {
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int status = syscall(SYS_clock_gettime, clock, now);
     int64_t off = switches ? switches->clock_ms : 0;
-    if (status == 0 && off && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += off / 1000;
+    if (status == 0 && off && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
+        int64_t nanoseconds = now->tv_sec * 1000000000LL + now->tv_nsec + off * 1000000;
+        now->tv_sec = nanoseconds / 1000000000;
+        now->tv_nsec = nanoseconds % 1000000000;
+    }
     return status;
 }
 
@@ -112,7 +116,7 @@ class Switches:
     """What the processes that were started with them are to suffer; at first nothing.
 
     `sync_ms`: how long each sync takes, from and to; `hangs`: no sync ends, `stuck`: none but those of the node's own
-    probe of its disk; `clock_ms`: by how much the wall clock is ahead, in whole seconds.
+    probe of its disk; `clock_ms`: by how much the wall clock is ahead.
     """
 
     def __init__(self, path: Path) -> None:
