@@ -81,6 +81,8 @@ cdef struct Connection:
     bint ready                  # in the list of connections to go on with unasked
     size_t mark                 # output.size when the round touched it
     uint64_t replies            # of this round
+    uint64_t calls[4]           # by family: its commands whose latency is not recorded yet
+    int64_t calls_ns            # monotonic time at which their round began
     Parser parser
     Buffer input
     Buffer output

@@ -9,6 +9,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.reactor.client cimport Client
 from everwrite.server.reactor.connection cimport Connection, ConnectionList, ConnectionState, Source, list_push
+from everwrite.server.reactor.latency cimport Latency
 from everwrite.server.redis.resp cimport Reply
 
 
@@ -47,6 +48,7 @@ cdef class Connections:
     cdef size_t slots_waiting           # commands that other nodes run
     cdef Reply reply_writer
     cdef Traffic traffic
+    cdef Latency latencies
     cdef size_t lingering
     cdef bint draining
     cdef bint ticking                   # `tick` is at work; it must not be called from within
@@ -63,6 +65,8 @@ cdef class Connections:
 
     # The writer of replies, set up for one of this connection.
     cdef Reply* begin_reply(self, Connection* c) noexcept nogil
+    # The replies to the commands that it has run go out at the monotonic time `now_ns`.
+    cdef void note_latency(self, Connection* c, int64_t now_ns) noexcept nogil
     cdef void accept(self, Source* listener) noexcept nogil
     cdef void make_ready(self, Connection* c) noexcept nogil
     cdef void flush(self, Connection* c) noexcept nogil

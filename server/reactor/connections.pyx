@@ -32,6 +32,8 @@ from everwrite.server.reactor.connection cimport (
     socket_tune,
     unix_ms,
 )
+from everwrite.server.reactor.latency cimport latency_note
+from everwrite.server.redis.commands cimport FAMILY_CONTROL
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply
 from everwrite.server.util.poller cimport Interest, poller_add, poller_change, poller_open, poller_remove
 from everwrite.util.coding cimport put_bytes
@@ -187,6 +189,13 @@ cdef class Connections:
             room = REPLY_BYTES_MAX
         reply.limit = c.output.size + (room if room > REPLY_BYTES_MIN else REPLY_BYTES_MIN)
         return reply
+
+    cdef void note_latency(self, Connection* c, int64_t now_ns) noexcept nogil:
+        cdef int family
+        for family in range(<int>FAMILY_CONTROL):
+            if c.calls[family]:
+                latency_note(&self.latencies, family, c.calls[family], now_ns - c.calls_ns)
+                c.calls[family] = 0
 
     cdef void accept(self, Source* listener) noexcept nogil:
         cdef int descriptor, _i

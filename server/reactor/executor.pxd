@@ -51,7 +51,6 @@ cdef class Executor:
     # Of the round:
     cdef bint locked                    # the store
     cdef uint64_t round_timestamp       # of the store, when it was locked
-    cdef uint64_t round_calls[4]        # by family
     cdef int64_t ends_ns                # monotonic, when it has no time for more commands
     cdef bint over
     cdef bint took_long                 # the last command may have

@@ -2,7 +2,7 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.string cimport memset, strlen
+from libc.string cimport strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.server.reactor.connection cimport (
@@ -73,7 +73,6 @@ cdef class Executor:
         self.over = False
         self.call.partition_bits = self.quorums.ring_bits
         self.call.serving = self.quorums.serving
-        memset(self.round_calls, 0, sizeof(self.round_calls))
 
     cdef bint is_over(self) noexcept nogil:
         if not self.over:
@@ -260,7 +259,8 @@ cdef class Executor:
                     c.replies -= 1
                     self.python.hand_up(c, HANDED_BYTES_MAX, False)
                 return
-            self.round_calls[command.family] += 1
+            c.calls[command.family] += 1
+            c.calls_ns = self.connections.now_ns
             if command.family == Family.FAMILY_CONNECTION:
                 run_command(self.store, command, &self.call)
                 self._take_limit(c)

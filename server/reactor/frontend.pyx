@@ -104,7 +104,7 @@ cdef class Frontend:
                 with nogil:
                     more = self.rounds.run(&left)
                 if self.connections.handed.size:
-                    self.python.answer(&self.rounds.latencies)
+                    self.python.answer()
                     more = True
                 self.reads.send()
                 self.forwarder.send()
@@ -409,13 +409,13 @@ cdef class Frontend:
         }
 
     def latency(self):
-        """Time from a command's readiness on the socket to the end of its round, by family of commands.
+        """Time from a command's readiness on the socket to its reply's send, by family of commands.
 
         Returns (bounds, counts): upper bounds of the buckets in seconds, and per family ("read", "write", "connection",
-        "control") a list of counts, one more than bounds (the last is open). A round's commands share its time.
+        "control") a list of counts, one more than bounds (the last is open). Forwarded commands count where they run.
         """
-        return latency_shown(&self.rounds.latencies)
+        return latency_shown(&self.connections.latencies)
 
     def latency_sums(self):
         """Total seconds by family of commands, to go with `latency`."""
-        return latency_sums_shown(&self.rounds.latencies)
+        return latency_sums_shown(&self.connections.latencies)

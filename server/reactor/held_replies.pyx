@@ -153,7 +153,8 @@ cdef class HeldReplies:
         cdef size_t i, kept = 0
         cdef Connection* c
         # Checked after the acknowledgements have come: no successor can have been elected before they were given.
-        cdef bint live = monotonic_ns() < self.leaders.until_ns, intact
+        cdef int64_t now = monotonic_ns()
+        cdef bint live = now < self.leaders.until_ns, intact
         for i in range(self.connections.held.size):
             c = self.connections.held.items[i]
             if c.state != ConnectionState.CONNECTION_DEAD and self._waits(c, live):
@@ -164,6 +165,7 @@ cdef class HeldReplies:
             if intact and c.in_session:
                 intact = self._learn(c)
             self.let_go(c)
+            self.connections.note_latency(c, now)
             if intact:
                 self.connections.flush(c)
                 self.connections.make_ready(c)

@@ -4,7 +4,6 @@ cimport cython
 
 from everwrite.server.reactor.connection cimport Connection
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.reactor.latency cimport Latency
 from everwrite.util.coding cimport Buffer
 
 
@@ -18,4 +17,4 @@ cdef class PythonCommands:
     # Keep a copy of the command that the connection's parser holds. `unresolved`: begin it with a NUL argument.
     cdef void hand_up(self, Connection* c, size_t bytes_max, bint unresolved) noexcept nogil
     # Let the handler answer the commands that were handed up, and send the answers.
-    cdef int answer(self, Latency* latencies) except -1
+    cdef int answer(self) except -1

@@ -6,7 +6,7 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.reactor.connection cimport KEPT_BUFFER_BYTES, Connection, ConnectionState, list_push, monotonic_ns
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.reactor.latency cimport Latency, latency_note
+from everwrite.server.reactor.latency cimport latency_note
 from everwrite.server.redis.commands cimport Family
 from everwrite.server.redis.resp cimport reply_error
 from everwrite.util.coding cimport (
@@ -50,7 +50,7 @@ cdef class PythonCommands:
         c.deferred = c.handed = True
         list_push(&self.connections.handed, c)
 
-    cdef int answer(self, Latency* latencies) except -1:
+    cdef int answer(self) except -1:
         cdef Reader reader = reader_of(buffer_slice(&self.handed_args))
         cdef Connection* c
         cdef Slice arg
@@ -71,7 +71,9 @@ cdef class PythonCommands:
             c.handed = False
             if answer is None or c.state == ConnectionState.CONNECTION_DEAD:
                 continue
-            latency_note(latencies, Family.FAMILY_CONTROL, 1, monotonic_ns() - self.connections.now_ns)
+            latency_note(
+                &self.connections.latencies, Family.FAMILY_CONTROL, 1, monotonic_ns() - self.connections.now_ns
+            )
             c.deferred = False
             self.connections.append(c, answer)
             if c.state != ConnectionState.CONNECTION_DEAD:

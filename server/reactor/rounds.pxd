@@ -7,7 +7,6 @@ from everwrite.server.reactor.connection cimport Connection
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.executor cimport Executor
 from everwrite.server.reactor.held_replies cimport HeldReplies
-from everwrite.server.reactor.latency cimport Latency
 from everwrite.server.util.poller cimport POLL_EVENTS_MAX, PollEvent
 
 
@@ -22,7 +21,6 @@ cdef class Rounds:
     cdef HeldReplies replies
     cdef uint8_t* received              # RECEIVE_BYTES, shared by all connections
     cdef PollEvent events[POLL_EVENTS_MAX]
-    cdef Latency latencies
     cdef bint wrote                     # there is more in the log to replicate; the frontend resets it
     cdef bint synced                    # the syncer has finished a commit during this round
     cdef int64_t commit_ns              # what the last inline commit took

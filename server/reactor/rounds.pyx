@@ -10,8 +10,6 @@ from everwrite.server.reactor.connection cimport (
     must_wait, output_waiting, socket_broken, socket_ended,
 )
 from everwrite.server.reactor.executor cimport Executor
-from everwrite.server.reactor.latency cimport latency_note
-from everwrite.server.redis.commands cimport Family
 from everwrite.server.redis.replies cimport reply_status
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX
 from everwrite.server.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
@@ -163,8 +161,8 @@ cdef class Rounds:
         """Commit what the round wrote, then send the replies that need not wait."""
         cdef size_t i
         cdef uint64_t _n
-        cdef int family, status = self._commit()
-        cdef int64_t elapsed
+        cdef int status = self._commit()
+        cdef int64_t now = monotonic_ns()
         cdef Connection* c
         for i in range(self.connections.touched.size):
             c = self.connections.touched.items[i]
@@ -185,16 +183,14 @@ cdef class Rounds:
                     self.connections.drop(c)
                     continue
             self.replies.hold(c)
+            if not c.held:
+                self.connections.note_latency(c, now)
             self.connections.flush(c)
         self.connections.touched.size = 0
         if self.synced:
             self.synced = False
             self.wrote = True
             self.replies.release()
-        elapsed = monotonic_ns() - self.connections.now_ns
-        for family in range(<int>Family.FAMILY_CONTROL):
-            if self.executor.round_calls[family]:
-                latency_note(&self.latencies, family, self.executor.round_calls[family], elapsed)
 
     cdef void _receive(self, Connection* c) noexcept nogil:
         cdef int64_t count
