@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
+import msgspec
+
 from everwrite.errors import PeerError
 from everwrite.server.peers.effects import (
     Close,
@@ -27,6 +29,7 @@ from everwrite.server.peers.peer import Peer, PeerTable, called
 from everwrite.server.peers.receiver import Receiver
 from everwrite.server.peers.request_kinds import ACROSS, COMMANDS, KINDS, answers
 from everwrite.server.peers.sender import Sender
+from everwrite.server.util.request_flags import BLOCKING
 
 __all__ = ["Forwards"]
 
@@ -51,6 +54,8 @@ class Forwards:
         self._emit = emit
         # By connection, the numbers of the requests that were sent there and not answered as a whole.
         self._under_way: dict[int, set[int]] = {}
+        # The blocking commands of other nodes that are not answered yet, by connection and number.
+        self._blocked: dict[tuple[int, int], Forward] = {}
 
     # -- requests of this node --------------------------------------------------------------------
 
@@ -94,10 +99,12 @@ class Forwards:
         return {region: sorted(nodes) for region, nodes in found.items()}
 
     def link_lost(self, connection: int) -> None:
-        """A connection is over: nothing more is answered there."""
+        """A connection is over: nothing more is answered there, and its blocking commands are cancelled."""
         for number in sorted(self._under_way.pop(connection, ())):
             self.lost += 1
             self._emit(ForwardLost(number, sent=True))
+        for at in [at for at in self._blocked if at[0] == connection]:
+            self._emit(ForwardReceived(connection, msgspec.structs.replace(self._blocked.pop(at), count=0)))
 
     # -- both ways --------------------------------------------------------------------------------
 
@@ -116,6 +123,8 @@ class Forwards:
                 raise PeerError(
                     f"{link.session.who} has forwarded requests, but is of another region", cause="illegal_message"
                 )
+            if message.flags & BLOCKING and message.count:
+                self._blocked[link.session.connection, message.number] = message
             self._emit(ForwardReceived(link.session.connection, message))
         else:
             return False
@@ -150,6 +159,8 @@ class Forwards:
     def answer(self, connection: int, number: int, replies: bytes, *, more: bool, refused: str) -> list[Effect]:
         """Answer a request, or a part of it; the effects. A connection that is gone is owed nothing."""
         link = self._links.get(connection)
+        if self._blocked and not more:
+            self._blocked.pop((connection, number), None)
         if link is None:
             return []
         pieces = [replies[start : start + PIECE_BYTES] for start in range(0, len(replies), PIECE_BYTES)] or [b""]

@@ -24,6 +24,7 @@ from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
 from everwrite.server.util.consistency import Level
+from everwrite.server.util.request_flags import BLOCKING
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination
@@ -81,6 +82,7 @@ class Remote:
         # What the tick runs for others, by token: what to do with the replies, the last ones or more to come.
         self._tokens = itertools.count(1)
         self._serving: dict[int, Callable[[bytes, bool, str, int], object]] = {}
+        self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
         self._nursery: trio.Nursery | None = None
         frontend.set_forwarding(self._send_batch, self._served)
 
@@ -197,6 +199,8 @@ class Remote:
     def handle(self, effect: ForwardReceived | ForwardAnswered | ForwardLost) -> None:
         """Take what replication says of requests between nodes."""
         match effect:
+            case ForwardReceived(connection, forward) if forward.flags & BLOCKING:
+                self._serve_blocking(connection, forward)
             case ForwardReceived(connection, forward):
                 self._serve(forward, partial(self._answer, connection, forward.number))
             case ForwardLost(number, sent) if number >= FIRST_CALL:
@@ -218,14 +222,27 @@ class Remote:
 
     def _serve(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         if forward.kind == COMMANDS:
-            self._serve_commands(forward, answer)
+            self._serve_commands(next(self._tokens), forward, answer)
         elif self._nursery is not None and forward.kind in self.servers:
             self._nursery.start_soon(self._serve_call, forward, answer)
         else:
             answer(b"", False, "this node is starting")
 
-    def _serve_commands(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
-        token = next(self._tokens)
+    def _serve_blocking(self, connection: int, forward: Forward) -> None:
+        at = connection, forward.number
+
+        def answer(replies: bytes, more: bool, refused: str) -> None:
+            if not more:
+                self._blocked.pop(at, None)
+            self._answer(connection, forward.number, replies, more, refused)
+
+        if forward.count:
+            self._blocked[at] = token = next(self._tokens)
+            self._serve_commands(token, forward, answer)
+        elif at in self._blocked:
+            self._frontend.cancel(self._blocked[at])
+
+    def _serve_commands(self, token: int, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         self._serving[token] = lambda replies, more, refused, _wrote_at: answer(replies, more, refused)
         taken = not self._frontend.is_draining and self._frontend.serve_forward(
             token,

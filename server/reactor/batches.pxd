@@ -23,6 +23,7 @@ cdef struct Batch:
     int level
     int protocol
     int flags
+    bint cancelled                  # a blocking command that nobody waits for
     int64_t deadline_ns             # monotonic, of its commands, within a few milliseconds
     Buffer text                     # the commands, one after the other
     size_t accounted

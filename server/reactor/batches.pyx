@@ -3,7 +3,7 @@
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 
-from everwrite.server.reactor.connection cimport Slot, slot_free
+from everwrite.server.reactor.connection cimport FLAG_BLOCKING, Slot, slot_free
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:
@@ -20,7 +20,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
     while batch != NULL:
         if batch.state == state and (state == BATCH_PARKED or (
             batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
-            and batch.flags == slot.flags
+            and batch.flags == slot.flags and not slot.flags & FLAG_BLOCKING
             and -SAME_DEADLINE_NS < batch.deadline_ns - slot.deadline_ns < SAME_DEADLINE_NS
             # One connection's commands stay together: at the target those of two batches may overtake each other.
             and (batch.text.size + size <= BATCH_BYTES_MAX or batch.newest == slot.connection)

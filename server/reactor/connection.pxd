@@ -40,6 +40,7 @@ cdef enum RequestFlag:
     FLAG_ASK = 2
     FLAG_RELAY = 4
     FLAG_CONTEXT = 8
+    FLAG_BLOCKING = 16
 
 
 cdef struct Source:

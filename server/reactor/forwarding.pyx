@@ -15,8 +15,8 @@ from everwrite.server.reactor.caching cimport (
     BYPASS_ALWAYS, CACHED_BREAK, CACHED_HELD, CACHED_NOTHING, CACHED_REPLIED, Caching,
 )
 from everwrite.server.reactor.connection cimport (
-    FLAG_CONTEXT, FLAG_RELAY, KEPT_BUFFER_BYTES, Connection, ConnectionState, Slot, input_prepend, monotonic_ns,
-    slots_leave,
+    FLAG_BLOCKING, FLAG_CONTEXT, FLAG_RELAY, KEPT_BUFFER_BYTES, Connection, ConnectionState, Slot, input_prepend,
+    monotonic_ns, slots_leave,
 )
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.context cimport carries_contexts, has_context, put_command, raise_to, strip_context
@@ -27,7 +27,7 @@ from everwrite.server.reactor.routes cimport (
     TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
 )
 from everwrite.server.reactor.slots cimport add_slot, answer, deliver, flush_waiting, new_slot, run_begins
-from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
+from everwrite.server.reactor.virtual_connections cimport cancel_blocked, find_virtual, next_replies, open_virtual
 from everwrite.server.redis.commands cimport Command, find_command
 from everwrite.server.redis.group_commands cimport run_group
 from everwrite.server.redis.resp cimport (
@@ -170,6 +170,7 @@ cdef class Forwarder:
         while batch != NULL:
             self._expire_batch(batch, now)
             batch = batch.next
+        self._cancel_abandoned()
         if self.retry_ns and self.retry_ns <= now:
             self._retry_parked()
         if self.connections.slots_waiting:
@@ -313,7 +314,7 @@ cdef class Forwarder:
             elsewhere += begun == CACHED_NOTHING and target > 0
             at += consumed
             # A session's next command carries what this one has seen.
-            if partition == PARTITION_ANY or (wraps and c.in_session):
+            if partition == PARTITION_ANY or (wraps and c.in_session) or c.flags & FLAG_BLOCKING:
                 break
         if self.wrapped.capacity > KEPT_BUFFER_BYTES:
             buffer_free(&self.wrapped)
@@ -369,6 +370,24 @@ cdef class Forwarder:
                 batch = self.batches
             else:
                 batch = batch.next
+        return 0
+
+    cdef int _cancel_abandoned(self) except -1:
+        """Tell the targets of blocking commands whose clients have left or timed out."""
+        cdef Batch* batch = self.batches
+        cdef list abandoned = []
+        while batch != NULL:
+            if batch.flags & FLAG_BLOCKING and batch.state == BATCH_SENT and not batch.cancelled and (
+                batch.slots[0] == NULL or batch.slots[0].connection == NULL
+            ):
+                batch.cancelled = True
+                abandoned.append((batch.number, batch.member, batch.level, batch.protocol))
+            batch = batch.next
+        for number, member, level, protocol in abandoned:
+            if member == 0:
+                cancel_blocked(self.connections, find_virtual(self.connections, number, True))
+            elif member > 0:
+                self.send_batch(number, member, level, protocol, 0, 0, b"", FLAG_BLOCKING)
         return 0
 
     cdef int _send(self, Batch* batch) except -1:

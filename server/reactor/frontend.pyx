@@ -24,6 +24,7 @@ from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_ONE, Quorums, cou
 from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.reactor.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO_QUORUM, Routes
 from everwrite.server.reactor.shedding cimport Shedding
+from everwrite.server.reactor.virtual_connections cimport cancel_blocked, find_virtual
 from everwrite.util.arguments cimport bytes_slice
 
 from everwrite.server.redis.commands import TABLE as _TABLE
@@ -250,11 +251,17 @@ cdef class Frontend:
 
     def set_leaders(self, bint leased, masks, leaders, relays):
         """Say who leads each partition; see `Leaders.assign`. Call it after `set_ring` and `set_routes`."""
+        cdef Connection* c = self.connections.first
         # What is acknowledged by now still counts.
         self.replies.take_sync()
         self.replies.release()
         if self.leaders.assign(leased, masks, leaders, relays):
             self.reads.ask_anew()
+            while c != NULL:
+                # Their nodes send them again, to whichever node leads now.
+                if not c.roams:
+                    cancel_blocked(self.connections, c)
+                c = c.next
         self.replies.depose()
         self.replies.release()
         self.forwarder.reroute()
@@ -351,6 +358,11 @@ cdef class Frontend:
         be taken on now. A `tick` does the work: call it soon.
         """
         return self.forwarder.serve(token, level, protocol, flags, timeout_ns, text, roams, bypass)
+
+    def cancel(self, uint64_t token):
+        """Refuse a command of `serve_forward` with the flag BLOCKING, if it is still waiting for its reply."""
+        cancel_blocked(self.connections, find_virtual(self.connections, token, False))
+        self._settle()
 
     @property
     def caching(self):

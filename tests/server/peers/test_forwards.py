@@ -10,6 +10,7 @@ from everwrite.server.peers.forwards import PIECE_BYTES
 from everwrite.server.peers.messages import Forward
 from everwrite.server.peers.request_kinds import CONFIG, HEALTH, KINDS, REGION
 from everwrite.server.placement.ring import bitmap_of, partitions_in
+from everwrite.server.util.request_flags import BLOCKING
 from tests.support.replication import Network, Node
 
 REQUEST = Forward(7, 0, 2, 2, 1000, 1, b"PING\r\n")
@@ -158,3 +159,16 @@ def test_one_connection_is_enough_between_regions(dialled: str) -> None:
     eu.perform(eu.replicator.forwards.answer(effect.connection, 7, b"this", more=False, refused=""))
     network.run(0.1)
     assert [each.answer.replies for each in us.forwards if isinstance(each, ForwardAnswered)] == [b"this"]
+
+
+def test_a_blocking_command_is_cancelled_with_its_link(pair: tuple[Node, Node]) -> None:
+    asking, serving = pair
+    for number in (7, 8):
+        send(asking, serving, msgspec.structs.replace(REQUEST, number=number, flags=BLOCKING))
+    asking.network.run(1.0)
+    connection = received(serving).connection
+    serving.perform(serving.replicator.forwards.answer(connection, 8, b"+OK\r\n", more=False, refused=""))
+    serving.forwards.clear()
+    asking.halt()
+    serving.network.run(1.0)
+    assert serving.forwards == [ForwardReceived(connection, msgspec.structs.replace(REQUEST, count=0, flags=BLOCKING))]
