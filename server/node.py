@@ -77,6 +77,7 @@ from everwrite.server.services.watermarks import Watermarks
 from everwrite.server.traffic.nameserver import CONNECTIONS_MAX as DNS_CONNECTIONS_MAX
 from everwrite.server.traffic.node_nameserver import NodeNames
 from everwrite.server.util.addresses import split_address
+from everwrite.server.util.cadence import next_beat, poll_interval
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.descriptors import client_budget, raise_descriptor_limit
 from everwrite.server.util.ports import close_all, listen, trio_listeners
@@ -92,12 +93,10 @@ __all__ = ["Node", "run_node"]
 
 logger = logging.getLogger("everwrite.node")
 
-REAP_INTERVAL_SECONDS: Final = 0.1
 REAP_KEYS_MAX: Final = 1000
 SWEEP_INTERVAL_SECONDS: Final = 1.0
 CLIENT_BUFFER_BYTES: Final = 1 << 30
 CLIENT_BUFFER_BYTES_MIN: Final = 128 << 20  # the largest value must still fit
-CLOCK_INTERVAL_SECONDS: Final = 0.1
 # Together below the ten seconds that a service manager is promised.
 HANDOVER_SECONDS: Final = 2.0
 DRAIN_CLIENTS_SECONDS: Final = 3.0
@@ -524,9 +523,7 @@ class Node:
                     self.coordination.gate.apart,
                     lambda: self.store.crowded,
                 )
-                nursery.start_soon(self._run_reaper)
-                nursery.start_soon(self._run_wait_sweeper)
-                nursery.start_soon(self._run_clock_watch)
+                nursery.start_soon(self._run_upkeep)
                 for part in (
                     self.certificates, self.coordination, self.remote, self.sessions, self.serial, self.watermarks,
                     self.convergence, self.homes, self.drains, self.configuration, self.resolvers, self.journal,
@@ -554,31 +551,30 @@ class Node:
                 )
                 task_status.started(self)
 
-    async def _run_reaper(self) -> None:
-        """Remove expired keys in small portions; notice when the store's background work has failed."""
+    async def _run_upkeep(self) -> None:
+        """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""
+        store, changes, swept_at = self.store, -1, trio.current_time()
         while True:
-            await trio.sleep(REAP_INTERVAL_SECONDS)
-            if self.store.failed_with is not None:
+            busy = store.user_changes != changes or store.reap_due or bool(store.expiry_conflicts)
+            changes = store.user_changes
+            await next_beat(poll_interval(busy=busy))
+            if store.failed_with is not None:
                 self._raise_failure()
-            if self.write_refusal():
-                continue
+            self.clock.check()
+            if self._waits and trio.current_time() >= swept_at + SWEEP_INTERVAL_SECONDS:
+                swept_at = trio.current_time()
+                self._sweep_waits()
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             with suppress(ReadOnlyError):
-                while self.transport.expire(REAP_KEYS_MAX) >= REAP_KEYS_MAX:
+                while not self.write_refusal() and self.transport.expire(REAP_KEYS_MAX) >= REAP_KEYS_MAX:
                     await trio.lowlevel.checkpoint()
+                    self.clock.check()
 
-    async def _run_clock_watch(self) -> None:
-        while True:
-            await trio.sleep(CLOCK_INTERVAL_SECONDS)
-            self.clock.check()
-
-    async def _run_wait_sweeper(self) -> None:
+    def _sweep_waits(self) -> None:
         """Forget what clients that have gone were waiting for: a wait may last an hour."""
-        while True:
-            await trio.sleep(SWEEP_INTERVAL_SECONDS)
-            for token in [token for token, (_, gone) in self._waits.items() if gone()]:
-                self.replicator.waits.cancel(token)
-                del self._waits[token]
+        for token in [token for token, (_, gone) in self._waits.items() if gone()]:
+            self.replicator.waits.cancel(token)
+            del self._waits[token]
 
     def _raise_failure(self) -> None:
         self.state = "failed"

@@ -17,8 +17,12 @@ if TYPE_CHECKING:
 
 __all__ = ["close_in_forks", "new_worker", "start_tending"]
 
-# How long the log's thread waits at most before it looks whether its store is still there, and has to be synced.
-_TEND_MS = 100
+# How long the log's thread waits at most before it looks whether its store has to be synced (durability `interval`),
+# or else whether it is still there.
+_SYNC_POLL_MS = 100
+_TEND_MS = 1000
+# A worker waits at least so many seconds while no key changes.
+_IDLE_SECONDS = 0.5
 
 _open_stores: weakref.WeakSet[Store] = weakref.WeakSet()
 
@@ -33,11 +37,13 @@ def new_worker(store: Store, work: str, wake: Alarm, interval: float) -> threadi
 
 
 def _work(reference: weakref.ref[Store], work: str, wake: Alarm, interval: float) -> None:
+    idle, changes = False, -1
     while True:
-        wake.wait(interval)
+        wake.wait(max(interval, _IDLE_SECONDS) if idle else interval)
         store = reference()
         if store is None or store.closing():
             return
+        idle, changes = store.user_changes == changes, store.user_changes
         try:
             while getattr(store, work)() and not store.closing():
                 pass
@@ -62,9 +68,10 @@ def _tend(reference: weakref.ref[Store], wal: WalWriter) -> None:
             return
         try:
             store.sync_when_due()
+            wait_ms = _SYNC_POLL_MS if store.durability == "interval" else _TEND_MS
             # Not held while waiting: a store that nobody refers to goes.
             del store
-            wal.tend(_TEND_MS)
+            wal.tend(wait_ms)
         except BaseException as error:
             # As above.
             store = reference()

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from everwrite.server.failover.health_agent import HealthAgent
     from everwrite.server.peers.membership import Membership
     from everwrite.server.quorum.coordinator import Coordination
+from everwrite.server.util.cadence import next_beat
 
 __all__ = ["ConfigAgent", "Wish", "newest_in", "refused"]
 
@@ -199,7 +200,7 @@ class ConfigAgent:
             nursery.start_soon(self._keep_voters)
             while True:
                 self._look()
-                await trio.sleep(LOOK_SECONDS)
+                await next_beat(LOOK_SECONDS)
 
     def _look(self) -> None:
         self._check_votes()

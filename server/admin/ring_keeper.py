@@ -12,6 +12,7 @@ from everwrite.errors import EverwriteError
 from everwrite.server.admin.config_agent import ConfigAgent, Wish
 from everwrite.server.admin.ring_changes import RingHost, carry_out
 from everwrite.server.conf.ring_settings import due, recorded
+from everwrite.server.util.cadence import next_beat
 
 __all__ = ["RingKeeper"]
 
@@ -33,7 +34,7 @@ class RingKeeper:
     async def run(self) -> None:
         """Carry out what the region is ordered to, and while it leads record all rings, until cancelled."""
         while True:
-            await trio.sleep(LOOK_SECONDS)
+            await next_beat(LOOK_SECONDS)
             ring, document = self._host.ring, self._agent.document
             # Several that try at once do no harm, but get in each other's way.
             if (

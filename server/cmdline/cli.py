@@ -240,10 +240,11 @@ def _serve(config: Any) -> None:
 
     from everwrite.server.cmdline.logs import log_to_stderr
     from everwrite.server.node import run_node
+    from everwrite.server.util.cadence import BeatClock
 
     log_to_stderr()
     try:
-        trio.run(run_node, config)
+        trio.run(run_node, config, clock=BeatClock())
     except* EverwriteError as group:
         error = first_of(group)
     else:

@@ -41,6 +41,7 @@ from everwrite.server.failover.health import (
 from everwrite.server.failover.listeners import AddressBook
 from everwrite.server.peers.request_kinds import HEALTH
 from everwrite.server.quorum.rpc import Outcome
+from everwrite.server.util.cadence import next_beat
 from everwrite.server.util.failure_detector import SILENT_SECONDS
 from everwrite.util.resources import out_of_descriptors
 
@@ -135,7 +136,7 @@ class DiskProbe:
         while True:
             # One that hangs must not keep the node from ending.
             await trio.to_thread.run_sync(self._try, abandon_on_cancel=True)
-            await trio.sleep(PROBE_SECONDS)
+            await next_beat(PROBE_SECONDS)
 
     def _try(self) -> None:
         longest = 0.0
@@ -237,7 +238,7 @@ class HealthAgent:
             nursery.start_soon(self._disk.run)
             while True:
                 self.look()
-                await trio.sleep(LOOK_SECONDS)
+                await next_beat(LOOK_SECONDS)
 
     def look(self) -> None:
         """Note how all are now, and ask others how they are."""

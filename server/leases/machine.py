@@ -218,7 +218,7 @@ class Leases:
         unrouted = sum(self._claims.direct(now).values()) & ~sum(direct.values())
         wanted = holder.tenure | self._election.standing
         needed = bool(wanted or relayed or unrouted)
-        if (wanted, holder.valid) != self._sent or renewed or (needed and now >= self._request_at(now)):
+        if (wanted, holder.valid) != self._sent or renewed or (needed and self._renews(now)):
             self._request(now, wanted)
             renewed |= self._advance(now, sets, alive)
         self._show_leaders(renewed, direct, relayed)
@@ -300,6 +300,10 @@ class Leases:
             if peer.region == self._membership.identity.region and link is not None:
                 self._send(link, request)
         self._count(now, self._node, OWN_CONNECTION, self._grant(now, self._node, self._store.origin, request))
+
+    def _renews(self, now: float) -> bool:
+        """From half of the interval on, so that requests fall in step with heartbeats and share their wake-ups."""
+        return now >= (self._sent_at + self._request_at(now)) / 2
 
     def _request_at(self, now: float) -> float:
         hurried = self._election.standing or (self._takeover.behind and now < self._hurried_until)

@@ -313,7 +313,7 @@ class Session:
         self.heard_at = now  # the last sign of life
         self.read_at = now  # the last bytes; a stopped process gives signs of life while its socket buffer fills
         self.failure: FailureDetector | None = None  # that of a receiver
-        self.heartbeat_at = now
+        self.heartbeat_at = self.heartbeat_sent_at = now  # when one was last due, and sent
         self.bytes_received = 0
         self.bytes_sent = 0
         # The regions to which the other end can pass changes on, by its heartbeats.

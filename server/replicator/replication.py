@@ -41,7 +41,10 @@ from everwrite.server.peers.messages import (
     Forward,
     Forwarded,
     Goodbye,
+    Heartbeat,
     Hello,
+    LeaseGrant,
+    LeaseRequest,
     Message,
     Probe,
     Receipt,
@@ -142,9 +145,13 @@ class Replicator:
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
         self._timers = Timers(self._links, self._dialler, self.region, sources)
         self._stirred = True  # anything may have changed but positions since `_finish` has looked
+        # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last,
+        # and whether a peer's has come when the next are half due.
+        self._beat_at = -math.inf
+        self._joins_beat = False
         self._rings = self.membership.rings()  # as of `_finish`
         self._steady = False  # nothing but data has come since `_finish`, which found every part steady
-        self._reported = False  # `_finish` found no report owed, so the timer does not cover the next one
+        self._reported: int | None = None  # the store's `user_changes`, if `_finish` found no report owed
         # The applied vector as of the last commit that has ended, and of the one under way.
         self._committed: dict[int, int] = {}
         self._committing: tuple[dict[int, int], dict[int, tuple[int, int]]] | None = None
@@ -204,7 +211,7 @@ class Replicator:
         if data is not None and not link.session.feed(now, data) and not link.has_held:
             return []
         self._drain(now, link)
-        return self._finish_data(now)
+        return self.review(now) if self._joins_beat else self._finish_data(now)
 
     def resume(self, now: float, connection: int) -> list[Effect]:
         """Go on with what has arrived before; the answer to a `Resume`."""
@@ -292,18 +299,24 @@ class Replicator:
             return []
         self._check_dials(now)
         self._gateways.read_names(now)
+        beat, self._joins_beat = self._is_beat_near(now), False
+        if beat:
+            self._beat_at = now
         for link in list(self._links.values()):
-            self._check_link(now, link)
+            self._check_link(now, link, beat=beat and link.settings is self._near_settings)
         self.waits.expire(now)
         self.region.tick(now)
-        self.leases.tick(now)
+        if (at := self.leases.next_time()) is not None and at <= now:
+            self.leases.tick(now)
+        elif beat and not self._stopping:
+            self.leases.wake(now)
         self._guard(now, None, self.membership.tick, now)
         self._guard(now, None, self.filling.tick, now)
         if self._guard(now, None, self._reporter.tick, now, self._committed):
             self._wake_senders(now)
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)
-        return self._finish(now, stirred=self._timers.stirs(now))
+        return self._finish(now, stirred=False, timed=beat or self._timers.stirs(now))
 
     def stop(self, now: float) -> list[Effect]:
         """Say goodbye to every peer; no effects but those follow."""
@@ -401,7 +414,14 @@ class Replicator:
             return self.forwards.handle(now, link, message)
         if isinstance(message, Ack) and isinstance(link, Sender):
             return self._handle_ack(now, link, message)
-        self._steady &= isinstance(message, (Probe, Receipt))
+        if isinstance(message, (Heartbeat, LeaseRequest)) and link.settings is self._near_settings:
+            self._joins_beat |= self._is_beat_near(now)
+        if isinstance(message, (LeaseRequest, LeaseGrant)):
+            self.leases.handle(now, link, message)
+            self._timers.advance(self.leases.next_time())
+            return True
+        if not self._is_routine(link, message):
+            self._steady = False
         self._stirred |= not isinstance(message, CALM)
         if self._clock is not None and link.session.identity is not None:
             self._clock.heard(link.session.identity, message)
@@ -419,7 +439,7 @@ class Replicator:
             self._send(link, [link.session.encode(Receipt(message.position))], urgent=True)
         elif isinstance(message, Receipt):
             self._emit(Delivered(link.session.connection, message.position))
-        elif self._offer(now, link, message):
+        elif not self._steady and self._offer(now, link, message):
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
@@ -442,6 +462,16 @@ class Replicator:
         """Whether a batch on this link concerns nobody but its receiver."""
         self._steady &= link.arriving is Route.DIRECT and not self.handlers
         return self._steady
+
+    def _is_routine(self, link: Receiver | Sender, message: Message) -> bool:
+        """Whether a message concerns nobody but its link."""
+        if not isinstance(message, Heartbeat):
+            return isinstance(message, (Probe, Receipt))
+        same = link.session.reaches == frozenset(message.reaches) and not self.handlers
+        return same and (isinstance(link, Sender) or link.complete == message.complete)
+
+    def _is_beat_near(self, now: float) -> bool:
+        return now >= self._beat_at + self._near_settings.heartbeat_interval / 2
 
     def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
@@ -537,7 +567,7 @@ class Replicator:
         return True
 
     def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
-        link.session.heartbeat_at = now
+        link.session.heartbeat_at = link.session.heartbeat_sent_at = now
         self._send(link, [self._heartbeat_frame(link)], urgent=True)
 
     def _heartbeat_frame(self, link: Receiver | Sender) -> bytes:
@@ -616,7 +646,7 @@ class Replicator:
         self._note(now, peer, "unreachable", f"can't connect to peer {peer} at {peer.address}: {reason}")
         self._dialler.schedule(now, peer)
 
-    def _check_link(self, now: float, link: Receiver | Sender) -> None:
+    def _check_link(self, now: float, link: Receiver | Sender, *, beat: bool) -> None:
         session = link.session
         if session.connection not in self._links:
             return
@@ -626,8 +656,11 @@ class Replicator:
             return
         if session.hello is None:
             return
-        if session.heartbeat_at + link.settings.heartbeat_interval <= now:
-            self._heartbeat(now, link)
+        if beat or session.heartbeat_at + link.settings.heartbeat_interval <= now:
+            session.heartbeat_at = now
+            # Failure detectors watch only the heartbeats of senders.
+            if isinstance(link, Sender) or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
+                self._heartbeat(now, link)
             if not self._arrange_link(now, link):
                 return
         if isinstance(link, Receiver) and link.settle_at <= now:
@@ -710,7 +743,8 @@ class Replicator:
 
     # -- the end of every event -------------------------------------------------------------------
 
-    def _finish(self, now: float, *, stirred: bool = True) -> list[Effect]:
+    def _finish(self, now: float, *, stirred: bool = True, timed: bool = False) -> list[Effect]:
+        """`stirred`: anything may have changed. `timed`: what links and dials were due for has been done."""
         self._stirred |= stirred
         while not self._failed:
             if self._guard(now, None, self.filling.note_changes, now):
@@ -729,6 +763,7 @@ class Replicator:
         self.watching.note_changes(now)
         if self._stirred and not (self._stopping or self._failed):
             self.leases.wake(now)
+        self._stirred |= timed
         if self._gateways.look(stirred=self._stirred):
             self._stirred = True
             self._dialler.arrange(now)
@@ -740,7 +775,7 @@ class Replicator:
         if not over:
             self._timers.plan(now, stirred=self._stirred)
         self._stirred, self._rings = False, self.membership.rings()
-        self._reported = self._reporter.due_at() is None
+        self._reported = self._store.user_changes if self._reporter.due_at() is None else None
         self._steady = not over and self._parts_steady()
         return self._take_effects(None if over else self._timers.next_time())
 
@@ -751,11 +786,15 @@ class Replicator:
 
     def _finish_data(self, now: float) -> list[Effect]:
         steady = self._steady and now < self._timers.housekeeping_at and self.membership.rings() is self._rings
-        if not steady or (self._reported and self._reporter.due_at() is not None):
+        if not steady or self._owes_report():
             return self._finish(now, stirred=False)
         if self._committing is None:
             self._persist(needed=False)
         return self._take_effects(self._timers.next_time())
+
+    def _owes_report(self) -> bool:
+        """Whether a report has become due that the timer does not cover."""
+        return self._reported not in (None, self._store.user_changes) and self._reporter.due_at() is not None
 
     def _persist(self, *, needed: bool) -> None:
         """Ask for a commit if it is `needed`, or batches wait for their acknowledgement."""

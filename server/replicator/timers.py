@@ -55,6 +55,11 @@ class Timers:
                 first = at
         self.housekeeping_at = first
 
+    def advance(self, at: float | None) -> None:
+        """One of the sources is due at `at` now."""
+        if at is not None and at < self.housekeeping_at:
+            self.housekeeping_at = at
+
     def next_time(self) -> float | None:
         """When the machine has to be called, perhaps in vain; None: not before something happens."""
         first = self.housekeeping_at

@@ -28,12 +28,12 @@ from everwrite.replica.store import clock_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+from everwrite.server.util.cadence import next_beat, poll_interval
 
 __all__ = ["Conflict", "Journal"]
 
 logger = logging.getLogger("everwrite.journal")
 
-TAKE_SECONDS: Final = 0.1
 TIDY_SECONDS: Final = 300.0
 MEMTABLE_BYTES: Final = 4 << 20
 # Of one value that is kept; a larger one is named, and gone.
@@ -126,9 +126,10 @@ class Journal:
 
     async def run(self) -> None:
         """Take notes now and then, until cancelled."""
-        tidied_at = trio.current_time()
+        tidied_at, changes = trio.current_time(), -1
         while self._entries is not None:
-            await trio.sleep(TAKE_SECONDS)
+            busy, changes = self._store.user_changes != changes, self._store.user_changes
+            await next_beat(poll_interval(busy=busy))
             if notes_bytes(self._store):
                 await trio.to_thread.run_sync(self.take)
             if trio.current_time() >= tidied_at + TIDY_SECONDS:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from everwrite.errors import ReadOnlyError
@@ -72,6 +74,20 @@ def test_nothing_waits_for_the_acknowledgements_of_a_slow_link() -> None:
     for number in range(3):
         a.set(b"%d" % number, b"")
     assert len(messages(a, Batch)) == before + 3
+
+
+def test_the_heartbeats_of_a_region_fall_in_step() -> None:
+    network, nodes = one_region(3)
+    for node, seconds in zip(nodes, (0.07, 0.06, 3.0), strict=True):
+        node.halt()
+        node.boot()
+        network.run(seconds)
+    since = network.now
+    network.run(2.0)
+    times = sorted(at for node in nodes for at, _ in messages(node, Heartbeat) if at > since)
+    assert sum(later - earlier > 0.01 for earlier, later in pairwise(times)) <= 10
+    # Five a second from each sender, and at most one from each receiver.
+    assert 6 * 10 <= len(times) <= 6 * (11 + 2)
 
 
 def test_batches_and_acknowledgements_cause_no_housekeeping(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,44 @@
+"""Sleeps for periodic work. A wake-up of an idle process costs more than most polls, so all of them share theirs."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Final
+
+import trio
+
+__all__ = ["BeatClock", "next_beat", "poll_interval"]
+
+BUSY_SECONDS: Final = 0.1
+IDLE_SECONDS: Final = 0.5
+
+
+class BeatClock(trio.abc.Clock):
+    """A monotonic clock whose seconds begin with those of the wall clock, so that the beats of all nodes coincide."""
+
+    def __init__(self) -> None:
+        # Far from `time.monotonic`, as trio's own clock is, so that mixing the two up shows.
+        self._offset = 100_000 + (time.time() - time.monotonic()) % 1.0
+
+    def start_clock(self) -> None:
+        """Nothing to start."""
+
+    def current_time(self) -> float:
+        """Seconds since an arbitrary moment."""
+        return self._offset + time.monotonic()
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Seconds until `deadline`."""
+        return deadline - self._offset - time.monotonic()
+
+
+async def next_beat(period: float) -> None:
+    """Sleep until the next multiple of `period` seconds on the loop's clock, at most a little over one period."""
+    # The margin keeps rounding from naming the beat that has just passed.
+    await trio.sleep_until((math.floor(trio.current_time() / period + 0.001) + 1) * period)
+
+
+def poll_interval(*, busy: bool) -> float:
+    """The period, in seconds, of a poll that may wait longer while nothing is written."""
+    return BUSY_SECONDS if busy else IDLE_SECONDS
