@@ -69,6 +69,7 @@ from everwrite.server.services.causal_sessions import Sessions
 from everwrite.server.services.convergence import Convergence
 from everwrite.server.services.homes import Homes
 from everwrite.server.services.journal import Journal
+from everwrite.server.services.listings import Listings
 from everwrite.server.services.orphan_waits import OrphanWaits
 from everwrite.server.services.resolvers import Resolvers
 from everwrite.server.services.rights import Rights
@@ -243,6 +244,8 @@ class Node:
             ),
             wait_orphaned=self.orphan_waits,
         )
+        own_positions = partial(self.watermarks.positions, config.region)
+        self.scatter.list_here = self.listings = Listings(self.remote, arrivals, own_positions, self.frontend.reply)
         self.convergence = Convergence(
             store,
             region=config.region,
@@ -528,7 +531,7 @@ class Node:
                     self.certificates, self.coordination, self.remote, self.sessions, self.serial, self.watermarks,
                     self.convergence, self.homes, self.drains, self.configuration, self.resolvers, self.journal,
                     self.rights, self.health, self.failing.missed, self.tokens, self.coordination.gate,
-                    self.orphan_waits,
+                    self.orphan_waits, self.listings,
                     RingKeeper(self.configuration, self.ring, config.node, self.coordination.living_neighbours),
                 ):  # fmt: skip
                     nursery.start_soon(part.run)

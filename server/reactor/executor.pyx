@@ -202,6 +202,9 @@ cdef class Executor:
                 catching_up = self.forwarder.routes.catching_up
         elif self.quorums.sharded and c.credit == 0:
             detour = self.forwarder.detour(c, command, data, size)
+        elif level == 0 and command != NULL and command.first_key == 0 and c.token == 0:
+            if self.forwarder.routes.lists_at_follower(command, &c.parser, self.levels.level_of(c, command, &c.parser)):
+                detour = DETOUR_SPLIT
         if detour != DETOUR_NONE:
             if detour == DETOUR_SPLIT:
                 self._split(c)

@@ -40,7 +40,10 @@ cdef class Routes:
     # The member that runs a command, or a Target. `tried`: bit mask of the members that have refused it. What is going
     # to be refused for its form stays here. `Leaders.check` has to precede it.
     cdef int route(self, const Command* command, const Parser* p, int level, int flags, uint64_t tried) noexcept nogil
-    # The same for a read of one key.
+    # Whether a command is a DBSIZE or the start of a SCAN at a follower that holds every key, and so may miss
+    # acknowledged writes.
+    cdef bint lists_at_follower(self, const Command* command, const Parser* p, int level) noexcept nogil
+    # As `route`, for a read of one key.
     cdef int route_key(self, Slice key, int level) noexcept nogil
 
     cdef int _to_coordinator(self, const Command* command, const Parser* p, uint64_t tried) noexcept nogil

@@ -11,6 +11,7 @@ from everwrite.server.reactor.levels cimport is_data_command, keys_end
 from everwrite.server.reactor.quorums cimport MEMBERS_MAX, PARTITION_ANY, Quorums
 from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, arity_fits
 from everwrite.server.redis.key_commands cimport run_dbsize, run_scan
+from everwrite.server.redis.replies cimport is_word
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 
@@ -66,6 +67,14 @@ cdef class Routes:
         if self.leaders.governs(level, flags) and is_data_command(command, p):
             return self._to_leader(command, p, level, tried)
         return self._to_coordinator(command, p, tried)
+
+    cdef bint lists_at_follower(self, const Command* command, const Parser* p, int level) noexcept nogil:
+        cdef int leader = self.leaders.members[0]
+        if self.quorums.sharded or not self.leaders.governs(level, 0) or not arity_fits(command, p.count):
+            return False
+        if leader == NO_MEMBER or not self.reachable >> leader & 1:
+            return False
+        return command.run == run_dbsize or (command.run == run_scan and is_word(p.args[1], b"0"))
 
     cdef int route_key(self, Slice key, int level) noexcept nogil:
         cdef int partition = self.quorums.ring_partition(key)

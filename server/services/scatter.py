@@ -98,6 +98,8 @@ class Scatter:
         self._wait_orphaned = wait_orphaned
         # Where a key is written, if not here: see homes.py.
         self.home_of: Callable[[bytes], str | None] = lambda _key: None
+        # Takes DBSIZE and SCAN where this node holds every key: see listings.py.
+        self.list_here: Callable[[Client, list[bytes]], object] | None = None
         remote.servers[WAIT] = self.wait
         self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
             **dict.fromkeys(_PUT_TOGETHER, self._keyed),
@@ -108,7 +110,11 @@ class Scatter:
 
     def __call__(self, client: Client, args: list[bytes]) -> None:
         """Begin a command of a client; it is owed the reply from now on."""
-        self._commands[args[0].lower()](client, args)
+        name = args[0].lower()
+        if self.list_here is not None and name in (b"dbsize", b"scan") and not self._frontend.quorums.sharded:
+            self.list_here(client, args)
+        else:
+            self._commands[name](client, args)
 
     # -- keys -------------------------------------------------------------------------------------
 

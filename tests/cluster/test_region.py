@@ -26,6 +26,8 @@ def test_a_quorum_carries_reads_and_writes_from_any_node_to_any(tmp_path: Path) 
             assert writer.set("k", number)
             assert reader.get("k") == b"%d" % number
             assert clients[(number * 7) % 3].incr("n") == number + 1
+            assert writer.set(f"new:{number}", 1)
+            assert reader.dbsize() == number + 3
         pipeline = clients[0].pipeline(transaction=False)
         for number in range(500):
             pipeline.sadd("s", number)
