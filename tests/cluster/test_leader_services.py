@@ -1,4 +1,4 @@
-"""What Python executes respects the leader: HTTP, sessions, WAIT, and the quorums that span regions."""
+"""What Python executes respects the leader: HTTP, sessions, resolvers, WAIT, and the quorums that span regions."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from tests.support import eventually
 
 pytestmark = pytest.mark.slow
 
-OPTIONS = ("--bucket=orders:=@far", "--request-timeout-ms=4000", "--partitions=16")
+OPTIONS = ("--bucket=orders:=@far,made:=+merging:join", "--request-timeout-ms=4000", "--partitions=16")
 LINK_BYTES_PER_SECOND = 20_000
+ONE = ("EW.CONSISTENCY", "ONE")
 LOCAL = ("EW.CONSISTENCY", "LOCAL_QUORUM")
 
 
@@ -62,7 +63,9 @@ class Cluster:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     folder = tmp_path_factory.mktemp("leader")
-    with running_links() as links, closing(Client()) as client:
+    (folder / "merging.py").write_text("def join(siblings): return b','.join(sorted(each.value for each in siblings))")
+    with pytest.MonkeyPatch.context() as patch, running_links() as links, closing(Client()) as client:
+        patch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
         near = Region(folder, 3, *OPTIONS, name="near", links=links)
         slow = f"--link-bytes-per-second={LINK_BYTES_PER_SECOND}"
         far = Region(folder, 1, *OPTIONS, slow, name="far", links=links, beside=[near])
@@ -103,6 +106,27 @@ def test_sessions_at_every_node_increment_one_at_a_time(cluster: Cluster) -> Non
     with ThreadPoolExecutor(3) as pool:
         replies = [reply for each in pool.map(count, cluster.leader_first()) for reply in each]
     assert sorted(replies) == list(range(1, 121))
+
+
+def test_a_resolved_read_does_not_show_a_write_that_only_the_leader_has(cluster: Cluster) -> None:
+    leader, one, other = cluster.leader_first()
+    for node in cluster.near.nodes:
+        cluster.links.cut(node.name, cluster.far.name)
+    cluster.run(leader, ("SET", "made:1", "near"))
+    cluster.run(cluster.far, ("SET", "made:1", "far"))
+    cluster.links.heal()
+    for node in (leader, one, other):
+        eventually(lambda node=node: cluster.run(node, ONE, ("GET", "made:1")) == b"far,near", what="both values")
+    assert cluster.client.http(one, "GET", "/v1/keys/made%3A1") == (200, b"far,near")
+    nothing_seen = cluster.near.token({})
+    for node in (one, other):
+        cluster.links.cut(leader.name, node.name)
+    try:
+        cluster.run(leader, ONE, ("EW.RESOLVE", "made:1", nothing_seen, "alone"))
+        [reply] = cluster.client.call(leader, ("GET", "made:1"))
+        assert str(reply).startswith(("UNAVAILABLE", "READTIMEOUT"))
+    finally:
+        cluster.links.heal()
 
 
 def test_reads_and_wait_outlast_a_frozen_leader(cluster: Cluster) -> None:
