@@ -262,23 +262,26 @@ class _Routes:
     async def key(self, request: Request) -> Response:
         key, coordination = _key(request), self.node.coordination
         level = _level(request.query_params) or coordination.level_of([key])
+        home = self.node.homes.home_of(key) if request.method in ("PUT", "DELETE") else None
         try:
-            return await self._in_session(request, key, level)
+            response = await self._in_session(request, key, level, away=home is not None)
         except EverwriteError as error:
             if isinstance(error, Recovering):
                 error.required, error.alive = coordination.replica_counts(key, level)
             if (code := _REPLICA_ERRORS.get(type(error))) is not None:
                 coordination.refusals[code] += 1
-            raise
+            response = await _store_error(request, error)
+        if home is not None:
+            response.headers["x-everwrite-home"] = home
+        return response
 
-    async def _in_session(self, request: Request, key: bytes, level: Level) -> Response:
-        """Answer a request of a key; if it has a session token, with the token that follows."""
+    async def _in_session(self, request: Request, key: bytes, level: Level, *, away: bool) -> Response:
+        """Answer a request, with the next session token if it has one. `away`: another region writes the key."""
         token = _token(request)
         run = KeyCommands(self.node.sessions, level, None if token is None else self.tokens.decode(token))
         method = {"PUT": self._put, "DELETE": self._delete}.get(request.method, self._get)
-        home = None if method == self._get else self.node.homes.home_of(key)
         try:
-            if method == self._put and "type" in request.query_params and (home or self.node.relay.needed(key, level)):
+            if method == self._put and "type" in request.query_params and (away or self.node.relay.needed(key, level)):
                 response, token = await self._relayed(request, key, level), None
             else:
                 response = await method(request, key, run)
@@ -287,8 +290,6 @@ class _Routes:
             response = await _http_error(request, error)
         if token is not None:
             response.headers[TOKEN_HEADER.decode()] = self.tokens.encode(run.positions or {}).decode()
-        if home:
-            response.headers["x-everwrite-home"] = home
         return response
 
     async def _relayed(self, request: Request, key: bytes, level: Level) -> Response:

@@ -448,6 +448,8 @@ def test_only_requests_without_a_command_are_relayed() -> None:
         status, headers, _ = raw(node, "PUT", f"/v1/keys/{prefix}%3A1", b"v")
         assert (status, headers.get(b"x-everwrite-home")) == (204, home)
     assert [words[0] for words, _ in node.sessions.commands] == [b"SET", b"SET"]
+    status, headers, _ = raw(node, "PUT", "/v1/keys/away%3A1", b"v", token=b"nonsense")
+    assert (status, headers[b"x-everwrite-home"]) == (400, b"apac")
 
 
 def test_a_type_is_reinstated_between_two_barriers_on_this_node(real: StoreNode) -> None:
