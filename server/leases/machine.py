@@ -31,7 +31,7 @@ from everwrite.server.peers.settings import ReplicationSettings
 __all__ = ["Leases"]
 
 # In units of the renewal interval.
-HURRIED: Final = 0.1  # between requests during an election or a takeover
+HURRIED: Final = 0.1  # between the first requests of an election or a takeover; later ones back off
 POLL: Final = 0.025  # while waiting for the clock to pass the floor, or for the last acknowledgements
 RECENT: Final = 2.5  # a leader that was heard so recently is taken to be alive
 OWN_CONNECTION: Final = -1
@@ -78,8 +78,11 @@ class Leases:
         self._forgotten = 0
         # The last request: its number, when it was sent, and the partitions that it wanted and claimed.
         self._round = 0
-        self._sent_at = self._hurried_until = -math.inf
+        self._sent_at = self._changed_at = -math.inf
         self._sent = 0, 0
+        self._living: set[str] = set()
+        # By node and kind of message: the content of the last one, and when it came.
+        self._heard: dict[tuple[str, type], tuple[tuple[object, ...], float]] = {}
         # A handover under way: its partitions, when it began, and this node's last write before it.
         self._resigning = 0
         self._resigning_since = self._resign_at = 0.0
@@ -122,12 +125,28 @@ class Leases:
             grant = self._grant(now, hello.node, hello.origin, message)
             self._send(link, grant)
             self._claims.claim(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
+            content: tuple[object, ...] = (message.wanted, message.leading, grant.granted, grant.fresh)
         else:
             self._count(now, hello.node, link.session.connection, message)
             self._claims.relay(now, hello.node, decode_mask(message.relays))
+            content = (message.granted, message.fresh, message.relays, message.probation, message.epoch)
         self._election.heard(now, hello.node, decode_mask(message.able) if message.willing else 0)
-        self._step(now)
+        at, content = (hello.node, type(message)), (*content, message.able, message.willing, link.session.connection)
+        before, heard_at = self._heard.get(at, ((), now))
+        self._heard[at] = content, now
+        # A plain renewal is evaluated with the next timer: in a large region each node gets dozens a second.
+        if content != before or now - heard_at > RECENT * self._interval or (
+            isinstance(message, LeaseGrant) and self._awaits_grants(now)
+        ):  # fmt: skip
+            self._step(now)
         return True
+
+    def _awaits_grants(self, now: float) -> bool:
+        holder, takeover = self._holder, self._takeover
+        if self._election.standing or takeover.unconfirmed or holder.tenure != holder.valid:
+            return True
+        ends_soon = bool(holder.valid) and holder.until - now < RECENT * self._interval
+        return ends_soon or (bool(takeover.behind) and now < self._changed_at + self._interval)
 
     # -- for the request path ----------------------------------------------------------------------
 
@@ -172,7 +191,7 @@ class Leases:
             granted = fresh = 0
         else:
             granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
-        leaders, alive = self._claims.direct(now, RECENT * self._interval), self._alive(now)
+        leaders, alive = self._claims.direct(now, RECENT * self._interval), self._living
         relays = sum(partitions for leader, partitions in leaders.items() if leader != node and leader in alive)
         settled = self._features.active_for(now, Feature.LEASES) >= self._settings.request_timeout + self._interval
         return LeaseGrant(
@@ -208,7 +227,7 @@ class Leases:
             self._show(LeadersChanged())
             return
         self._notice_pause(now)
-        alive = self._alive(now)
+        self._living = alive = self._alive(now)
         renewed = self._advance(now, sets, alive)
         direct, relayed = self._routes(now, sets, alive)
         holder = self._holder
@@ -230,7 +249,7 @@ class Leases:
         if begun := holder.evaluate(now):
             takeover.begin(begun, self._round + 1)
             self._resigning &= ~begun
-            self._hurried_until = now + self._duration
+            self._changed_at = now
             self._counters["elections_won"] += 1
             self._log(logging.INFO, "leading", f"elected leader of {begun.bit_count()} partitions")
         lapsed = holder.tenure & ~holder.valid
@@ -287,6 +306,8 @@ class Leases:
     def _request(self, now: float, wanted: int) -> None:
         self._round += 1
         ceiling = self._holder.begin_round(now, self._round, wanted, self._timestamp())
+        if wanted & ~self._sent[0]:
+            self._changed_at = now
         self._sent_at, self._sent = now, (wanted, self._holder.valid)
         request = LeaseRequest(
             self._round, encode_mask(wanted), encode_mask(self._holder.valid), ceiling, self._store.last_timestamp,
@@ -303,15 +324,16 @@ class Leases:
 
     def _renews(self, now: float) -> bool:
         """From half of the interval on, so that requests fall in step with heartbeats and share their wake-ups."""
-        return now >= (self._sent_at + self._request_at(now)) / 2
+        return now >= (self._sent_at + self._request_at()) / 2
 
-    def _request_at(self, now: float) -> float:
-        hurried = self._election.standing or (self._takeover.behind and now < self._hurried_until)
-        return self._sent_at + self._interval * (HURRIED if hurried else 1.0)
+    def _request_at(self) -> float:
+        if not (self._election.standing or self._takeover.behind):
+            return self._sent_at + self._interval
+        return self._sent_at + min(self._interval, max(HURRIED * self._interval, self._sent_at - self._changed_at))
 
     def _schedule(self, now: float, *, requests: bool) -> None:
         times = [
-            self._request_at(now) if requests else None,
+            self._request_at() if requests else None,
             self._holder.next_time(now),
             self._grantor.next_expiry(now, besides=self._store.origin),
             self._claims.next_expiry(now),

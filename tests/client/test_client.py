@@ -20,7 +20,7 @@ from anyio.from_thread import start_blocking_portal
 
 import everwrite
 from everwrite.client import asynchronous, blocking, pipeline
-from everwrite.crdt.tokens import decode_token, encode_token, positions_in
+from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.errors import (
     ClosedError,
     ConnectionLostError,
@@ -176,7 +176,8 @@ def test_calls_of_a_session_that_overlap_are_all_seen(twin: Twin, host: Serving)
         return session.counter(b"n").increment()
 
     twin.together(increment, 12)
-    assert decode_token(session.token) == positions_in(host.store.question([b"n"]))
+    # The last write is the record of the last increment's request id.
+    assert decode_token(session.token) == {host.store.origin: host.store.last_timestamp}
     assert twin.do(lambda c: session.counter(b"n").value()) == 12
     assert b"," not in session.token
 
