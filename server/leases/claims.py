@@ -26,14 +26,18 @@ class Claims:
         self._direct: dict[str, _Claim] = {}
         self._relayed: dict[str, _Claim] = {}  # by the node that can reach the leader
 
-    def claim(self, now: float, node: str, leading: int, renewing: int) -> None:
-        """`node` has a valid lease on `leading`, and was granted `renewing`, where its lease may have lapsed."""
+    def claim(self, now: float, node: str, leading: int, renewing: int) -> int:
+        """`node` has a valid lease on `leading`, and was granted `renewing`, where its lease may have lapsed.
+
+        Returns the partitions that it no longer claims.
+        """
         before = self._direct.pop(node, None)
         partitions = leading | (renewing & before.partitions if before is not None else 0)
         for other in self._direct.values():
             other.partitions &= ~partitions
         if partitions:
             self._direct[node] = _Claim(partitions, now)
+        return before.partitions & ~partitions if before is not None else 0
 
     def relay(self, now: float, node: str, partitions: int) -> None:
         """`node` can reach the leaders of `partitions`."""

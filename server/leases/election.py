@@ -8,13 +8,14 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from everwrite.server.leases.replica_sets import Group, ReplicaSets
+from everwrite.server.leases.replica_sets import Group, Members, ReplicaSets, majority
 
 __all__ = ["Election"]
 
 # In units of the lease duration.
 STAGGER: Final = 0.125  # between candidates, in their order of preference
-BACK_OFF: Final = (0.05, 0.25)  # how long a contested candidate persists, and then pauses
+HANDOVER_STAGGER: Final = 0.375  # the same after a handover, which a slow successor would otherwise cause again
+BACK_OFF: Final = (0.125, 0.375)  # how long a contested candidate persists, and then pauses
 PATIENCE: Final = 2.0  # of an uncontested candidate, and of a leader whose lease has lapsed
 STABLE: Final = 4.0  # how long the preferred node must be healthy before it gets leadership back
 
@@ -36,8 +37,9 @@ class Election:
         self._rng = rng
         self._eligible: dict[str, _Eligible] = {}
         self._vacant_since: dict[Group, float] = {}
-        self._stand_at = self._give_up_at = self._lapsed_at = math.inf
-        self._paused_until = -math.inf
+        self._give_up_at: dict[Group, float] = {}
+        self._released = 0
+        self._stand_at = self._lapsed_at = math.inf
 
     def heard(self, now: float, node: str, eligible: int) -> None:
         """`node` is able and willing to lead these partitions."""
@@ -45,31 +47,50 @@ class Election:
         steady = before is not None and before.partitions == eligible and now - before.heard_at < self._duration
         self._eligible[node] = _Eligible(eligible, before.since if before is not None and steady else now, now)
 
-    def contested(self, now: float) -> None:
-        """A grantor has promised some of `standing` to another node. Both may lack a majority until one gives up."""
-        self._give_up_at = min(self._give_up_at, now + self._duration * self._rng.uniform(*BACK_OFF))
+    def released(self, partitions: int) -> None:
+        """Their leader has handed these partitions over, so the preferred candidate is known to be alive."""
+        self._released |= partitions
+
+    def rival(self, now: float, sets: ReplicaSets, node: str, partitions: int, *, willing: bool) -> None:
+        """`node` asks for `partitions`. Two candidates split the vote, so only the preferred one goes on."""
+        for group in sets.groups if partitions & self.standing else ():
+            contended = group.partitions & partitions & self.standing
+            if contended and self._node in group.candidates and node in self._ahead(group, willing=willing):
+                self._withdraw(group, now)
+
+    def contested(self, now: float, partitions: int) -> None:
+        """A grantor has promised `partitions` to another node. Both may lack a majority until one gives up."""
+        for group, at in self._give_up_at.items() if partitions & self.standing else ():
+            if group.partitions & partitions & self.standing:
+                self._give_up_at[group] = min(at, now + self._back_off())
 
     def stand(self, now: float, sets: ReplicaSets, vacant: int, alive: Collection[str], *, willing: bool) -> None:
         """Update `standing`. `vacant`: the partitions without a leader that this node is able to lead."""
+        self._stand_at = math.inf
+        if vacant:
+            # A node that hears too few replicas would only hold their promises.
+            vacant = majority(sets.reads, dict.fromkeys((self._node, *alive), sets.all), vacant)
         self.standing &= vacant
-        if self.standing and now >= self._give_up_at:
-            self.standing = 0
-            self._paused_until = now + self._duration * self._rng.uniform(*BACK_OFF)
-        before, self._stand_at = self.standing, math.inf
+        self._released &= vacant
         groups = [group for group in sets.groups if group.partitions & vacant] if vacant else []
         self._vacant_since = {group: self._vacant_since.get(group, now) for group in groups}
-        for group, since in self._vacant_since.items():
-            ahead = group.candidates[: group.candidates.index(self._node)] if willing else group.candidates
+        self._give_up_at = {
+            group: self._give_up_at.get(group, now + PATIENCE * self._duration)
+            for group in groups
+            if group.partitions & self.standing
+        }
+        for group in groups:
+            if now >= self._give_up_at.get(group, math.inf):
+                self._withdraw(group, now)
+            ahead = self._ahead(group, willing=willing)
             rank = sum(node in alive and not self._declines(now, node, group) for node in ahead) + (not willing)
-            at = max(since + rank * STAGGER * self._duration, self._paused_until)
+            stagger = HANDOVER_STAGGER if group.partitions & self._released else STAGGER
+            at = self._vacant_since[group] + rank * stagger * self._duration
             if at <= now:
                 self.standing |= group.partitions & vacant
+                self._give_up_at.setdefault(group, now + PATIENCE * self._duration)
             else:
                 self._stand_at = min(self._stand_at, at)
-        if not self.standing:
-            self._give_up_at = math.inf
-        elif not before:
-            self._give_up_at = now + PATIENCE * self._duration
 
     def abandoned(self, now: float, lapsed: int) -> int:
         """Those of the tenures with a `lapsed` lease that this node should stop renewing."""
@@ -101,7 +122,18 @@ class Election:
 
     def next_time(self) -> float:
         """When `stand` has something to do; infinite if never."""
-        return min(self._stand_at, self._give_up_at)
+        return min((self._stand_at, *self._give_up_at.values()))
+
+    def _ahead(self, group: Group, *, willing: bool) -> Members:
+        return group.candidates[: group.candidates.index(self._node)] if willing else group.candidates
+
+    def _withdraw(self, group: Group, now: float) -> None:
+        self.standing &= ~group.partitions
+        self._vacant_since[group] = now + self._back_off()
+        self._give_up_at.pop(group, None)
+
+    def _back_off(self) -> float:
+        return self._duration * self._rng.uniform(*BACK_OFF)
 
     def _declines(self, now: float, node: str, group: Group) -> bool:
         known = self._eligible.get(node)

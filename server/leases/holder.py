@@ -99,6 +99,10 @@ class Holder:
             vote.granted &= partitions
             vote.steady &= partitions
 
+    def requested(self, number: int) -> int:
+        """What the request `number` asked for and is still wanted; nothing once an answer would be too late."""
+        return self._rounds[number].partitions if number in self._rounds else 0
+
     def count(self, now: float, node: str, number: int, vote: Vote) -> None:
         """Take the answer of `node` to the request `number`. Call `evaluate` afterwards."""
         sent, before = self._rounds.get(number), self._votes.get(node)

@@ -18,7 +18,7 @@ from everwrite.server.leases.election import Election
 from everwrite.server.leases.grantor import Grantor
 from everwrite.server.leases.holder import Holder, Vote
 from everwrite.server.leases.positions import Positions
-from everwrite.server.leases.replica_sets import ReplicaSets, decode_mask, encode_mask, majority, mask_of
+from everwrite.server.leases.replica_sets import ReplicaSets, decode_mask, encode_mask, majority, mask_of, unanimous
 from everwrite.server.leases.takeover import Report, Takeover
 from everwrite.server.peers.effects import Effect, LeadersChanged, Log, SendFrame
 from everwrite.server.peers.features import Feature, Features
@@ -121,10 +121,14 @@ class Leases:
         if hello is None or hello.region != self._membership.identity.region or self._sets is None:
             return True
         self._notice_pause(now)
+        standing = self._election.standing
         if isinstance(message, LeaseRequest):
             grant = self._grant(now, hello.node, hello.origin, message)
             self._send(link, grant)
-            self._claims.claim(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
+            dropped = self._claims.claim(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
+            self._election.released(dropped)
+            if message.willing:
+                self._election.rival(now, self._sets, hello.node, decode_mask(message.wanted), willing=self._willing())
             content: tuple[object, ...] = (message.wanted, message.leading, grant.granted, grant.fresh)
         else:
             self._count(now, hello.node, link.session.connection, message)
@@ -135,7 +139,7 @@ class Leases:
         before, heard_at = self._heard.get(at, ((), now))
         self._heard[at] = content, now
         # A plain renewal is evaluated with the next timer: in a large region each node gets dozens a second.
-        if content != before or now - heard_at > RECENT * self._interval or (
+        if standing or content != before or now - heard_at > RECENT * self._interval or (
             isinstance(message, LeaseGrant) and self._awaits_grants(now)
         ):  # fmt: skip
             self._step(now)
@@ -143,7 +147,7 @@ class Leases:
 
     def _awaits_grants(self, now: float) -> bool:
         holder, takeover = self._holder, self._takeover
-        if self._election.standing or takeover.unconfirmed or holder.tenure != holder.valid:
+        if takeover.unconfirmed or holder.tenure != holder.valid:
             return True
         ends_soon = bool(holder.valid) and holder.until - now < RECENT * self._interval
         return ends_soon or (bool(takeover.behind) and now < self._changed_at + self._interval)
@@ -214,8 +218,7 @@ class Leases:
         granted = decode_mask(grant.granted)
         vote = Vote(connection, granted, decode_mask(grant.fresh), grant.probation, grant.floor, grant.forgotten)
         self._holder.count(now, node, grant.round, vote)
-        if grant.round == self._round and self._election.standing & self._sent[0] & ~granted:
-            self._election.contested(now)
+        self._election.contested(now, self._holder.requested(grant.round) & ~granted)
         if grant.committed is not None:
             self._takeover.count(node, grant.round, Report(decode_mask(grant.able), grant.known, grant.committed))
 
@@ -301,6 +304,7 @@ class Leases:
             self._counters["handovers"] += 1
             self._log(logging.INFO, "handover", f"handed over {self._resigning.bit_count()} partitions")
             self._holder.keep(~self._resigning)
+            self._election.released(self._resigning)
             self._resigning = 0
 
     def _request(self, now: float, wanted: int) -> None:
@@ -361,7 +365,10 @@ class Leases:
         others = sets.all & ~self._holder.valid
         claims = self._claims.direct(now).items()
         direct = {node: partitions & others for node, partitions in claims if node in alive and partitions & others}
-        return direct, self._claims.relayed(now, alive, others & ~sum(direct.values()))
+        unrouted = others & ~sum(direct.values())
+        # This node would have heard a leader that it can reach: what a relay says of that one is out of date.
+        unrouted &= ~unanimous(sets.reads, dict.fromkeys((self._node, *alive), sets.all), unrouted)
+        return direct, self._claims.relayed(now, alive, unrouted)
 
     def _show_leaders(self, begun: int, direct: dict[str, int], relayed: dict[str, int]) -> None:
         holder, takeover = self._holder, self._takeover

@@ -200,6 +200,10 @@ class LeaseClerk:
         """Whether the lease that the replicator has last shown is still running."""
         return self.node.steady < self.leaders.until
 
+    def is_below_ceiling(self) -> bool:
+        """Whether the lease allows the next timestamp."""
+        return max(self.node.wall_ms << LOGICAL_BITS, *self.node.store.applied.values()) + 1 < self.leaders.ceiling
+
     def must_ask(self, task: Task) -> bool:
         """Whether a majority has to be asked for the key first."""
         return not self.leaders.leased or bool(self.leaders.catching_up & task.bit)
@@ -216,8 +220,7 @@ class LeaseClerk:
         if ring is None or self.node.steady >= task.deadline:
             return False
         if leaders.leased:
-            hlc = max(self.node.wall_ms << LOGICAL_BITS, *self.node.store.applied.values())
-            return bool(leaders.leading & task.bit) and self.lease_is_valid() and hlc + 1 < leaders.ceiling
+            return bool(leaders.leading & task.bit) and self.lease_is_valid() and self.is_below_ceiling()
         partition = partition_of(task.command.key, BITS)
         complete = partition in self._filled if ring.sharded else not self._region.recovering
         return complete and self._name in ring.coordinators(partition)

@@ -35,6 +35,8 @@ KEY_SECONDS: Final = 3.0
 # Longer than a lease, but for the first.
 PAUSES: Final = (0.5, 1.3, 1.8, 3.0)
 RATE_SPREAD: Final = 0.035
+# What happens to an ambushed leader. "amnesia": it is isolated, and its grantors restart.
+STRIKES: Final = ("crash", "pause", "isolate", "isolate", "amnesia", "loss")
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,30 +308,34 @@ class LeaseScenario(ShardScenario):
             node.upgraded = True
             self.restart(node)
 
-    def ambush(self) -> None:
-        """Keep a key's next write from a minority, and strike at its leader in the moment of the acknowledgement."""
+    def ambush(self, what: str = "") -> None:
+        """Keep a key's next write from a minority, and strike at its leader in the moment of the acknowledgement.
+
+        `what`: one of `STRIKES`, by default any.
+        """
+        what = what or self.random.choice(STRIKES)
         key = self.some_key()
         leader = self.leader_of(key)
         if leader is None or leader.ring is None:
             if self.world.now < self.plan.seconds:
-                self.world.after(0.5, self.ambush)
+                self.world.after(0.5, self.ambush, what)
             return
         self.world.count("ambushes")
         names = leader.ring.read_set(partition_of(key, BITS))
         replicas = [peer for peer in leader.peers if peer.identity.node in names]
         self.random.shuffle(replicas)
         holders, minority = replicas[: len(names) // 2], replicas[len(names) // 2 :]
-        lead = self.random.choice((0.0, 0.0, 1.5))
+        # By then the minority's promises have expired.
+        lead = 1.5 if what == "amnesia" else self.random.choice((0.0, 0.0, 0.0, 1.5))
         self.cut_off(leader, minority, lead + 3.0)
-        self.world.after(lead, self.traps.__setitem__, key, partial(self._strike, key, holders))
+        self.world.after(lead, self.traps.__setitem__, key, partial(self._strike, what, key, holders))
         for _ in range(4):
             self.world.after(lead + self.random.random() * 0.2, self.send, key, leader)
 
-    def _strike(self, key: bytes, holders: list[LeaseNode], leader: LeaseNode) -> None:
+    def _strike(self, what: str, key: bytes, holders: list[LeaseNode], leader: LeaseNode) -> None:
         if not leader.awake:
             return
         seconds = self.random.choice((1.5, 2.0, 3.0))
-        what = self.random.choice(("crash", "pause", "isolate", "isolate", "amnesia", "loss"))
         self.world.tell(f"an ambush for {leader}: {what}")
         if what == "pause":
             leader.pause(seconds)
@@ -342,9 +348,10 @@ class LeaseScenario(ShardScenario):
         for holder in holders if what == "amnesia" else ():
             self.crash_one(holder, 0.0)
         # The old leader's last writes, and the first ones of its successor, are the closest in time.
+        words = (b"GET",) if what == "pause" and self.random.random() < 0.7 else ()
         for _ in range(6):
-            self.world.after(0.8 + self.random.random() * 0.3, self.send, key, leader)
-            self.world.after(seconds - self.random.random() * 0.2, self.send, key, leader)
+            self.world.after(0.8 + self.random.random() * 0.3, self.send, key, leader, words)
+            self.world.after(seconds - self.random.random() * 0.2, self.send, key, leader, words)
             self.world.after(0.8 + self.random.random() * 0.6, self.send, key)
             self.world.after(1.2 + self.random.random() * 2.5, self.send, key)
 

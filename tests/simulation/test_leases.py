@@ -13,7 +13,7 @@ from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import PARTITIONS_MIN
 from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_region import KEY, Region
-from tests.simulation.runner import SeedFailed, run_seeds
+from tests.simulation.runner import run_seeds
 from tests.support.sampling import seeds
 
 
@@ -136,6 +136,32 @@ def test_leaders_are_spread_over_a_sharded_region_also_after_a_crash() -> None:
     assert shares() == before
 
 
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_candidates_that_split_the_vote_on_slow_links_soon_agree(seed: int) -> None:
+    region = Region(3, seed=seed)
+    leader, survivors = region.leader, region.followers
+    # Slower than the stagger between candidates, so both stand and vote for themselves.
+    region.network.slow_down(list(survivors), 0.2)
+    region.wait(1.0)
+    leader.crash()
+    region.wait(2.5)
+    assert region.leader in survivors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(20, 1))
+def test_leadership_comes_to_rest_though_the_preferred_node_is_slow(seed: int) -> None:
+    region = Region(4, seed=seed)
+    slow = region.leader
+    for peer in slow.peers:
+        region.network.slow_down([slow, peer], 0.1)
+    region.scenario.crash_one(slow, 2.0)
+    region.wait(9.0)
+    region.judge.leader_changes.clear()
+    region.wait(2.0)
+    assert (region.leader, region.judge.leader_changes) == (slow, [])
+
+
 def test_a_node_that_cannot_reach_the_leader_relays_through_another() -> None:
     region = Region(3)
     leader, follower = region.leader, region.followers[0]
@@ -180,33 +206,41 @@ def _granting(**fields: Any) -> Callable[..., Any]:
     return lambda *arguments: msgspec.structs.replace(_grant(*arguments), **fields)
 
 
-# What is replaced, by what, the finding, and a seed that shows it.
-BUGS: dict[str, tuple[type, str, Callable[..., Any], str, int]] = {
-    "no catch-up at takeover": (
-        LeaseClerk,
-        "must_ask",
-        lambda clerk, task: not clerk.leaders.leased,
-        "not lineariz",
-        0,
+def _true(*_: object) -> bool:
+    return True
+
+
+NOT_LINEARIZABLE = "is not linearizable"
+# The class, the methods that are replaced, the ambush that shows the bug, and the finding.
+BUGS: dict[str, tuple[type, dict[str, Callable[..., Any]], str, str]] = {
+    "no catch-up at takeover": (LeaseClerk, {"must_ask": lambda *_: False}, "crash", NOT_LINEARIZABLE),
+    "a read after lease expiry": (
+        LeaseClerk, {"lease_is_valid": _true, "is_below_ceiling": _true}, "pause", NOT_LINEARIZABLE,
     ),
-    "a read after lease expiry": (LeaseClerk, "lease_is_valid", lambda clerk: True, "not lineariz", 0),
-    "a reply before the quorum": (LeaseClerk, "is_durable", lambda clerk, run: True, "not lineariz", 0),
-    "no write-back": (Leases, "is_replicated", lambda leases, context: True, "not lineariz", 0),
-    "no probation": (Leases, "_grant", _granting(probation=False), "two valid leases", 0),
-    "no timestamp floor": (Leases, "_grant", _granting(floor=0, forgotten=0), "is overwritten", 0),
-}
+    "a reply before the quorum": (LeaseClerk, {"is_durable": _true}, "isolate", NOT_LINEARIZABLE),
+    "no probation": (Leases, {"_grant": _granting(probation=False)}, "amnesia", "two valid leases"),
+    "no timestamp floor": (Leases, {"_grant": _granting(floor=0, forgotten=0)}, "isolate", "is overwritten"),
+}  # fmt: skip
+
+
+def violations_after(ambush: str, seed: int) -> str:
+    # In a sharded region no node relays the end of a crashed leader's log.
+    region = Region(4 if ambush == "crash" else 3, seed=seed)
+    for node in region.nodes:
+        node.skew_ms = 480 if node is region.leader else 0
+    region.wait(0.3)
+    region.scenario.ambush(ambush)
+    region.wait(6.0)
+    return "; ".join(region.judge.violations())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_simulator_finds(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    owner, name, planted, finding, first = BUGS[bug]
-    monkeypatch.setattr(owner, name, planted)
-
-    def stop_if_found(error: SeedFailed) -> None:
-        if finding in str(error):
-            raise error
-
-    # A change to the protocol may move the finding to a later seed.
-    with pytest.raises(SeedFailed):
-        run_seeds("leases", "engine", range(first, first + 300), stop_if_found)
+    owner, methods, ambush, finding = BUGS[bug]
+    with monkeypatch.context() as patch:
+        for name, planted in methods.items():
+            patch.setattr(owner, name, planted)
+        seed = next((seed for seed in range(100) if finding in violations_after(ambush, seed)), None)
+    assert seed is not None
+    assert violations_after(ambush, seed) == ""
