@@ -68,7 +68,8 @@ def test_writes_go_home_and_show_where_they_came_from_at_once(regions: tuple[Reg
         assert here.delete(*values) == 3
         with pytest.raises(redis.ResponseError, match="not an integer"):
             here.incr("orders:1")
-    figures = http_get(away.nodes[0].http_port, "/metrics")[1].decode()
+    # The leaders of the keys send the writes, and count them.
+    figures = "".join(http_get(node.http_port, "/metrics")[1].decode() for node in away.nodes)
     assert 'everwrite_home_writes_total{region="home"}' in figures
 
 
