@@ -311,11 +311,12 @@ cdef class Store:
 
     # ---- expiry ----
 
-    def reap_expired(self, int limit=1000, *, bound=None, bint defer_foreign=True):
+    def reap_expired(self, int limit=1000, *, bound=None, bint defer_foreign=True, bint commit=True):
         """Remove expired keys, about `limit` keys and elements at a time. Returns less than `limit` when done.
 
         `bound`: an `ExpiryBound`, to remove only keys that no other replica can still extend; None removes without
-        waiting. `defer_foreign`: leave a key whose TTL another store set to that store for a minute.
+        waiting. `defer_foreign`: leave a key whose TTL another store set to that store for a minute. Without `commit`,
+        the next commit makes the removals durable.
         """
         cdef ReapBound native
         cdef ReapBound* wanted = NULL
@@ -338,7 +339,7 @@ cdef class Store:
                 self.unlock()
         finally:
             vector_free(&seen)
-        return self.committer.checked_commit(status)
+        return self.committer.checked_commit(status) if commit else self._check(status)
 
     @property
     def reap_due(self):

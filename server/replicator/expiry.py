@@ -27,6 +27,7 @@ class Expiry:
     """
 
     def __init__(self, reporter: Reporter, members: Callable[[], Collection[int] | None], interval: float) -> None:
+        self.uncommitted = False  # its updates wait for a commit, which must not block the caller
         self._reporter = reporter
         self._members = members
         self._interval = interval
@@ -46,6 +47,7 @@ class Expiry:
 
         Raises ReadOnlyError when the disk is full.
         """
+        # Repairs are rare and exist only in memory until they are committed, so they do wait for the fsync.
         repairs = database.repair_expiry(limit)
         self._repairs += repairs
         due = database.reap_due
@@ -54,7 +56,9 @@ class Expiry:
         if now >= self._next_at or (due and alone):
             self._next_at = now + self._interval
             self._read_reports(database, due=due)
-        removed = database.reap_expired(limit, bound=self._bound) if due and self._bound is not None else 0
+        bound, commit = self._bound if due else None, database.durability != "always"
+        removed = 0 if bound is None else database.reap_expired(limit, bound=bound, commit=commit)
+        self.uncommitted |= removed > 0 and not commit
         self._exchange_reports(database, waiting=removed < limit and database.reap_due)
         return repairs + removed
 

@@ -138,7 +138,13 @@ class Replicator:
         )  # fmt: skip
         self._part_handlers: list[Handler] = [part.handle for part in parts]
         self.handlers: list[Handler] = []  # of other modules: they see batches, and what no part takes
-        self._writers: tuple[Writer, ...] = (self.region, reconciliations, self._collection, self._reporter)
+        self._writers: tuple[Writer, ...] = (
+            self.region,
+            reconciliations,
+            self._collection,
+            self._reporter,
+            self._expiry,
+        )
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
         self._timer_at: float | None = None
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self.leases)]
@@ -260,7 +266,7 @@ class Replicator:
         report_at = self._reporter.due_at()
         done = self._expiry.step(now, database, limit)
         effects = self.local_write(now) if done else []
-        if self._reporter.due_at() != report_at:
+        if self._expiry.uncommitted or self._reporter.due_at() != report_at:
             effects += self._finish(now, stirred=False)
         return done, effects
 
