@@ -252,7 +252,9 @@ def idle(bench: Bench) -> Iterator[Row]:
 
 def stalled(bench: Bench) -> Iterator[Row]:
     """The leader's memory under writes while a follower is stopped: the second half's peak against the first's."""
-    leader, _, follower = leader_first(bench.region(3, f"--memtable-bytes={STALLED_MEMTABLE_BYTES}"))
+    # Both are full early, so that growth is that of queues.
+    limits = f"--memtable-bytes={STALLED_MEMTABLE_BYTES}", f"--block-cache-bytes={STALLED_MEMTABLE_BYTES}"
+    leader, _, follower = leader_first(bench.region(3, *limits))
     writes = max(1000, int(100_000 * bench.arguments.seconds))
 
     def megabytes_after_writes() -> float:
