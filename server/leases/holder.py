@@ -68,6 +68,8 @@ class Holder:
         self._quarantined_until = -math.inf
         self._rounds: dict[int, _Round] = {}
         self._votes: dict[str, Vote] = {}
+        # Of restarted grantors, while the last vote of the earlier process still counts.
+        self._standby: dict[str, Vote] = {}
 
     def follow(self, now: float, sets: ReplicaSets) -> None:
         """Go by another ring. A node that still uses an older one may hold a lease from its sets."""
@@ -95,7 +97,7 @@ class Holder:
         self.valid &= partitions
         for sent in self._rounds.values():
             sent.partitions &= partitions
-        for vote in self._votes.values():
+        for vote in (*self._votes.values(), *self._standby.values()):
             vote.granted &= partitions
             vote.steady &= partitions
 
@@ -105,13 +107,12 @@ class Holder:
 
     def count(self, now: float, node: str, number: int, vote: Vote) -> None:
         """Take the answer of `node` to the request `number`. Call `evaluate` afterwards."""
-        sent, before = self._rounds.get(number), self._votes.get(node)
+        sent, counted = self._rounds.get(number), self._votes.get(node)
+        before = self._standby.get(node, counted)
         if sent is None:
             # Too late to count, but it may be the only answer that tells of a break.
             if before is not None:
                 before.steady &= vote.granted & ~vote.fresh
-            return
-        if vote.probation and before is not None and not before.probation and before.until > now:
             return
         vote.granted &= sent.partitions
         vote.until, vote.ceiling = sent.until, sent.ceiling
@@ -120,17 +121,21 @@ class Holder:
             vote.steady = before.steady & vote.granted & ~vote.fresh
         if now < self.until:
             vote.steady |= vote.granted & self.valid
-        self._votes[node] = vote
+        self._standby.pop(node, None)
+        waits = vote.probation and counted is not None and not counted.probation and counted.until > now
+        (self._standby if waits else self._votes)[node] = vote
 
     def evaluate(self, now: float) -> int:
         """Bring the attributes up to date. Returns the partitions whose tenure has just begun."""
         self._dropped = [each for each in self._dropped if each[0] > now]
+        for node in [node for node in self._standby if self._votes[node].until <= now]:
+            self._votes[node] = self._standby.pop(node)
         live = {node: vote for node, vote in self._votes.items() if vote.until > now}
         granted = self._leased(live) if now >= self._quarantined_until else 0
         begun = granted and granted & ~(self.tenure & self._quorum(live, lambda vote: vote.steady))
         if begun:
             self.floor = max(self.floor, self._lowest_floor(live, begun))
-            for vote in self._votes.values():
+            for vote in (*self._votes.values(), *self._standby.values()):
                 vote.steady &= ~begun
         self.valid = granted
         self.tenure |= granted

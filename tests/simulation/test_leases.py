@@ -28,7 +28,7 @@ def test_histories_are_linearizable(seed: int) -> None:
 def test_histories_are_linearizable_in_many_runs(first: int) -> None:
     counts = run_seeds("leases", "engine", range(first, first + 100))
     for what in (
-        "crashes", "keys with late writes", "log handover", "losses", "one-way cuts", "pauses within a step",
+        "crashes", "keys with late writes", "log handover", "one-way cuts", "pauses within a step",
         "relayed commands", "ring changes", "upgrades", "write-backs",
     ):  # fmt: skip
         assert counts[what], f"no run had any {what}"

@@ -42,6 +42,15 @@ def test_a_tenure_ends_even_if_only_an_expired_grant_tells_of_the_break(holder: 
     assert run_round(holder, 2.1, 4, a=vote(), b=vote()) == fresh
 
 
+def test_a_tenure_survives_the_restart_of_the_only_other_grantor(holder: Holder) -> None:
+    run_round(holder, 0.0, 1, a=vote(fresh=ALL), b=vote(fresh=ALL))
+    run_round(holder, 0.2, 2, a=vote(), b=Vote(2, ALL, ALL, True, 0, 9))
+    run_round(holder, 1.15, 3, a=vote(), b=Vote(2, ALL, 0, True, 0, 9))
+    assert (holder.tenure, holder.valid) == (ALL, 0)
+    assert run_round(holder, 1.4, 4, a=vote(), b=Vote(2, ALL, 0, False, 0, 9)) == 0
+    assert holder.valid == ALL
+
+
 def test_a_lease_needs_the_leaders_own_grant(holder: Holder) -> None:
     assert run_round(holder, 0.0, 1, a=vote(1), b=vote(), c=vote()) == 1
 
