@@ -12,6 +12,9 @@ What costs little is to compare what is alive, by sums that each write maintains
 other knows, deletes included, asks *thoroughly*: both sides then sum up their keys' contexts, too, which takes a look
 at each key. What is behind either side's horizon doesn't count, since either may have collected it.
 
+A conversation about all keys places them by the whole-key rule, which every release knows; one about partitions by the
+rule of the side that asks. A store with another rule computes the sums with a scan.
+
 `receive` does all at once; `portions` is a generator that stops again and again on the way, so that others get their
 turn meanwhile.
 """
@@ -43,6 +46,7 @@ from everwrite.crdt.batch import STATES, decode_batch, encode_batch
 from everwrite.crdt.clock import compare, covers, merge
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.crdt.parts import as_body, split_state
+from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import LocalProtocolError, LogCutError, ProtocolError
 from everwrite.replica import exchange
 from everwrite.replica.leaf_scan import ITEM, finished, scan_portions, sum_portions
@@ -148,24 +152,34 @@ def nodes_of(partitions: bytes, bits: int) -> tuple[Numbers, int]:
 class Contents:
     """What one store holds, as sums: of the leaves at once, below them after a scan of the leaves asked for.
 
-    Once `sum_up` has been given a horizon, what the keys' contexts have above it counts, too.
+    Once `sum_up` has been given a horizon, what the keys' contexts have above it counts, too. `placement` maps keys to
+    leaves; None is the store's own rule.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, placement: PlacementRule | None = None) -> None:
         self.store = store
+        self.placement = placement or store.placement
         self._horizon: dict[int, int] | None = None
         self._sums = b""
         self._scanned = np.zeros(0, np.int64)
         self._items = np.zeros(0, ITEM)
         self._keys: list[bytes] = []
 
-    def sum_up(self, partitions: bytes, bits: int, horizon: dict[int, int]) -> Portions[None]:
-        """Compare thoroughly from now on, in these partitions (empty: all)."""
+    def sum_up(self, partitions: bytes, bits: int, horizon: dict[int, int] | None) -> Portions[None]:
+        """Scan these partitions (empty: all) for their sums. With a horizon, compare thoroughly from now on."""
         leaves = np.arange(1 << LEAF_BITS)
         if partitions:
             leaves = leaves[_in_bitmap(partitions)[leaves >> (LEAF_BITS - bits)]]
-        self._sums = yield from sum_portions(self.store, leaves, horizon)
+        self._sums = yield from sum_portions(self.store, leaves, horizon, self.placement)
         self._horizon = horizon
+
+    def prepare_sums(self, partitions: bytes = b"", bits: int = 0) -> Portions[None]:
+        """Scan for the sums of the leaves if those that the store maintains place its keys differently."""
+        same = self.placement == self.store.placement or (
+            self.placement == WHOLE_KEY and not self.store.has_displaced_keys
+        )
+        if not same and not self._sums:
+            yield from self.sum_up(partitions, bits, None)
 
     def root(self, partitions: bytes = b"", bits: int = 0) -> bytes:
         """The sum of all leaves, or of those in some partitions."""
@@ -179,7 +193,7 @@ class Contents:
 
     def upper_sums(self, prefixes: Numbers, bits: int) -> NDArray[np.uint64]:
         """The sums of ranges no finer than leaves: of the leaves as they are now, or were when they were summed up."""
-        leaves = self.store.digest_leaves() if self._horizon is None else self._sums
+        leaves = self._sums or self.store.digest_leaves()
         limbs = np.frombuffer(leaves, "<u4").reshape(-1, 1 << (LEAF_BITS - bits), 4)
         return _carried(limbs.sum(axis=1, dtype=np.uint64))[(prefixes >> np.uint64(64 - bits)).astype(np.int64)]
 
@@ -187,7 +201,9 @@ class Contents:
         """See to it that the leaves of these hashes are among those scanned; `anew`: as they are now."""
         leaves = np.unique((hashes >> np.uint64(64 - LEAF_BITS)).astype(np.int64))
         if anew or not np.isin(leaves, self._scanned).all():
-            self._items, self._keys = yield from scan_portions(self.store, leaves, self._horizon)
+            self._items, self._keys = yield from scan_portions(
+                self.store, leaves, self._horizon, placement=self.placement
+            )
             self._scanned = leaves
 
     def lower_sums(self, prefixes: Numbers, bits: int) -> NDArray[np.uint64]:
@@ -230,7 +246,7 @@ class Initiator:
     """The side that asks. `start` gives the first message, `receive` takes an answer and gives the next message.
 
     It is about all keys, or about those in `partitions`: a bitmap, least significant bit first, of partitions that the
-    upper `bits` bits of a key's hash name (`digest.partition_of`). When it is `thorough`, each side has then seen every
+    upper `bits` bits of a key's position name (`store.placement`). When it is `thorough`, each side has then seen every
     update of these keys that the other had seen when it began. In a `dry_run` it only finds out what differs.
 
     Not thread-safe; the store may be used by others meanwhile. After an exception it is of no further use.
@@ -250,7 +266,7 @@ class Initiator:
         self._dry_run = dry_run
         self._partitions = partitions or b""
         self._bits = bits
-        self._contents = Contents(store)
+        self._contents = Contents(store, store.placement if partitions else WHOLE_KEY)
         self._outbox = _Outbox(store)
         self._conversation = self._converse()
         self._counts = Counter[str]()
@@ -305,19 +321,20 @@ class Initiator:
         return data
 
     def _converse(self) -> _Talk[None]:
-        partitions, bits = self._partitions, self._bits
+        partitions, bits, placement = self._partitions, self._bits, self._contents.placement
         if self._thorough:
             horizon = self._store.horizon_dict()
-            answer = _expect((yield Root(b"", partitions, bits, horizon)), Root)
+            answer = _expect((yield Root(b"", partitions, bits, horizon, placement)), Root)
             if answer.horizon is None:
                 raise ProtocolError("malformed answer: it lacks the horizon")
             yield from self._contents.sum_up(partitions, bits, merge(horizon, answer.horizon))
             root = self._contents.root(partitions, bits)
         else:
             root = self._contents.root(partitions, bits)
-            answer = _expect((yield Root(root, partitions, bits)), Root)
+            answer = _expect((yield Root(root, partitions, bits, None, placement)), Root)
         if answer.root == root:
             return
+        yield from self._contents.prepare_sums(partitions, bits)
         prefixes, bits = np.zeros(1, np.uint64), 0
         if self._partitions:
             prefixes, bits = nodes_of(self._partitions, self._bits)
@@ -337,12 +354,18 @@ class Initiator:
             if self._dry_run:
                 yield from self._name(self._contents.lacked(differing))
                 continue
-            unfilled = PartitionSet(self._store.unfilled_partitions(LEAF_BITS), LEAF_BITS)
-            lacked = {each for each in differing if each >> (64 - LEAF_BITS) in unfilled}
+            lacked = self._unfilled(differing)
             # Of keys that may never have come here the horizon isn't the context.
             for hashes, horizon in ((sorted(lacked), {}), (sorted(differing - lacked), self._store.horizon_dict())):
                 for at in range(0, len(hashes), OFFERED_MAX):
                     yield from self._exchange(hashes[at : at + OFFERED_MAX], horizon)
+
+    def _unfilled(self, hashes: set[int]) -> set[int]:
+        """Those of the hashes whose keys may belong to an unfilled leaf."""
+        unfilled = PartitionSet(self._store.unfilled_partitions(LEAF_BITS), LEAF_BITS)
+        if self._contents.placement != self._store.placement and any(unfilled.bitmap):
+            return hashes  # a hash does not tell the leaf under the store's own rule
+        return {each for each in hashes if each >> (64 - LEAF_BITS) in unfilled}
 
     def _descend(self, prefixes: Numbers, bits: int, differing: set[int]) -> _Talk[Numbers]:
         """Ask about nodes: the children that differ. Of nodes whose items are listed, these go to `differing`."""
@@ -419,15 +442,15 @@ class Initiator:
 
 
 class Responder:
-    """The side that answers. Any message may be the last one; nothing is kept that matters but for speed, and whether
-    the conversation is a thorough one.
+    """The side that answers. Any message may be the last one; nothing is kept that matters but for speed, and what
+    the first message says: whether the conversation is thorough, and its placement rule.
 
     Not thread-safe; the store may be used by others meanwhile.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._contents = Contents(store)
+        self._contents = Contents(store, WHOLE_KEY)
         self._outbox = _Outbox(store)
 
     def receive(self, data: bytes) -> bytes:
@@ -441,8 +464,12 @@ class Responder:
     def portions(self, data: bytes) -> Portions[bytes]:
         """`receive`, portion by portion."""
         message = decode_message(data)
+        if isinstance(message, Root):
+            self._contents = Contents(self._store, message.placement)
         match message:
             case Root(_, partitions, bits, None):
+                if partitions:
+                    yield from self._contents.prepare_sums(partitions, bits)
                 answer: Message = Root(self._contents.root(partitions, bits))
             case Root(_, partitions, bits, dict() as horizon):
                 own = self._store.horizon_dict()
@@ -463,6 +490,7 @@ class Responder:
         if len(ask.prefixes) > NODES_MAX:
             raise ProtocolError(f"a message asks about {len(ask.prefixes)} nodes; the limit is {NODES_MAX}")
         if ask.bits < LEAF_BITS:
+            yield from self._contents.prepare_sums()
             return Digests(
                 ask.bits,
                 ask.prefixes,

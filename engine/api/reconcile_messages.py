@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from everwrite.crdt.batch import MAX_BATCH_BODY
+from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import FormatError, ProtocolError, TooLargeError, shown_key
 from everwrite.replica.leaf_scan import ITEM
 
@@ -46,13 +47,15 @@ class Root:
 
     `partitions` is a bitmap, least significant bit first, of partitions that the upper `bits` bits of a hash name;
     empty: all, and in an answer. With a `horizon`, that of the side that speaks, it is about contexts, too; the
-    question then has no root, which depends on both horizons.
+    question then has no root, which depends on both horizons. `placement` is the rule by which the conversation
+    places keys; only a question about partitions names one.
     """
 
     root: bytes
     partitions: bytes = b""
     bits: int = 0
     horizon: Mapping[int, int] | None = None
+    placement: PlacementRule = WHOLE_KEY
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +129,8 @@ def encode_message(message: Message) -> bytes:
     """The bytes of a message."""
     fields: list[Any]
     match message:
+        case Root(root, partitions, bits, horizon, placement) if placement != WHOLE_KEY:
+            fields = [1, root, bits, partitions, None if horizon is None else _pack_vector(horizon), placement.encode()]
         case Root(root, partitions, bits, None):
             fields = [1, root, bits, partitions] if partitions else [1, root]
         case Root(root, partitions, bits, dict() as horizon):
@@ -269,6 +274,12 @@ def decode_message(data: bytes) -> Message:
             if bits or partitions:
                 _check_partitions(bits, partitions)
             return Root(root, partitions, bits, _vector(horizon, "the horizon"))
+        case [1, 1, bytes() as root, int() as bits, bytes() as partitions, horizon, bytes() as rule] if rule:
+            _check_partitions(bits, partitions)
+            if len(root) != (16 if horizon is None else 0):
+                raise _refuse("the digest")
+            vector = None if horizon is None else _vector(horizon, "the horizon")
+            return Root(root, partitions, bits, vector, PlacementRule.decode(rule))
         case [1, 2, bits, prefixes]:
             return Ask(_node_bits(bits), _prefixes(prefixes, _node_bits(bits)))
         case [1, 3, bits, prefixes, counts, sums, items]:

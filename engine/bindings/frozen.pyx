@@ -119,6 +119,7 @@ cdef class FrozenStore(StoreMapping):
             self.clock.manual_ms = parent.clock.now_ms()
             self.keyspace.live_keys = parent.keyspace.live_keys
             self.keyspace.policies, self.keyspace.has_policies = parent.keyspace.policies, parent.keyspace.has_policies
+            self.keyspace.placement, self.keyspace.displaced = parent.keyspace.placement, parent.keyspace.displaced
             self.keyspace.own_origin = parent.keyspace.own_origin
             copied = vector_merge(&self.keyspace.applied, &parent.keyspace.applied)
             check(copied)

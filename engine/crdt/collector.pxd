@@ -2,6 +2,7 @@
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.partitions cimport LeafSet
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport Element, Head, Row
 from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.compaction cimport CompactionFilter
@@ -18,6 +19,7 @@ cdef class Collector(CompactionFilter):
     cdef Vector horizon
     cdef Vector holders                 # store id -> its newest origin that is known to hold the horizon
     cdef LeafSet spared
+    cdef PlacementRule placement
     # Whether the horizon covers all that had led to the oldest table when that was written; set before the merge.
     cdef bint oldest_settled
     cdef Vector unsettled               # what this merge met of contexts beyond the horizon

@@ -3,8 +3,15 @@ from typing import Self
 
 from typing_extensions import disjoint_base
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.storage.compaction import CompactionFilter
 
 @disjoint_base
 class Collector(CompactionFilter):
-    def __new__(cls, horizon: Mapping[int, int], holders: Mapping[int, int], spared: bytes) -> Self: ...
+    def __new__(
+        cls,
+        horizon: Mapping[int, int],
+        holders: Mapping[int, int],
+        spared: bytes,
+        placement: PlacementRule | None = ...,
+    ) -> Self: ...

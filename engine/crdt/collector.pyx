@@ -6,8 +6,8 @@ from libc.string cimport memcmp
 from everwrite.crdt.clock cimport (
     Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
 )
-from everwrite.crdt.digest cimport leaf_of_slice
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
     KINDS_WITH_ROWS,
     SPACE_ELEMENT,
@@ -88,12 +88,13 @@ cdef class Collector(CompactionFilter):
     Totals of elements go, too, when their entry has come from the oldest table as it is, and the horizon covers all
     that had led to that one: a key that is written all the time may never be settled.
 
-    Nothing goes from the leaves in `spared`, a bitmap that may be empty.
+    Nothing goes from the leaves in `spared`, a bitmap that may be empty; `placement` maps keys to leaves.
 
     `elements` is a second merge of the same tables, to look elsewhere in them.
     """
 
-    def __cinit__(self, horizon, holders, bytes spared):
+    def __cinit__(self, horizon, holders, bytes spared, PlacementRule placement=None):
+        self.placement = PlacementRule() if placement is None else placement
         vector_init(&self.horizon)
         vector_init(&self.holders)
         vector_init(&self.unsettled)
@@ -170,7 +171,7 @@ cdef class Collector(CompactionFilter):
 
     cdef bint _is_spared(self, Slice key) noexcept nogil:
         """Whether the horizon doesn't speak for what is gone of this key."""
-        return self.spared.words != NULL and leaf_set_has(&self.spared, leaf_of_slice(key))
+        return self.spared.words != NULL and leaf_set_has(&self.spared, self.placement.leaf(key))
 
     # ---- heads ----
 

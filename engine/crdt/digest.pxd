@@ -1,7 +1,7 @@
 """What a store holds, as sums: the leaves of the Merkle tree, maintained by every write.
 
 An item is a 128-bit hash of what is alive of a key; a leaf is the sum modulo 2^128 of the items
-whose keys' hashes begin with the leaf's number (Bellare and Micciancio 1997: a set's hash that one
+whose keys' positions begin with the leaf's number (Bellare and Micciancio 1997: a set's hash that one
 member can be taken out of). So a write costs one subtraction and one addition, and any range of
 hashes has the sum of its parts: the tree above the leaves needs no storage.
 
@@ -28,7 +28,6 @@ from everwrite.crdt.state cimport (
 from everwrite.storage.table_format cimport KEY_HASH_SEED
 from everwrite.util.coding cimport Slice
 from everwrite.util.hashing cimport ew_fold_product, hash64, hash64_behind
-from everwrite.util.prefetch cimport prefetch_line
 
 cdef enum:
     LEAF_BITS = 14
@@ -46,7 +45,7 @@ cdef enum DigestTag:
 
 
 cdef struct DigestKey:
-    uint64_t first             # hash64 of the entry's key with the tables' seed: its upper bits choose the leaf
+    uint64_t first             # hash64 of the entry's key with the tables' seed; see placement.pxd for the leaf
     uint64_t second
 
 
@@ -167,26 +166,12 @@ cdef inline Sum context_item(const Head* head, const Vector* horizon, Sum item, 
     return _as_sum(state) if more else item
 
 
-cdef inline size_t leaf_of(DigestKey key) noexcept nogil:
-    return key.first >> (64 - LEAF_BITS)
+cdef inline size_t whole_key_partition(Slice key, int bits) noexcept nogil:
+    """The partition of a user's key under the whole-key rule. Routing must use the store's `PlacementRule`."""
+    return hash64_behind(SPACE_USER, key, KEY_HASH_SEED) >> (64 - LEAF_BITS) >> (LEAF_BITS - bits)
 
 
-cdef inline size_t leaf_of_slice(Slice key) noexcept nogil:
-    """The leaf of a user's key."""
-    return hash64_behind(SPACE_USER, key, KEY_HASH_SEED) >> (64 - LEAF_BITS)
-
-
-cdef inline size_t partition_of_slice(Slice key, int bits) noexcept nogil:
-    """The partition of a user's key when 2 ** `bits` of them, at most as many as leaves, share all keys."""
-    return leaf_of_slice(key) >> (LEAF_BITS - bits)
-
-
-cdef inline void leaf_prefetch(const Sum* leaves, DigestKey key) noexcept nogil:
-    prefetch_line(&leaves[leaf_of(key)])
-
-
-cdef inline void leaf_replace(Sum* leaves, DigestKey key, Sum old, Sum new) noexcept nogil:
-    cdef Sum* leaf = &leaves[leaf_of(key)]
+cdef inline void leaf_replace(Sum* leaf, Sum old, Sum new) noexcept nogil:
     sum_subtract(leaf, old)
     sum_add(leaf, new)
 

@@ -48,8 +48,9 @@ cdef bytes leaves_root(const Sum* leaves):
 def partition_of(bytes key not None, int bits):
     """The partition of a user's key, 0 to 2 ** `bits` - 1: the upper `bits` (0 to 14) bits of its number of a leaf.
 
-    So each partition is a range of whole leaves of the Merkle tree. Raises ValueError for other `bits`.
+    This is the whole-key rule; `store.placement.partition_of` applies the rule of a store. Raises ValueError for other
+    `bits`.
     """
     if not 0 <= bits <= LEAF_BITS:
         raise ValueError(f"{bits} bits of a partition's number; it has 0 to {LEAF_BITS}")
-    return partition_of_slice(slice_of(<const uint8_t*>key, len(key)), bits)
+    return whole_key_partition(slice_of(<const uint8_t*>key, len(key)), bits)

@@ -5,7 +5,8 @@ Thread safety: a `PartitionSet` never changes; a `LeafSet` has its owner's lock.
 
 from libc.stdint cimport uint8_t
 
-from everwrite.crdt.digest cimport LEAF_BITS, partition_of_slice
+from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.util.coding cimport Slice, slice_of
 
@@ -14,6 +15,7 @@ cdef class PartitionSet:
     cdef readonly bytes bitmap
     cdef readonly int bits
     cdef const uint8_t* words           # into `bitmap`
+    cdef PlacementRule placement
 
     cdef inline bint has(self, size_t partition) noexcept nogil:
         return self.words[partition >> 3] >> (partition & 7) & 1
@@ -24,7 +26,7 @@ cdef class PartitionSet:
     cdef inline bint has_entry(self, Slice entry_key) noexcept nogil:
         """Of the entry key of a head. What is no user's key is part of every set."""
         return entry_key.data[0] != SPACE_USER or self.has(
-            partition_of_slice(slice_of(entry_key.data + 1, entry_key.size - 1), self.bits)
+            self.placement.partition(slice_of(entry_key.data + 1, entry_key.size - 1), self.bits)
         )
 
 
@@ -42,4 +44,4 @@ cdef int leaf_set_put(LeafSet* leaves, size_t first, size_t count, bint value) n
 cdef bytes leaf_set_bytes(const LeafSet* leaves)                # empty for none
 cdef int leaf_set_load(LeafSet* leaves, bytes words) except -1
 
-cdef PartitionSet partition_set(object bitmap, int bits)        # None for None: all partitions
+cdef PartitionSet partition_set(object bitmap, int bits, PlacementRule placement)        # None for None: all partitions

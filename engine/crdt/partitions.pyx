@@ -5,24 +5,28 @@ from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy
 
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.util.status cimport Status
 
+from everwrite.crdt.placement import WHOLE_KEY
 from everwrite.errors import CorruptionError
 
 
 cdef class PartitionSet:
     """Some of 2 ** `bits` partitions. `bitmap`: bit p & 7 of byte p >> 3 says whether partition p is among them.
 
+    `placement` maps keys to partitions; None is the whole-key rule.
     Raises ValueError unless `bits` is 0 to 14 and the bitmap has exactly as many bits, in whole bytes.
     """
 
-    def __init__(self, bytes bitmap not None, int bits):
+    def __init__(self, bytes bitmap not None, int bits, PlacementRule placement=None):
         if not 0 <= bits <= LEAF_BITS:
             raise ValueError(f"{bits} bits of a partition's number; it has 0 to {LEAF_BITS}")
         if len(bitmap) != (1 << bits) + 7 >> 3 or (bits < 3 and bitmap[0] >> (1 << bits)):
             raise ValueError(f"a bitmap of {len(bitmap)} bytes, which doesn't fit {1 << bits} partitions")
         self.bitmap = bitmap
         self.bits = bits
+        self.placement = WHOLE_KEY if placement is None else placement
         self.words = <const uint8_t*>bitmap
 
     def __contains__(self, size_t partition):
@@ -34,8 +38,8 @@ cdef class PartitionSet:
         return [leaf for leaf in range(LEAVES) if self.has_leaf(leaf)]
 
 
-cdef PartitionSet partition_set(object bitmap, int bits):
-    return None if bitmap is None else PartitionSet(bitmap, bits)
+cdef PartitionSet partition_set(object bitmap, int bits, PlacementRule placement):
+    return None if bitmap is None else PartitionSet(bitmap, bits, placement)
 
 
 cdef enum:

@@ -1,1 +1,5 @@
-def select_changes(batch: bytes, partitions: bytes, bits: int, passed: bytes | None = None) -> tuple[bytes, int]: ...
+from everwrite.crdt.placement import PlacementRule
+
+def select_changes(
+    batch: bytes, partitions: bytes, bits: int, passed: bytes | None = None, placement: PlacementRule | None = None
+) -> tuple[bytes, int]: ...

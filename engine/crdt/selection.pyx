@@ -14,17 +14,17 @@ from everwrite.crdt.batch import CHANGES, SELECTED, decode_batch, encode_batch
 from everwrite.errors import ProtocolError
 
 
-def select_changes(bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
+def select_changes(bytes batch not None, bytes partitions not None, int bits, bytes passed=None, placement=None):
     """Of a batch of changes those of users' keys in some partitions, and all that are of the store's own entries.
 
     `partitions`: a bitmap of 2 ** `bits` (see `partitions.PartitionSet`). `passed`: what this function made of earlier
     batches of the same stream, without a change in it, that its receiver wasn't sent: it is included, so that the
-    receiver lacks nothing.
+    receiver lacks nothing. `placement`: the `PlacementRule`; None is the whole-key rule.
 
     Returns the batch and the number of changes in it. Other batches than those of changes are returned as they are.
     Raises ProtocolError when the batch is malformed.
     """
-    cdef PartitionSet wanted = PartitionSet(partitions, bits)
+    cdef PartitionSet wanted = PartitionSet(partitions, bits, placement)
     cdef Buffer body
     cdef Slice data
     cdef uint64_t count = 0

@@ -96,7 +96,7 @@ cdef int _restore_entry(Keyspace keys, Entry* e, bint removed, Slice old) noexce
             or _item(keys, removed, old, place, &then) < 0
         ):
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
-        leaf_replace(keys.leaves, place, now, then)
+        leaf_replace(&keys.leaves[keys.leaf_to_write(key, place)], now, then)
     return memtable_restore(keys.lsm.active, e, removed, old)
 
 

@@ -7,7 +7,6 @@ from everwrite.crdt.change cimport (
     put_change, put_clear, put_deadline_over, put_dot, put_expiry, put_floor_list, put_floors, put_register,
 )
 from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
-from everwrite.crdt.digest cimport digest_key, leaf_of
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     KINDS_WITH_ROWS, Kind, Row, element_decode, head_context, head_deadline, head_live_kinds, head_string_live,
@@ -281,7 +280,7 @@ cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) n
 cdef bint begins_anew(Keyspace keys, const Row* row) noexcept nogil:
     if row != NULL and (row.counter or row.floor):
         return keys.absent or not row_live(row)
-    return begins_anew_in(keys, leaf_of(digest_key(buffer_slice(&keys.key))))
+    return begins_anew_in(keys, keys.placement.leaf(keys.loaded_key()))
 
 
 cdef bint begins_anew_in(Keyspace keys, size_t leaf) noexcept nogil:

@@ -20,6 +20,7 @@ cdef struct Plain:
     Slice name                   # of its entry
     uint64_t key_hash
     DigestKey place
+    size_t leaf
     Entry* entry                 # in the active memory table, or NULL
     int form                     # a PlainHead; 0: nothing
     Dot dot                      # of the register, tombstone, or last increment; 0, 0: there is none

@@ -5,9 +5,7 @@ from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.change cimport PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE
 from everwrite.crdt.clock cimport Dot, vector_raise
-from everwrite.crdt.digest cimport (
-    DigestKey, counter_item, digest_key, leaf_of, leaf_prefetch, leaf_replace, no_sum, register_item,
-)
+from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, leaf_replace, no_sum, register_item
 from everwrite.crdt.state cimport (
     ANEW_COUNTER_BYTES, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER, PLAIN_TOMBSTONE,
     SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
@@ -18,6 +16,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, load_u64, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
+from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -97,7 +96,8 @@ cdef int _find_plain(Keyspace keys, Plain* plain, uint8_t* room, Slice key, uint
     plain.name = slice_of(room, key.size + 1)
     plain.key_hash = key_hash if key_hash else hash64(plain.name, keys.lsm.seed)
     plain.place = digest_key(plain.name)
-    leaf_prefetch(keys.leaves, plain.place)
+    plain.leaf = keys.leaf_to_write(plain.name, plain.place)
+    prefetch_line(&keys.leaves[plain.leaf])
     memtable_prefetch_room(keys.lsm.active, plain.key_hash)
     keys.lsm.set_cached_only(True)
     keys.lsm.set_overwriting(True)
@@ -176,7 +176,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
         return Status.WOULD_BLOCK
     result[0] = plain.total + amount
     dot.origin = keys.own_origin
-    if plain.form == 0 and begins_anew_in(keys, leaf_of(plain.place)):
+    if plain.form == 0 and begins_anew_in(keys, plain.leaf):
         # As `delta_begin_total`.
         keys.clock.tick()
         part_size += ANEW_PART
@@ -294,4 +294,4 @@ cdef void _replace_item(Keyspace keys, const Plain* plain, Dot dot, Slice head) 
         after = register_item(dot, place)
     elif head.data[0] == PLAIN_COUNTER:
         after = counter_item(dot, load_u64(head.data + 27), place)
-    leaf_replace(keys.leaves, place, before, after)
+    leaf_replace(&keys.leaves[plain.leaf], before, after)

@@ -13,14 +13,16 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport HybridClock, Vector
+from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
 from everwrite.crdt.partitions cimport LeafSet
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport KIND_SEQUENCE, MAX_KEY, Element, Head, Sum
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.error_state cimport ErrorState
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
 from everwrite.storage.walk cimport Walk
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.coding cimport Buffer, Slice, slice_of
 from everwrite.util.status cimport Status, fault_key
 from everwrite.util.threads cimport pthread_mutex_lock, pthread_mutex_t, pthread_mutex_trylock, pthread_mutex_unlock
 
@@ -103,6 +105,8 @@ cdef class Keyspace:
     cdef LeafSet left                   # leaves that were purged at some time: totals of this origin may be forgotten
     cdef uint64_t marked_at         # where the log was when partitions were last marked
     cdef Sum* leaves                    # of the Merkle tree over users' keys; see digest.pxd
+    cdef PlacementRule placement        # maps keys to leaves
+    cdef bint displaced                 # some key may be displaced, so the tables' hash index is not in leaf order
     cdef int64_t next_deadline          # no expiry is due before this; 0: unknown
     cdef int64_t first_deadline         # no entry of the index of expiries is before this; 0: unknown
     # Registers of the buckets with siblings are written as multi-value registers, and read as what both kinds hold, so
@@ -161,6 +165,13 @@ cdef class Keyspace:
 
     cdef inline void unlock(self) noexcept nogil:
         pthread_mutex_unlock(self.mutex)
+
+    cdef inline size_t leaf_to_write(self, Slice entry_key, DigestKey place) noexcept nogil:
+        """The leaf of a user's key whose head is being written."""
+        cdef uint64_t position = self.placement.position(slice_of(entry_key.data + 1, entry_key.size - 1), place.first)
+        if position != place.first:
+            self.displaced = True
+        return position >> (64 - LEAF_BITS)
 
     # Write what was appended to the log file and, with `sync`, to the device.
     cdef int write_log(self, bint sync) noexcept nogil

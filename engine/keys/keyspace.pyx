@@ -7,8 +7,9 @@ from libc.string cimport memcpy
 
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_covers, vector_free, vector_get, vector_init
 from everwrite.crdt.collector cimport drop_retired_rows
-from everwrite.crdt.digest cimport digest_key, leaf_of, leaves_new
+from everwrite.crdt.digest cimport leaves_new
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
     MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init, element_key, entry_key,
     head_clear, head_context, head_decode, head_expired, head_free, head_init, head_kind, show,
@@ -32,6 +33,7 @@ cdef class Keyspace:
         self.log = log
         self.errors = log.errors
         self.held_by = {}, {}
+        self.placement = PlacementRule()
         ew_recursive_mutex_init(&self.own_mutex)
         self.mutex = &self.own_mutex
         vector_init(&self.applied)
@@ -173,7 +175,7 @@ cdef class Keyspace:
         if (
             self.unfilled.words != NULL
             and self.key.data[0] == SPACE_USER
-            and leaf_set_has(&self.unfilled, leaf_of(digest_key(buffer_slice(&self.key))))
+            and leaf_set_has(&self.unfilled, self.placement.leaf(self.loaded_key()))
         ):
             return &self.nothing
         return &self.horizon

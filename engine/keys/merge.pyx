@@ -279,7 +279,7 @@ cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, Di
         status = keys.lsm.put(buffer_slice(&keys.key), buffer_slice(&keys.encoded))
     if status < 0 or keys.key.data[0] != SPACE_USER:
         return status
-    leaf_replace(keys.leaves, place, item, head_item(&keys.head, place))
+    leaf_replace(&keys.leaves[keys.leaf_to_write(buffer_slice(&keys.key), place)], item, head_item(&keys.head, place))
     if kind and not kind_before:
         keys.live_keys += 1
     elif kind_before and not kind:

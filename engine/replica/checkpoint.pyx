@@ -6,6 +6,7 @@ import zstandard
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.digest cimport leaves_bytes, leaves_load
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.keys.keyspace cimport Keyspace
 
 
@@ -13,6 +14,8 @@ cdef object encode_checkpoint(Keyspace keys, position):
     partitions = {}
     if keys.selective:
         partitions["partitions"] = [leaf_set_bytes(&keys.unfilled), leaf_set_bytes(&keys.left)]
+    if keys.placement.bits:
+        partitions["placement"] = [keys.placement.encode(), keys.displaced]
     # Not `packb`, which is a function of Python: a signal handler that raises in there would fail the freeze.
     return msgpack.Packer().pack(
         {
@@ -45,6 +48,8 @@ cdef int restore_checkpoint(Keyspace keys, dict checkpoint) except -1:
         unfilled, left = checkpoint["partitions"]
         leaf_set_load(&keys.unfilled, unfilled)
         leaf_set_load(&keys.left, left)
+    rule, keys.displaced = checkpoint.get("placement", (b"", False))
+    keys.placement = PlacementRule.decode(rule)
     keys.conflicts_lww, keys.conflicts_type, keys.conflicts_add_remove = checkpoint["conflicts"]
     keys.log.index = [(at, vector) for at, vector in checkpoint["index"] if at >= keys.log.wal.start]
     keys.clock.last = checkpoint["clock"]

@@ -3,9 +3,7 @@
 from libc.stdlib cimport free
 from libc.string cimport memcmp
 
-from everwrite.crdt.digest cimport (
-    digest_key, element_item, head_item, leaf_replace, leaves_bytes, leaves_new, no_sum, sum_add,
-)
+from everwrite.crdt.digest cimport digest_key, element_item, head_item, leaves_bytes, leaves_new, no_sum, sum_add
 from everwrite.crdt.state cimport (
     SPACE_USER,
     Element,
@@ -58,6 +56,7 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
     cdef Buffer prefix
     cdef Head head
     cdef Slice stored
+    cdef size_t leaf
     cdef size_t left = Tuning.KEYS_AT_ONCE
     cdef int status = Status.ERR_MEMORY
     cdef int i
@@ -90,7 +89,8 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
                 break
         if status < 0:
             break
-        leaf_replace(leaves, digest_key(stored), no_sum(), head_item(&head, digest_key(stored)))
+        leaf = keyspace.placement.leaf(slice_of(stored.data + 1, stored.size - 1))
+        sum_add(&leaves[leaf], head_item(&head, digest_key(stored)))
         status = keyspace.lsm.next(it)
     if it != NULL:
         keyspace.lsm.iterator_free(it)

@@ -79,7 +79,7 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
         status = keys.lsm.remove(buffer_slice(&keys.key))
     if status < 0:
         return keys.errors.fail(status)
-    leaf_replace(keys.leaves, place, head_item(&keys.head, place), no_sum())
+    leaf_replace(&keys.leaves[keys.placement.leaf(key)], head_item(&keys.head, place), no_sum())
     keys.live_keys -= kind != 0
     return 1
 

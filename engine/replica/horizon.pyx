@@ -109,6 +109,8 @@ cdef class Settler:
             self.settlings.clear()
         settling = self.settlings.get(resync)
         if settling is None:
+            if scope is not None:
+                scope = PartitionSet(scope.bitmap, scope.bits, self.keys.placement)
             settling = self.settlings[resync] = Settling(horizon, scope)
         keys = self.noted
         buffer_init(&self.noted)

@@ -7,6 +7,7 @@ incarnation; a directory that is a copy begins as a new store.
 
 from __future__ import annotations
 
+import enum
 import struct
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,12 +17,22 @@ import msgpack
 from everwrite.errors import CorruptionError, FormatError
 from everwrite.util.checksum import checksum
 
-__all__ = ["Identity", "decode_identity", "encode_identity", "next_identity", "place_of"]
+__all__ = ["Identity", "PlacementState", "decode_identity", "encode_identity", "next_identity", "place_of"]
 
 _MAGIC = b"EWRTIDNT"
-_VERSION = 1
+# Version 2 adds the placement rule. It is written only if needed, and keeps 0.1.0 from misplacing the store's keys.
+_VERSION = 2
 _HEADER = struct.Struct("<8sII")
 _FIELDS = ("store_id", "incarnation", "clean", "log_end", "clock", "clock_bound_ms", "place", "log_id")
+
+
+class PlacementState(enum.IntEnum):
+    """How firmly a store is bound to its placement rule."""
+
+    FINAL = 0
+    PROVISIONAL = 1  # a new node's default, which yields to the rule of an existing cluster
+    EXPORTED = 2  # a migration has copied the keys that move; the rule is still the old one
+    IMPORTING = 3  # the rule is the new one, but keys may be missing
 
 
 @dataclass(frozen=True)
@@ -31,7 +42,8 @@ class Identity:
     `store_id`: 48 bits; `incarnation`: 16 bits, from 1; `clean`: the store was closed, with its
     log ending at `log_end` and its clock at `clock`; `clock_bound_ms`: no timestamp was issued
     at or beyond this wall-clock time (Unix ms); `place`: which directory it was written in;
-    `log_id`: the store id that the log's segments carry (the first one, also after a copy).
+    `log_id`: the store id that the log's segments carry (the first one, also after a copy);
+    `placement`: the encoded `PlacementRule`.
     """
 
     store_id: int
@@ -42,6 +54,8 @@ class Identity:
     clock_bound_ms: int
     place: str
     log_id: int
+    placement: bytes = b""
+    placement_state: PlacementState = PlacementState.FINAL
 
     @property
     def origin(self) -> int:
@@ -51,8 +65,10 @@ class Identity:
 
 def encode_identity(identity: Identity) -> bytes:
     """Magic, version, checksum, then a msgpack array of the fields."""
-    payload: bytes = msgpack.packb([getattr(identity, name) for name in _FIELDS])
-    start = _MAGIC + struct.pack("<I", _VERSION)
+    placement = [identity.placement, int(identity.placement_state)]
+    extra = placement if any(placement) else []
+    payload: bytes = msgpack.packb([*(getattr(identity, name) for name in _FIELDS), *extra])
+    start = _MAGIC + struct.pack("<I", _VERSION if extra else 1)
     return start + struct.pack("<I", checksum(payload, checksum(start))) + payload
 
 
@@ -66,12 +82,13 @@ def decode_identity(data: bytes, path: str) -> Identity:
         raise CorruptionError(
             f"{path}: checksum mismatch at byte offset 12: restore the file from a backup", path=path, offset=12
         )
-    if version != _VERSION:
+    if not 1 <= version <= _VERSION:
         raise FormatError(
             f"{path}: an identity of format version {version}, this release knows {_VERSION}; "
             "open it with the release that wrote it, or a newer one"
         )
-    return Identity(*msgpack.unpackb(payload))
+    identity = Identity(*msgpack.unpackb(payload))
+    return replace(identity, placement_state=PlacementState(identity.placement_state))
 
 
 def next_identity(old: Identity, *, place: str, log_end: int, fresh_store_id: int) -> Identity:
@@ -82,7 +99,7 @@ def next_identity(old: Identity, *, place: str, log_end: int, fresh_store_id: in
     because the copy and the original must not both become incarnation n + 1.
     """
     if old.place != place or old.incarnation == 0xFFFF:
-        return Identity(fresh_store_id, 1, False, 0, 0, 0, place, old.log_id)
+        return Identity(fresh_store_id, 1, False, 0, 0, 0, place, old.log_id, old.placement, old.placement_state)
     if old.clean and old.log_end == log_end:
         return replace(old, clean=False)
     return replace(old, clean=False, incarnation=old.incarnation + 1)

@@ -56,6 +56,14 @@ cdef class IdentityFile(ClockBound):
             self.write(replace(self.identity, clock_bound_ms=bound_ms))
             self.limit = bound_ms << 16
 
+    def record_placement(self, bytes placement, state):
+        """Persist an encoded placement rule and its `PlacementState`. Raises StorageError."""
+        with _identity_lock:
+            identity = replace(self.identity, placement=placement, placement_state=state)
+            # Unlike the clock's bound, a rule that could not be written must not be written later by accident.
+            self.files.replace_file(self.name, encode_identity(identity))
+            self.identity = identity
+
     def sign_off(self, uint64_t log_end):
         """Record a clean stop at this log position. Raises StorageError."""
         with _identity_lock:

@@ -4,6 +4,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.store import Store
 
 ITEM: np.dtype[np.void]
@@ -16,11 +17,15 @@ def scan_portions(
     horizon: Mapping[int, int] | None = None,
     *,
     by_hash: bool | None = None,
+    placement: PlacementRule | None = None,
 ) -> Generator[None, None, tuple[NDArray[Any], list[bytes]]]: ...
 def sum_portions(
-    store: Store, leaves: NDArray[np.int64], horizon: Mapping[int, int]
+    store: Store, leaves: NDArray[np.int64], horizon: Mapping[int, int] | None, placement: PlacementRule | None = None
 ) -> Generator[None, None, bytes]: ...
 def keys_in(keyspace: object, leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64]) -> list[bytes]: ...
+def keys_from(
+    keyspace: object, leaves: Sequence[int], start: bytes, count: int
+) -> tuple[list[bytes], bytes | None]: ...
 def scan_leaves(
     store: Store, leaves: Sequence[int] | NDArray[np.int64] | NDArray[np.uint64], *, by_hash: bool | None = None
 ) -> tuple[NDArray[Any], list[bytes]]: ...

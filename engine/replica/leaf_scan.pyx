@@ -2,6 +2,7 @@
 
 A few leaves of many keys are read by the hash index of the table files, whose order is the leaves': that costs those
 leaves' share of the files, and a look at each key in memory tables. Else one scan of all keys in order costs less.
+Displaced keys (see placement.pxd) are not where that index has their leaf, so a store with any is scanned in order.
 
 What a digest leaves out can be made to count, see `scan_portions`: docs/protocols/reconcile.md, *Thorough*.
 """
@@ -21,11 +22,11 @@ from everwrite.crdt.digest cimport (
     digest_key,
     digest_key_from,
     head_item,
-    leaf_of,
     leaves_bytes,
     leaves_new,
     sum_add,
 )
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER, Head, Sum, head_decode, head_free, head_init
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
@@ -61,12 +62,14 @@ cdef enum Tuning:
     KEYS_AT_ONCE = 1000          # of a scan, before others get the lock
     PAGE_ENTRIES = 960           # of an index page, all of which are looked at for any part of it
     BY_HASH_COST = 24            # of an entry found by its hash, in entries of a scan in order
+    SCANNED_PER_KEY = 8          # keys that `keys_from` reads for each one that it is asked for
     LOOK_AHEAD = 8               # slots of a memory table
 
 
 cdef class _Leaves:
     """Which leaves are wanted, and what was found of them: items and keys, or, when `sums` is there, these alone."""
 
+    cdef PlacementRule placement
     cdef bytes bitmap
     cdef const uint8_t* bits
     cdef Buffer items
@@ -83,7 +86,8 @@ cdef class _Leaves:
         vector_init(&self.horizon)
         self.sums = NULL
 
-    def __init__(self, leaves, horizon, bint summed):
+    def __init__(self, PlacementRule placement not None, leaves, horizon, bint summed):
+        self.placement = placement
         wanted = np.zeros(LEAVES, np.uint8)
         wanted[leaves] = 1
         self.bitmap = np.packbits(wanted, bitorder="little").tobytes()
@@ -103,8 +107,11 @@ cdef class _Leaves:
         vector_free(&self.horizon)
         free(self.sums)
 
-    cdef bint has(self, uint64_t key_hash) noexcept nogil:
-        cdef uint64_t leaf = key_hash >> (64 - LEAF_BITS)
+    cdef uint64_t position(self, Slice stored, uint64_t key_hash) noexcept nogil:
+        return self.placement.position(slice_of(stored.data + 1, stored.size - 1), key_hash)
+
+    cdef bint has(self, Slice stored, uint64_t key_hash) noexcept nogil:
+        cdef uint64_t leaf = self.position(stored, key_hash) >> (64 - LEAF_BITS)
         return (self.bits[leaf >> 3] >> (leaf & 7)) & 1
 
     cdef int add_name(self, Slice stored) noexcept nogil:
@@ -115,7 +122,8 @@ cdef class _Leaves:
             return Status.ERR_MEMORY
         return Status.OK if put_bytes(&self.names, stored.data + 1, stored.size - 1) == 0 else Status.ERR_MEMORY
 
-    cdef int add_item(self, Head* head, Slice value, DigestKey place) noexcept nogil:
+    cdef int add_item(self, Head* head, Slice stored, Slice value, DigestKey place) noexcept nogil:
+        cdef uint64_t position = self.position(stored, place.first)
         cdef Sum item
         if head_decode(head, value) < 0:
             return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
@@ -123,9 +131,9 @@ cdef class _Leaves:
         if self.thorough:
             item = context_item(head, &self.horizon, item, place)
         if self.sums != NULL:
-            sum_add(&self.sums[leaf_of(place)], item)
+            sum_add(&self.sums[position >> (64 - LEAF_BITS)], item)
             return Status.OK
-        if put_u64(&self.items, place.first) | put_u64(&self.items, item.low) | put_u64(&self.items, item.high):
+        if put_u64(&self.items, position) | put_u64(&self.items, item.low) | put_u64(&self.items, item.high):
             return Status.ERR_MEMORY
         return Status.OK
 
@@ -169,8 +177,8 @@ cdef int _scan_some(Keyspace keyspace, _Leaves found) noexcept nogil:
             break
         left -= 1
         key_hash = hash64(stored, KEY_HASH_SEED)
-        if found.has(key_hash):
-            status = found.add_item(&head, keyspace.lsm.value(it), digest_key_from(key_hash, stored))
+        if found.has(stored, key_hash):
+            status = found.add_item(&head, stored, keyspace.lsm.value(it), digest_key_from(key_hash, stored))
             if status == Status.OK:
                 status = found.add_name(stored)
             if status < 0:
@@ -205,7 +213,7 @@ cdef int _walk_some(Memtable* t, uint64_t* place, _Leaves found) noexcept nogil:
         if slots[i] == 0 or entry_removed(slot_entry(slots[i])):
             continue
         key = entry_key(slot_entry(slots[i]))
-        if key.data[0] == SPACE_USER and found.has(hash64(key, KEY_HASH_SEED)) and found.add_name(key) < 0:
+        if key.data[0] == SPACE_USER and found.has(key, hash64(key, KEY_HASH_SEED)) and found.add_name(key) < 0:
             return Status.ERR_MEMORY
     return left
 
@@ -218,7 +226,10 @@ cdef int _walk_leaf(Keyspace keyspace, Table* table, uint64_t leaf, _Leaves foun
     keyspace.lock()
     status = keyspace.errors.failed if keyspace.errors.failed else hash_cursor_next(&c, keyspace.lsm.cache)
     while status == 1:
-        if not c.removed and c.key.data[0] == SPACE_USER and found.add_name(c.key) < 0:
+        if (
+            not c.removed and c.key.data[0] == SPACE_USER and found.has(c.key, c.key_hash)
+            and found.add_name(c.key) < 0
+        ):
             status = Status.ERR_MEMORY
             break
         status = hash_cursor_next(&c, keyspace.lsm.cache)
@@ -286,7 +297,7 @@ cdef int _look_up(Keyspace keyspace, bytes entry, _Leaves found) except -1:
         keyspace.lock()
         status = keyspace.errors.failed if keyspace.errors.failed else keyspace.lsm.get(key, &pin, &value)
         if status == 1:
-            status = found.add_item(&head, value, digest_key(key))
+            status = found.add_item(&head, key, value, digest_key(key))
             status = 1 if status == Status.OK else status
         pin_release(&pin)
         keyspace.unlock()
@@ -335,7 +346,7 @@ cdef bint _are_few(Keyspace keyspace, size_t leaves) noexcept nogil:
     return looked_at * BY_HASH_COST < entries
 
 
-def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None):
+def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None, PlacementRule placement=None):
     """What a store has in these leaves of its tree, a portion each time that this generator is resumed.
 
     `leaves` is an array of their numbers. Returns (items, keys), both in order of the keys' hashes: `items` is an array
@@ -343,12 +354,15 @@ def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None):
     meanwhile may be in or not. `by_hash`: whether to go by the tables' hash index or through all keys; None: as costs
     less. Where there is a `horizon` (a dict, origin to timestamp), what a key's context has above it counts, too: so
     an item may be other than (0, 0) although nothing is alive, and differs by updates that left nothing behind.
+    Leaves and hashes are those of `placement`; None: the store's own rule.
     """
     wanted = np.unique(np.asarray(leaves, np.uint64))
-    cdef _Leaves found = _Leaves(wanted, horizon, False)
+    cdef _Leaves found = _Leaves(placement or store.keyspace.placement, wanted, horizon, False)
     if not len(wanted):
         return found.take_items(), []
-    if by_hash is None:
+    if found.placement.bits and (store.keyspace.displaced or found.placement != store.keyspace.placement):
+        by_hash = False
+    elif by_hash is None:
         by_hash = _are_few(store.keyspace, len(wanted))
     if by_hash:
         keys = yield from _few_portions(store.keyspace, wanted, found)
@@ -361,9 +375,9 @@ def scan_portions(Store store not None, leaves, horizon=None, *, by_hash=None):
     return items[order], [keys[at] for at in order.tolist()]
 
 
-def sum_portions(Store store not None, leaves, horizon not None):
+def sum_portions(Store store not None, leaves, horizon, PlacementRule placement=None):
     """The sums of the items of `scan_portions` in these leaves, portion by portion; as in `Store.digest_leaves`."""
-    cdef _Leaves found = _Leaves(leaves, horizon, True)
+    cdef _Leaves found = _Leaves(placement or store.keyspace.placement, leaves, horizon, True)
     while _scan_portion(store.keyspace, found):
         yield
     return leaves_bytes(found.sums)
@@ -372,7 +386,25 @@ def sum_portions(Store store not None, leaves, horizon not None):
 def keys_in(Keyspace keyspace not None, leaves):
     """The keys in these leaves, deleted ones too, as a list of bytes; some may be gone, or come, meanwhile."""
     wanted = np.unique(np.asarray(leaves, np.uint64))
-    return finished(_name_portions(keyspace, wanted, _Leaves(wanted, None, False)))
+    return finished(_name_portions(keyspace, wanted, _Leaves(keyspace.placement, wanted, None, False)))
+
+
+def keys_from(Keyspace keyspace not None, leaves, bytes start not None, size_t count):
+    """As `keys_in`, which misses displaced keys: about `count` keys in key order from `start` on, or fewer.
+
+    Returns the keys and where to continue, None at the end.
+    """
+    cdef _Leaves found = _Leaves(keyspace.placement, leaves, None, False)
+    if put_bytes(&found.start, <const uint8_t*>start, len(start)) != 0:
+        raise MemoryError("out of memory for a scan")
+    keys = []
+    for _ in range(max(1, count * Tuning.SCANNED_PER_KEY // Tuning.KEYS_AT_ONCE)):
+        if not _scan_portion(keyspace, found):
+            return keys + found.take_names(), None
+        keys += found.take_names()
+        if <size_t>len(keys) >= count:
+            break
+    return keys, found.start.data[1 : found.start.size]
 
 
 def scan_leaves(Store store not None, leaves, *, by_hash=None):

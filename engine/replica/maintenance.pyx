@@ -229,7 +229,8 @@ cdef class Maintenance:
             return False
         merged = []
         horizon = partial(flushed_horizon, self.keys)
-        self.keys.errors.attempt(NO_SPACE_TO_COMPACT, lambda: merged.append(self.keys.lsm.compact(horizon, Collector)))
+        collector = partial(Collector, placement=self.keys.placement)
+        self.keys.errors.attempt(NO_SPACE_TO_COMPACT, lambda: merged.append(self.keys.lsm.compact(horizon, collector)))
         return bool(merged and merged[0])
 
     cdef object compact_all(self, bint keep_log):
@@ -244,6 +245,7 @@ cdef class Maintenance:
             self.keys.errors.check(status)
         self.freeze()
         self.flush_frozen()
-        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), Collector)
+        collector = partial(Collector, placement=self.keys.placement)
+        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), collector)
         if not keep_log:
             self._cut_log(0)

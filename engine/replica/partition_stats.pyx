@@ -3,7 +3,7 @@
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from everwrite.crdt.digest cimport LEAF_BITS, no_sum, partition_of_slice, sum_add
+from everwrite.crdt.digest cimport LEAF_BITS, no_sum, sum_add
 from everwrite.crdt.state cimport SPACE_ELEMENT, SPACE_USER, Sum
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport LsmIterator
@@ -64,7 +64,7 @@ cdef int _weigh(Keyspace keys, Buffer* start, int bits, uint64_t* counts) noexce
         key = slice_of(stored.data + 1, stored.size - 1)
         if stored.data[0] == SPACE_ELEMENT:
             key = slice_of(stored.data + 5, load_u32_big(stored.data + 1))
-        counted = &counts[2 * partition_of_slice(key, bits)]
+        counted = &counts[2 * keys.placement.partition(key, bits)]
         counted[0] += stored.data[0] == SPACE_USER
         counted[1] += stored.size + keys.lsm.value(it).size
         status = keys.lsm.next(it)

@@ -14,6 +14,10 @@ cdef class Purger:
     # What was found in some of them and is yet to be taken out, and these leaves.
     cdef list purge_keys
     cdef dict purge_leaves
+    # Displaced keys are found by a scan of `purge_leaves` in key order: the key at which it resumes (None: no scan is
+    # in progress), and where it will resume once `purge_keys` are gone.
+    cdef bytes scan_at
+    cdef bytes scan_next
 
     cdef int mark(self, int what, PartitionSet partitions) except -1            # `what`: a Holding
     cdef object purge(self, bytes partitions, int bits, size_t keys_max)        # as `Store.purge`

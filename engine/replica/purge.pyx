@@ -57,6 +57,8 @@ cdef class Purger:
                 self.purge_keys = []
                 for leaf in partitions.leaves():
                     self.purging.pop(leaf, None)
+                    if leaf in self.purge_leaves:
+                        self.scan_at = None
         finally:
             self.keys.unlock()
             self.keys.lsm.manifest_lock.release()
@@ -101,6 +103,7 @@ cdef class Purger:
             self.keys.errors.check(status)
             if not self.purge_keys:
                 self.purging.update(self.purge_leaves)
+                self.scan_at = self.scan_next
         except BaseException:
             # What was taken out of the list is found again.
             self.purge_keys = []
@@ -113,7 +116,7 @@ cdef class Purger:
 
     def _look(self, PartitionSet wanted, leaves, size_t keys_max):
         """Find the keys of some of the leaves that a purge has yet to look at: how many leaves; 0: it is at its end."""
-        from everwrite.replica.leaf_scan import keys_in  # only whoever purges needs what it imports
+        from everwrite.replica.leaf_scan import keys_from, keys_in  # only whoever purges needs what it imports
 
         with nogil:
             self.keys.lock()
@@ -129,15 +132,23 @@ cdef class Purger:
                 for leaf in leaves:
                     self.purging.pop(leaf, None)
                 return 0
-        chosen = pending[:max(1, keys_max * LEAVES // max(1, self.keys.live_keys))]
         marked_at = self.keys.marked_at
-        found = keys_in(self.keys, chosen)
+        start = following = None
+        if self.keys.displaced:
+            if self.scan_at is not None and self.purge_leaves.keys() <= set(pending):
+                start, pending = self.scan_at, list(self.purge_leaves)
+            chosen = pending
+            found, following = keys_from(self.keys, chosen, start or b"", keys_max)
+        else:
+            chosen = pending[:max(1, keys_max * LEAVES // max(1, self.keys.live_keys))]
+            found = keys_in(self.keys, chosen)
         with nogil:
             self.keys.lock()
         try:
             # Else what was found may be that of a partition that is wanted again by now.
             if marked_at == self.keys.marked_at:
-                self.purge_leaves = dict.fromkeys(chosen, True)
+                self.purge_leaves = dict.fromkeys(chosen, following is None)
+                self.scan_at, self.scan_next = start if found else following, following
                 self.purge_keys = found
                 if not found:
                     self.purging.update(self.purge_leaves)

@@ -5,11 +5,13 @@ from libc.stdint cimport uint64_t
 import os
 
 from everwrite.crdt.clock cimport vector_dict
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.visibility cimport Visibility
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, restore_checkpoint
 from everwrite.replica.frames cimport Pieces, pieces_free, pieces_init, replay_frame
 from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
+from everwrite.replica.relocation cimport relocate
 from everwrite.storage.lsm cimport Lsm
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status, check
@@ -40,6 +42,7 @@ cdef object recover(
         # Persisted before anything else, so that a crash here can't leave a log without an owner.
         old = Identity(store_id, 0, False, 0, 0, 0, place, store_id)
         identity_file.write(old)
+    placement = PlacementRule.decode(old.placement)
     keys.lsm = Lsm(files, os.path.join(path, "tables"), **tables)
     keys.lsm.dead_ranges.filter = Visibility()
     checkpoint = flushed_checkpoint(keys)
@@ -57,6 +60,9 @@ cdef object recover(
         restore_checkpoint(keys, checkpoint)
     else:
         keys.log.index = [(keys.log.wal.start, {})]
+    if placement != keys.placement:
+        # The rule changed after the checkpoint.
+        relocate(keys, placement)
     _replay(keys, opened.reader)
     identity_file.identity = next_identity(old, place=place, log_end=keys.log.wal.end, fresh_store_id=store_id)
     # What an unclean stop issued and lost lies below the bound, and below now unless the wall clock was

@@ -40,7 +40,8 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
     partitions, bits = wanted_partitions(keys, store_ids, partitions, bits)
     if partitions is not None:
         unfilled = unfilled_partitions(keys, bits)
-        scope = PartitionSet(bytes([each & ~lacks for each, lacks in zip(partitions, unfilled, strict=True)]), bits)
+        filled = bytes([each & ~lacks for each, lacks in zip(partitions, unfilled, strict=True)])
+        scope = PartitionSet(filled, bits, keys.placement)
         if store_ids is not None:
             claim = {origin: upto for origin, upto in claim.items() if origin >> 16 in store_ids}
             behind = {origin: stamp for origin, stamp in horizon.items() if origin >> 16 in store_ids}

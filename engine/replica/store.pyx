@@ -17,6 +17,7 @@ from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init,
 from everwrite.crdt.digest cimport leaves_bytes, leaves_root
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM
 from everwrite.keys.bounded_counters cimport BoundedCounters
 from everwrite.keys.change_log cimport ChangeLog
@@ -36,6 +37,7 @@ from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.partition_stats cimport partition_sizes, partition_sum
 from everwrite.replica.purge cimport Purger
 from everwrite.replica.recovery cimport recover
+from everwrite.replica.relocation cimport relocate
 from everwrite.replica.resync cimport key_state, wanted_partitions
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport Status
@@ -47,6 +49,7 @@ from everwrite.crdt.selection import select_changes
 from everwrite.errors import ClosedError, EverwriteError, LogCutError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
+from everwrite.replica.identity import PlacementState
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.resync import resync_batches
 from everwrite.replica.stream import Stream
@@ -472,7 +475,7 @@ cdef class Store:
             self.unlock()
 
     def digest_leaves(self):
-        """The leaves of the Merkle tree: 16,384 times 16 bytes, by the upper 14 bits of the key's hash."""
+        """The leaves of the Merkle tree: 16,384 times 16 bytes, by the upper 14 bits of the key's position."""
         with nogil:
             self.lock()
         try:
@@ -587,7 +590,7 @@ cdef class Store:
 
     def select_changes(self, bytes batch not None, bytes partitions not None, int bits, bytes passed=None):
         """Of a batch of another store's changes those in some partitions: see `selection.select_changes`."""
-        return select_changes(batch, partitions, bits, passed)
+        return select_changes(batch, partitions, bits, passed, self.keyspace.placement)
 
     def key_state(self, bytes key not None):
         """The whole state of a key as bytes, for a peer that asked with a `Need`.
@@ -650,6 +653,48 @@ cdef class Store:
         note_gap(self.keyspace, vector)
 
     # ---- partitions ----
+
+    @property
+    def placement(self):
+        """The `PlacementRule` that maps keys to partitions. Stores that stream by partition must share it."""
+        return self.keyspace.placement
+
+    @property
+    def has_displaced_keys(self):
+        """Whether a hash tag or a pinned bucket has decided the partition of any key here."""
+        return self.keyspace.displaced
+
+    def set_placement(self, PlacementRule rule not None, state=PlacementState.FINAL):
+        """Switch to another placement rule, durably, and record its `PlacementState`. A switch reads every key.
+
+        No key is added or dropped, so a store that holds only some partitions needs `everwrite ring migrate` instead.
+        Streams that are open keep the old rule. Raises StorageError.
+        """
+        cdef bint switches = rule != self.keyspace.placement, moved = False
+        state = PlacementState(state)
+        self.errors.check_usable()
+        if switches and self.keyspace.selective:
+            # Replay depends on which keys were unfilled, so no frame of the old rule may be replayed under the new one.
+            self._checkpoint()
+        with nogil:
+            self.lock()
+        try:
+            before = self.keyspace.placement
+            moved = switches and relocate(self.keyspace, rule)
+            try:
+                self.identity_file.record_placement(rule.encode(), state)
+            except BaseException:
+                if switches:
+                    relocate(self.keyspace, before)
+                raise
+        finally:
+            self.unlock()
+        if moved:
+            self._checkpoint()
+
+    def _checkpoint(self):
+        self.maintenance.freeze()
+        self.maintenance.flush_frozen()
 
     def mark_unfilled(self, bytes partitions not None, int bits):
         """Note that this store may lack keys of some of 2 ** `bits` partitions (see `partitions.PartitionSet`).

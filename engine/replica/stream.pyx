@@ -88,7 +88,7 @@ cdef class Stream:
         vector_load(&self.handed_out, since)
         self.told = vector_dict(&self.handed_out)
         self.everything = store_ids is None
-        self.partitions = partition_set(partitions, bits)
+        self.partitions = partition_set(partitions, bits, store.keyspace.placement)
         if store_ids is not None:
             ids = sorted(set(store_ids))
             self.wanted = <uint64_t*>malloc((len(ids) or 1) * sizeof(uint64_t))

@@ -23,6 +23,7 @@ import msgpack
 from everwrite.api.database import Database, open_database
 from everwrite.bindings import access
 from everwrite.crdt.batch import CLAIM, decode_batch
+from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import BackupError, ConfigError, CorruptionError, FormatError
 from everwrite.fs.copying import copy_file
 from everwrite.fs.files import PosixFiles
@@ -30,7 +31,7 @@ from everwrite.integrity.backup import copy_node_state
 from everwrite.integrity.inspection import Meter, check_file, check_log, check_table, fault_of, table_name
 from everwrite.integrity.report import Damage, Report
 from everwrite.integrity.salvage import Absences, SalvageStore, whole_frames, write_table
-from everwrite.replica.identity import Identity, decode_identity, encode_identity
+from everwrite.replica.identity import Identity, PlacementState, decode_identity, encode_identity
 from everwrite.storage import manifest as manifests
 from everwrite.storage.table_scan import TableScan
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table
@@ -215,6 +216,14 @@ class _Patient:
             return 0
         return int(msgpack.unpackb(self.manifest.checkpoint, strict_map_key=False)["position"])
 
+    def placement(self) -> tuple[PlacementRule, PlacementState]:
+        """The placement rule and its state: from IDENTITY or, if that is lost, from the checkpoint."""
+        if self.identity is not None:
+            return PlacementRule.decode(self.identity.placement), self.identity.placement_state
+        checkpoint = self.manifest.checkpoint if self.manifest is not None else b""
+        values = msgpack.unpackb(checkpoint, strict_map_key=False) if checkpoint else {}
+        return PlacementRule.decode(values.get("placement", [b""])[0]), PlacementState.FINAL
+
     def _try_to_open(self) -> None:
         """Open it as the engine would, on copies, and check what the entries say together."""
         self.report.keys = None
@@ -323,6 +332,7 @@ class _Rescue:
         if held.checkpoint:
             # The log begins anew, with all frames that are left of the old one.
             values: dict[str, Any] = msgpack.unpackb(held.checkpoint, strict_map_key=False)
+            values.pop("placement", None)  # the scratch store's leaves are not used
             # What is absent may be lost: no horizon, which would say of it that it was deleted.
             checkpoint = msgpack.packb(values | {"index": [[position, {}]], "horizon": {}, "holders": {}})
         manifest = replace(
@@ -465,6 +475,7 @@ class _Rescue:
     def _hand_over(self, store: SalvageStore, target: Path, absences: Absences) -> None:
         self.uncertain.update(store.adopt_elements())
         with open_database(target, "os", max_clock_drift_ms=_ANY_DRIFT_MS) as db:
+            db.set_placement(*self.patient.placement())
             absences.mark(db)
             for batch in store.resync_batches({}):
                 # Only a store that lost nothing may say that it has all of an origin's updates.

@@ -23,7 +23,6 @@ from everwrite.api.database import Database, open_database
 from everwrite.bindings import access
 from everwrite.bindings.write_batch import WriteBatch
 from everwrite.crdt.clock import merge
-from everwrite.crdt.digest import partition_of
 from everwrite.crdt.kinds import KIND_NAMES
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import ConfigError
@@ -128,8 +127,7 @@ class _Side:
         self.stores: Final = [store for store, _ in self._parts]
 
     def holding(self, key: bytes) -> list[Database]:
-        leaf = partition_of(key, _LEAF_BITS)
-        return [store for store, leaves in self._parts if leaf in leaves]
+        return [store for store, leaves in self._parts if store.placement.partition_of(key, _LEAF_BITS) in leaves]
 
     def check_whole(self) -> None:
         """Raise ConfigError unless the stores hold all keys together."""

@@ -66,6 +66,7 @@ cdef class Frontend:
 
     def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
         self.quorums = Quorums()
+        self.quorums.keyspace = store.keyspace
         self.shedding = Shedding()
         self.connections = Connections(clients_max, buffer_bytes_max)
         self.levels = Levels()

@@ -11,7 +11,8 @@ no key is hashed for it.
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 
-from everwrite.crdt.digest cimport partition_of_slice
+from everwrite.crdt.digest cimport whole_key_partition
+from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
 
 
@@ -57,6 +58,7 @@ cdef inline int required_of(int level, uint64_t mask) noexcept nogil:
 
 @cython.final
 cdef class Quorums:
+    cdef Keyspace keyspace              # has the placement rule; None: the whole-key rule
     cdef readonly int members
     cdef readonly uint64_t alive
     cdef uint64_t acked[MEMBERS_MAX]    # up to where each durably holds this node's own updates
@@ -78,7 +80,11 @@ cdef class Quorums:
     cdef bint short_of[LEVELS]          # and whether too few are alive for a write
 
     cdef inline int ring_partition(self, Slice key) noexcept nogil:
-        return <int>partition_of_slice(key, self.ring_bits) if self.ring_bits else 0
+        if self.ring_bits == 0:
+            return 0
+        if self.keyspace is None:
+            return <int>whole_key_partition(key, self.ring_bits)
+        return <int>self.keyspace.placement.partition(key, self.ring_bits)
 
     cdef inline int partition_of(self, Slice key) noexcept nogil:
         return self.ring_partition(key) if self.sharded else 0

@@ -4,7 +4,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport memcmp
 
-from everwrite.crdt.digest cimport LEAF_BITS, partition_of_slice
+from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.state cimport Kind
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
@@ -339,11 +339,11 @@ cdef bint _scan_serves(Call* call, const ScanRequest* request) noexcept nogil:
     return False
 
 
-cdef bint _scan_wants(const ScanRequest* request, Slice key, int kind, uint64_t* steps) noexcept nogil:
+cdef bint _scan_wants(Store store, const ScanRequest* request, Slice key, int kind, uint64_t* steps) noexcept nogil:
     cdef const char* name
     cdef size_t partition
     if request.partitions.size:
-        partition = partition_of_slice(key, request.partition_bits)
+        partition = store.keyspace.placement.partition(key, request.partition_bits)
         if not request.partitions.data[partition >> 3] >> (partition & 7) & 1:
             return False
     if request.has_type:
@@ -393,7 +393,7 @@ cdef int _scan_visit(
             it.looks_max = SCAN_LOOKS_MAX
             continue
         visited += 1
-        if _scan_wants(request, key, kind, &steps):
+        if _scan_wants(store, request, key, kind, &steps):
             if not request.tallies:
                 reply_bulk(&keys, key)
             found[0] += 1

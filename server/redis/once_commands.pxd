@@ -36,5 +36,7 @@ cdef inline bint is_record(Slice key) noexcept nogil:
 
 # Append the key of the record of a command on `key` with this id; 0 or ERR_MEMORY. Of the names that differ in their
 # salt it is the first one in the key's own partition, of 2**bits: so whoever holds a key holds its records.
+# The salt is always that of the whole-key rule, so records survive a migration; the hash-tag rule places a record by
+# the key at its end (crdt/placement.pyx).
 cdef int put_record_key(Buffer* out, Slice id, Slice key, int bits) noexcept nogil
 cdef void run_once(Store store, Call* call) noexcept nogil

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
-from everwrite.crdt.digest cimport partition_of_slice
+from everwrite.crdt.digest cimport whole_key_partition
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.strings cimport op_get, op_set
 from everwrite.replica.store cimport Store
@@ -38,13 +38,13 @@ cdef int _put_name(Buffer* out, Slice id, Slice key, uint32_t salt) noexcept nog
 
 cdef int put_record_key(Buffer* out, Slice id, Slice key, int bits) noexcept nogil:
     cdef size_t start = out.size
-    cdef size_t partition = partition_of_slice(key, bits)
+    cdef size_t partition = whole_key_partition(key, bits)
     cdef uint32_t salt
     if _put_name(out, id, key, 0) != 0:
         return Status.ERR_MEMORY
     for salt in range(<uint32_t>1 << (bits + SALTS_BITS)):
         store_u32(out.data + start + SALT_AT, salt)
-        if partition_of_slice(slice_of(out.data + start, out.size - start), bits) == partition:
+        if whole_key_partition(slice_of(out.data + start, out.size - start), bits) == partition:
             break
     return Status.OK
 

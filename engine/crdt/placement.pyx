@@ -1,0 +1,114 @@
+"""The placement rule; see placement.pxd."""
+
+cimport cython
+from libc.stdint cimport uint8_t, uint64_t
+from libc.string cimport memchr, memcmp
+
+import msgpack
+
+from everwrite.crdt.buckets cimport Buckets
+from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.crdt.state cimport SPACE_USER
+from everwrite.storage.table_format cimport KEY_HASH_SEED
+from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.hashing cimport hash64_behind
+
+from everwrite.errors import FormatError, shown_key
+
+cdef enum:
+    TAG_VERSION = 2             # the whole-key rule is version 1, and encoded as no bytes
+    BITS_MIN = 4
+    BITS_MAX = 12
+    PINS_MAX = 64               # the rule must fit into a hello
+    PIN_BYTES_MAX = 128
+    # The key of an EW.ONCE record is a mark, a slot and a salt, followed by the key that the command wrote.
+    RECORD_MARK_BYTES = 9
+    RECORD_PREFIX_BYTES = 23
+
+
+cdef inline Slice _hash_tag(Slice key) noexcept nogil:
+    """The bytes between the first `{` and the next `}`; the whole key if there are none."""
+    cdef const uint8_t* start = <const uint8_t*>memchr(key.data, c'{', key.size)
+    cdef const uint8_t* end
+    if start == NULL:
+        return key
+    start += 1
+    end = <const uint8_t*>memchr(start, c'}', key.data + key.size - start)
+    return key if end == NULL or end == start else slice_of(start, end - start)
+
+
+@cython.final
+cdef class PlacementRule:
+    """How keys map to partitions. `PlacementRule()` hashes the whole key, as release 0.1.0 does.
+
+    With `bits` (4 to 12), keys with the same `{hash tag}` share one of 2 ** `bits` partitions, and so do all keys that
+    start with one of `pins`: up to 64 prefixes of 1 to 128 bytes. Raises ValueError for other arguments.
+    """
+
+    def __cinit__(self, int bits=0, pins=()):
+        self.bits = bits
+        self.pins = tuple(sorted(set(pins)))
+        if bits and not BITS_MIN <= bits <= BITS_MAX:
+            raise ValueError(f"hash tags select one of 2**{BITS_MIN} to 2**{BITS_MAX} partitions, not of 2**{bits}")
+        if self.pins and not bits:
+            raise ValueError("the whole-key rule cannot pin buckets; use hash-tags")
+        if len(self.pins) > PINS_MAX:
+            raise ValueError(f"at most {PINS_MAX} buckets can be pinned, not {len(self.pins)}")
+        for pin in self.pins:
+            if not isinstance(pin, bytes) or not 0 < len(pin) <= PIN_BYTES_MAX:
+                raise ValueError(f"the prefix of a pinned bucket has 1 to {PIN_BYTES_MAX} bytes: {pin!r}")
+        self.pinned = Buckets({pin: len(pin) for pin in self.pins})
+
+    cdef uint64_t _tagged_position(self, Slice key, uint64_t key_hash) noexcept nogil:
+        cdef uint64_t own_bits = ~<uint64_t>0 >> self.bits
+        cdef int pin_size
+        while key.size >= RECORD_PREFIX_BYTES and memcmp(key.data, b"\0ew.once\0", RECORD_MARK_BYTES) == 0:
+            key = slice_of(key.data + RECORD_PREFIX_BYTES, key.size - RECORD_PREFIX_BYTES)
+        pin_size = self.pinned.level(key)
+        # The tag of a pinned prefix counts, so that pinning `{a}:` agrees with the other keys of `{a}`.
+        key = _hash_tag(slice_of(key.data, pin_size) if pin_size else key)
+        return hash64_behind(SPACE_USER, key, KEY_HASH_SEED) & ~own_bits | key_hash & own_bits
+
+    def partition_of(self, bytes key not None, int bits):
+        """The partition of a key, 0 to 2 ** `bits` - 1. Raises ValueError unless `bits` is 0 to 14."""
+        if not 0 <= bits <= LEAF_BITS:
+            raise ValueError(f"a partition number has 0 to {LEAF_BITS} bits, not {bits}")
+        return self.partition(slice_of(<const uint8_t*>key, len(key)), bits)
+
+    @property
+    def name(self):
+        """`whole-key` or `hash-tags`."""
+        return "hash-tags" if self.bits else "whole-key"
+
+    def encode(self):
+        """The rule as stored and sent; empty for the whole-key rule."""
+        return msgpack.Packer().pack([<int>TAG_VERSION, self.bits, self.pins]) if self.bits else b""
+
+    @staticmethod
+    def decode(bytes data not None):
+        """The inverse of `encode`. Raises FormatError for a malformed rule, or one of a later release."""
+        if not data:
+            return WHOLE_KEY
+        try:
+            _version, bits, pins = msgpack.unpackb(data)
+            rule = PlacementRule(bits, pins)
+        except (ValueError, TypeError, OverflowError):
+            rule = None
+        if rule is None or rule.encode() != data:
+            raise FormatError(f"unknown placement rule {data[:32].hex()}: it is damaged, or needs a newer release")
+        return rule
+
+    def __eq__(self, other):
+        return isinstance(other, PlacementRule) and (self.bits, self.pins) == (other.bits, other.pins)
+
+    def __hash__(self):
+        return hash((self.bits, self.pins))
+
+    def __repr__(self):
+        return f"PlacementRule({self.bits}, {self.pins!r})"
+
+    def __str__(self):
+        return f"{self.name} (pinned: {', '.join([shown_key(pin) for pin in self.pins])})" if self.pins else self.name
+
+
+WHOLE_KEY = PlacementRule()
