@@ -44,6 +44,7 @@ from everwrite.server.failover.manual_failover import Failing
 from everwrite.server.failover.readiness import Readiness, ReplicaCheck
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.peer import PeerAddress, called
+from everwrite.server.peers.placement_agreement import choose_placement
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.request_kinds import CONFIG, HEALTH, HOLD, POSITIONS, PROVE, REGION
@@ -114,6 +115,7 @@ class Node:
         self.identity = Identity(config.cluster, config.region, config.node)
         self.state = "starting"
         self.ports: dict[str, int] = {}
+        choose_placement(config, store)
         self.clock = ClockWatch(clock_of(store), config.region, lambda: len(self.replicator.peers) > 0)
         self.replicator: Replicator = Replicator(
             store,
@@ -185,7 +187,7 @@ class Node:
         self.ring = LocalRing(store, self.replicator, self.transport)
         self.repairs = LocalRepairs(self.replicator, self.transport)
         membership = self.replicator.membership
-        choice = NodeChoice(membership.rings)
+        choice = NodeChoice(membership.rings, lambda: store.placement)
         self.remote = Remote(
             self.frontend,
             self.transport,

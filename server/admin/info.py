@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.server.failover.endpoints import Place, place_lines
 from everwrite.server.leases.leadership import Leadership
 from everwrite.server.util.consistency import Level
@@ -51,6 +52,8 @@ class _Places(Protocol):
 
 
 class _Ring(Protocol):
+    @property
+    def placement(self) -> PlacementRule: ...
     def leadership(self) -> Leadership: ...
 
 
@@ -216,6 +219,8 @@ def _routes(host: InfoHost, places: Sequence[Place]) -> Lines:
         "partitions": leadership.partitions,
         "consistency": Level.parse(host.config.consistency).name,
     }
+    if rule := host.ring.placement.encode():
+        lines["placement"] = rule.hex()
     for number, (prefix, level) in enumerate(sorted(host.coordination.buckets.items())):
         lines[f"bucket{number}"] = f"prefix={prefix.hex()},consistency={level.name}"
     addresses = {place.node: place.address for place in places if place.region == host.config.region}

@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.server.leases.leadership import Leadership
 from everwrite.server.placement import driver
 from everwrite.server.placement.plan import Change
@@ -26,6 +27,11 @@ class RingHost(Protocol):
     @property
     def ring(self) -> Ring | None:
         """The ring that the node goes by."""
+        ...
+
+    @property
+    def placement(self) -> PlacementRule:
+        """The rule that maps keys to partitions."""
         ...
 
     def states(self) -> tuple[Mapping[str, State], Collection[str]]:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import everwrite
+from everwrite.crdt.placement import PlacementRule
 from everwrite.server.admin.config_agent import ConfigAgent
 from everwrite.server.admin.etcd_agent import EtcdAgent
 from everwrite.server.admin.etcd_client import EtcdClient
@@ -44,6 +45,11 @@ class LocalRing:
     def ring(self) -> Ring | None:
         """The ring that the node goes by."""
         return self._replicator.membership.ring
+
+    @property
+    def placement(self) -> PlacementRule:
+        """The rule that maps keys to partitions."""
+        return self._store.placement
 
     def states(self) -> tuple[Mapping[str, State], Collection[str]]:
         """What each node of the region has said of itself, and which are alive."""

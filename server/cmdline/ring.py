@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from everwrite.errors import UnreachableError
+from everwrite.server.cmdline.migrate import migrate
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option
 
@@ -33,6 +34,9 @@ def ring() -> None:
 
     The page docs/ring.md says how a ring works.
     """
+
+
+ring.add_command(migrate)
 
 
 def change_options(command: Any) -> Any:
@@ -203,6 +207,9 @@ def _ring_text(found: Any) -> str:
         )  # fmt: skip
     what = f"{found['partitions']} partitions, {found['replication_factor']} replicas"
     lines = [f"region {found['region']}: ring {found['epoch']}, {what}", columns(rows)]
+    if placement := found.get("placement"):  # release 0.1.0 does not report it
+        pinned = "".join(f", pinned {prefix!r}" for prefix in placement["pinned"])
+        lines.append(f"placement: {placement['rule']}{pinned}")
     if not leased:
         lines.append("no leaders: leases are not active in this region")
     elif found["leader"] is not None:

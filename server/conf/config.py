@@ -328,7 +328,7 @@ def _from_flags(flags: Mapping[str, Any], problems: list[str]) -> dict[str, tupl
 
 
 def _convert_text(setting: Setting, text: str, origin: str, problems: list[str]) -> Any:
-    if setting.path in ("roles", "resolvers", "etcd.endpoints"):
+    if setting.path in ("roles", "resolvers", "pinned_buckets", "etcd.endpoints"):
         return _convert(setting.path, [part.strip() for part in text.split(",")], origin, problems)
     if setting.path in (
         "dns.regions",

@@ -386,6 +386,20 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     replication_factor: Annotated[
         int, msgspec.Meta(ge=1, le=ring.REPLICAS_MAX, description="How many nodes of the region hold each partition.")
     ] = ring.REPLICATION_FACTOR
+    placement: Annotated[
+        Literal["auto", "hash-tags", "whole-key"],
+        msgspec.Meta(
+            description="How keys map to partitions. With auto, a new cluster uses hash tags and a new node adopts "
+            "the rule of the cluster that it joins."
+        ),
+    ] = "auto"
+    pinned_buckets: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="Key prefixes whose keys all share one replica set; part of the placement rule.",
+            extra={"allowed": "a list of at most 64 prefixes of 1 to 128 bytes"},
+        ),
+    ] = ()
     moves_at_once: Annotated[
         int,
         msgspec.Meta(

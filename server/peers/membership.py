@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from everwrite.api.database import Database
-from everwrite.crdt.digest import partition_of
+from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import PeerError, ProtocolError
 from everwrite.server.peers.effects import Effect, Log, RingChanged, SendFrame
 from everwrite.server.peers.messages import Hello, Message, RingNews, RingState, RingVote
@@ -154,6 +154,11 @@ class Membership:
         """Whether in some region nobody relays what others have written."""
         return self._anywhere_sharded
 
+    @property
+    def placement(self) -> PlacementRule:
+        """The rule that maps keys to partitions, in every region."""
+        return self.database.placement if self.database is not None else WHOLE_KEY
+
     def ring_of(self, region: str) -> Ring | None:
         """The ring of a region, as far as it is known."""
         return self.ring if region == self.identity.region else self._elsewhere.get(region)
@@ -172,7 +177,7 @@ class Membership:
         return [
             (region, node)
             for region, ring in self.rings().items()
-            for node in ring.assignments[partition_of(key, ring.partitions.bit_length() - 1)].current
+            for node in ring.assignments[self.placement.partition_of(key, ring.bits)].current
         ]
 
     def enough_to_know(self, region: str) -> int:

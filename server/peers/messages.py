@@ -80,6 +80,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     `route`, from the node that dials: how it gets the other one's log to begin with. `requests`: the kinds of requests
     that the speaker answers, a bitmap as that of partitions (empty: see request_kinds.py). `fragments`: the speaker
     accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`. `features`: see features.py.
+    `placement`: the speaker's encoded `PlacementRule`, and `provisional`: whether it would adopt another one.
     """
 
     protocol: Unsigned
@@ -99,6 +100,8 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     fragments: bool = False
     system_ms: Unsigned = 0
     features: Unsigned = 0
+    placement: bytes = b""
+    provisional: bool = False
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):

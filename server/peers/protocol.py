@@ -400,11 +400,13 @@ class Session:
         route: Route = Route.DIRECT,
         system_ms: int = 0,
         features: int = 0,
+        placement: tuple[bytes, bool] = (b"", False),
     ) -> bytes:
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = Hello(
             PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
             dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms, features=features,
+            placement=placement[0], provisional=placement[1],
         )  # fmt: skip
         return self.encode(hello)
 

@@ -7,10 +7,11 @@ from typing import Annotated, Any, Protocol
 
 import msgspec
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.server.placement.plan import Change, changed_nodes, left_to_move, plan, retarget
 from everwrite.server.placement.ring import Phase, Ring, RingNode
 
-__all__ = ["ChangeBody", "NodeBody", "ReplaceBody", "State", "change_in", "plan_shown", "ring_shown"]
+__all__ = ["ChangeBody", "NodeBody", "ReplaceBody", "State", "change_in", "placement_shown", "plan_shown", "ring_shown"]
 
 
 class State(Protocol):
@@ -112,6 +113,11 @@ def ring_shown(ring: Ring, states: Mapping[str, State], alive: Collection[str], 
         ],
         "change": change if ring.target is not None else None,
     }
+
+
+def placement_shown(rule: PlacementRule) -> dict[str, Any]:
+    """The name of a placement rule and its pinned prefixes."""
+    return {"rule": rule.name, "pinned": [pin.decode("utf-8", "backslashreplace") for pin in rule.pins]}
 
 
 def _node_shown(ring: Ring, name: str, state: State | None, alive: bool) -> dict[str, Any]:

@@ -15,7 +15,6 @@ from typing import Any, Final
 from everwrite.client.addresses import Address
 from everwrite.client.commands import Command, word
 from everwrite.client.news import Leader, LeaderMap
-from everwrite.crdt.digest import partition_of
 
 __all__ = ["Leaders"]
 
@@ -38,7 +37,7 @@ ELECTION_SECONDS: Final = 5.0
 
 def partition_of_key(key: bytes, leaders: LeaderMap) -> int:
     """The partition of `key` under the region's placement rule."""
-    return partition_of(key, leaders.partitions.bit_length() - 1)
+    return leaders.placement.partition_of(key, leaders.partitions.bit_length() - 1)
 
 
 @dataclass(slots=True)

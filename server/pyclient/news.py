@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from everwrite.client.addresses import Address, parse_address
-from everwrite.errors import ConfigError
+from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
+from everwrite.errors import ConfigError, FormatError
 
 __all__ = ["Leader", "LeaderMap", "Levels", "News", "Told", "read_news"]
 
@@ -59,6 +60,7 @@ class LeaderMap:
     levels: Levels
     partitions: int
     leaders: tuple[Leader, ...]
+    placement: PlacementRule = WHOLE_KEY
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +99,8 @@ def _leader_map(lines: dict[str, str]) -> LeaderMap | None:
         store, partitions = lines["store"], int(lines["partitions"])
         buckets = [(bytes.fromhex(each["prefix"]), each["consistency"]) for each in _numbered(lines, "bucket")]
         levels = Levels(lines["consistency"], tuple(sorted(buckets, key=lambda each: (-len(each[0]), each))))
-    except (KeyError, ValueError):
+        placement = PlacementRule.decode(bytes.fromhex(lines.get("placement", "")))
+    except (FormatError, KeyError, ValueError):
         return None
     if not 0 < partitions <= PARTITIONS_MAX or partitions.bit_count() != 1:
         return None
@@ -106,7 +109,7 @@ def _leader_map(lines: dict[str, str]) -> LeaderMap | None:
         with suppress(ConfigError, KeyError, ValueError):
             mask = int(fields["partitions"], 16) & (1 << partitions) - 1
             leaders.append(Leader(parse_address(fields["address"]), fields["store"], mask))
-    return LeaderMap(store, levels, partitions, tuple(leaders))
+    return LeaderMap(store, levels, partitions, tuple(leaders), placement)
 
 
 def _node(fields: dict[str, str]) -> Told | None:

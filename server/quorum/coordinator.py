@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from everwrite.crdt.digest import partition_of
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import EverwriteError, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
@@ -299,26 +298,26 @@ class Coordination:
     def stores(self, key: bytes) -> bool:
         """Whether this node is among those that hold a key, or are to."""
         ring = self._ring
-        return ring is not None and partition_of(key, ring.bits) in ring.holdings(self.node)
+        return ring is not None and self.partition_of(key) in ring.holdings(self.node)
 
     def vouches(self, key: bytes) -> bool:
         """Whether this node is among those that hold a key, and lacks nothing of it that it has acknowledged."""
         ring = self._ring
         if ring is None or self.recovering:
             return not self.recovering
-        partition = partition_of(key, ring.bits)
+        partition = self.partition_of(key)
         return partition in ring.holdings(self.node) and (
             partition in self._filled or not ring.sharded or self.node not in ring.read_set(partition)
         )
 
     def partition_of(self, key: bytes) -> int:
         """The partition of a key; 0 as long as there is no ring."""
-        return 0 if self._ring is None else partition_of(key, self._ring.bits)
+        return 0 if self._ring is None else self._store.placement.partition_of(key, self._ring.bits)
 
     def write_sets(self, key: bytes) -> Sequence[Sequence[str]]:
         """The sets of nodes of each of which a majority has to hold a write of a key."""
         ring = self._ring
-        return ((self.node,),) if ring is None else ring.write_sets(partition_of(key, ring.bits))
+        return ((self.node,),) if ring is None else ring.write_sets(self.partition_of(key))
 
     def living_neighbours(self) -> list[str]:
         """The other nodes of the region that store keys and can be reached."""
@@ -339,7 +338,7 @@ class Coordination:
         living = {name for name, living in zip(self.region.members, self.region.alive, strict=True) if living}
         return [
             name
-            for name in ring.coordinators(partition_of(key, ring.bits))
+            for name in ring.coordinators(self.partition_of(key))
             if (self._frontend.quorums.serves(key) if name == self.node else name in living)
         ]
 

@@ -21,7 +21,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from everwrite.crdt.digest import partition_of
+from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.server.peers.request_kinds import HEALTH, HOME, REGION, SERIAL
 from everwrite.server.replicator.replica_reads import AnswerTimes
 from everwrite.server.util.failure_detector import SILENT_SECONDS
@@ -46,9 +46,12 @@ LARGE_BYTES: Final = 64 << 10
 
 
 class NodeChoice:
-    """See the module. `rings` gives the rings that are known, by region."""
+    """See the module. `rings` gives the rings that are known, by region, and `placement` the placement rule."""
 
-    def __init__(self, rings: Callable[[], Mapping[str, Ring]]) -> None:
+    def __init__(
+        self, rings: Callable[[], Mapping[str, Ring]], placement: Callable[[], PlacementRule] = lambda: WHOLE_KEY
+    ) -> None:
+        self._placement = placement
         self._rings = rings
         # By region and kind of request, how long each node took.
         self._times: defaultdict[tuple[str, int], defaultdict[str, AnswerTimes]] = defaultdict(
@@ -77,7 +80,8 @@ class NodeChoice:
             return list(nodes)
         region = nodes[0].rpartition("/")[0]
         ring = self._rings().get(region)
-        able = [] if ring is None else [f"{region}/{name}" for name in ring.coordinators(partition_of(key, ring.bits))]
+        names = () if ring is None else ring.coordinators(self._placement().partition_of(key, ring.bits))
+        able = [f"{region}/{name}" for name in names]
         first = [node for node in able if node in nodes]
         rest = (node for node in nodes if node not in first)
         return first + sorted(rest, key=lambda node: hashlib.blake2b(key, key=node.encode()[-64:]).digest())

@@ -54,6 +54,7 @@ from everwrite.server.peers.messages import (
     Want,
 )
 from everwrite.server.peers.peer import Peer, PeerAddress, PeerTable
+from everwrite.server.peers.placement_agreement import PlacementAgreement
 from everwrite.server.peers.protocol import Identity, Role, Session, check_greeting
 from everwrite.server.peers.receiver import Receiver
 from everwrite.server.peers.replicated_store import ReplicatedStore
@@ -113,6 +114,7 @@ class Replicator:
         self._effects: list[Effect] = []
         setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
         self.membership = Membership(identity, setup, self.peers, self._links, self._emit, rng)
+        self._placement = PlacementAgreement(self.membership, self._emit)
         self._own_log = OwnLog(store, setup.database, self._emit)
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
@@ -501,6 +503,9 @@ class Replicator:
         assert session.identity is not None
         members = self.membership.configured_members()
         check_greeting(hello, session, self._own_log, self.identity, members, self.settings.max_clock_drift_ms)
+        if self._placement.check(hello, dialled=isinstance(link, Receiver)):
+            for other in [each for each in self._links.values() if each is not link]:
+                self._part(now, other, "placement_changed", "this node has adopted another placement rule")
         session.accept_hello(hello)
         if hello.fragments:
             self._emit(Delivered(session.connection, 0))
@@ -591,8 +596,9 @@ class Replicator:
             del applied[store.origin]
         ring = self.membership.greeting()
         frame = session.greeting(
-            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms(), self.features.own
-        )
+            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms(), self.features.own,
+            self._placement.greeting(),
+        )  # fmt: skip
         self._send(link, [frame])
         return applied
 

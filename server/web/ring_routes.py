@@ -12,7 +12,7 @@ from starlette.routing import Route
 from everwrite.server.admin.ring_changes import APPLY_SECONDS_MAX, RingHost, carry_out
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
-from everwrite.server.placement.view import change_in, plan_shown, ring_shown
+from everwrite.server.placement.view import change_in, placement_shown, plan_shown, ring_shown
 from everwrite.server.web.bodies import error_response, json_response, small_body
 
 __all__ = ["ring_routes"]
@@ -33,7 +33,8 @@ class _Handlers:
         self._host = host
 
     def _shown(self, ring: Ring) -> dict[str, Any]:
-        return {**ring_shown(ring, *self._host.states(), self._host.leadership()), "fills": self._host.fills()}
+        shown = ring_shown(ring, *self._host.states(), self._host.leadership())
+        return {**shown, "placement": placement_shown(self._host.placement), "fills": self._host.fills()}
 
     async def show(self, _request: Request) -> Response:
         ring = self._host.ring

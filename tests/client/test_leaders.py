@@ -19,6 +19,7 @@ from everwrite.client.request import Discard, Forget, Lost, Open, Pause, Release
 from everwrite.client.router import NEWS_MIN_SECONDS, NEWS_REQUESTS, Router
 from everwrite.client.wire import Identity, Wire
 from everwrite.crdt.digest import partition_of
+from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConnectionLostError
 
 A, B, C = NODES = [Address(name) for name in "abc"]
@@ -191,6 +192,16 @@ def test_each_key_goes_to_its_own_leader_without_reconnecting() -> None:
     assert cluster.target(commands.scan_page(0, b"*", 10)) == A
 
 
+def test_tagged_and_pinned_keys_go_to_the_leader_of_their_tag() -> None:
+    leaders = {A: 0x000F, B: 0x0FF0, C: 0xF000}
+    pin = key_in(leaders[C])
+    cluster = Cluster(leaders)
+    cluster.levels = dict.fromkeys(NODES, f"consistency:ALL\r\nplacement:{PlacementRule(BITS, [pin]).encode().hex()}")
+    cluster.ask(get())
+    assert {cluster.target(get(b"{%s}%d" % (key_in(leaders[B]), n))) for n in range(20)} == {B}
+    assert {cluster.target(get(pin + b"{%d}" % n)) for n in range(20)} == {C}
+
+
 def test_a_busy_client_follows_a_handover_within_a_second_and_rarely_asks() -> None:
     cluster = informed({B: ALL})
     cluster.ask(get())
@@ -284,7 +295,14 @@ def test_a_forked_client_keeps_the_leaders() -> None:
 
 @pytest.mark.parametrize(
     "line",
-    ["partitions:0", "partitions:12", "partitions:x", f"partitions:{1 << 40}", "bucket0:prefix=zz,consistency=A"],
+    [
+        "partitions:0",
+        "partitions:12",
+        "partitions:x",
+        f"partitions:{1 << 40}",
+        "bucket0:prefix=zz,consistency=A",
+        "placement:c1",
+    ],
 )
 def test_malformed_routes_are_ignored(line: str) -> None:
     news = read_news(f"{Cluster({B: ALL})._info(A)}\r\n{line}")

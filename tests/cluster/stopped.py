@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import everwrite
-from everwrite.crdt.digest import partition_of
 from everwrite.server.placement.file import RingFile, decode_rings
 from everwrite.server.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
 from tests.simulation.engine_store import EngineStore
@@ -41,7 +40,7 @@ def check_stopped(regions: Mapping[str, Mapping[str, Path]]) -> set[bytes]:
             bits = ring.bits
             for name, folder in folders.items():
                 store = EngineStore(opened.enter_context(everwrite.open(folder)))
-                held = ring.holdings(name)
+                held, partition_of = ring.holdings(name), store.database.placement.partition_of
                 for partition in held:
                     replicas.setdefault(partition, {})[name] = store
                 strange = [key for key, _ in store.database._keys(b"") if partition_of(key, bits) not in held]

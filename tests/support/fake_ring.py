@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.server.leases.leadership import Leadership
 from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.placement.driver import Request
@@ -27,6 +28,7 @@ class FakeRing:
     def __init__(self) -> None:
         nodes = [RingNode("a", "a:1"), RingNode("b", "b:1", 2.0, "r1"), RingNode("c", "c:1")]
         self.ring: Ring | None = initial_ring("eu", nodes, 16, 2)
+        self.placement = PlacementRule(4, [b"orders:"])
         self.undecided = False
         self.requests: list[Request] = []
         self.bytes: int | None = 1000

@@ -167,7 +167,8 @@ def test_info_nodes_has_routes_to_the_leaders_whose_address_is_known(host: Servi
     news = read_news(text_of(peer.ask("INFO", "nodes")))
     assert news is not None
     levels = Levels("LOCAL_QUORUM", ((b"a,\r\n", "ONE"),))
-    assert news.leaders == LeaderMap("00000000000a", levels, 16, (Leader(Address("::1"), "00000000000b", 0x00FF),))
+    leader = Leader(Address("::1"), "00000000000b", 0x00FF)
+    assert news.leaders == LeaderMap("00000000000a", levels, 16, (leader,), host.ring.placement)
 
 
 def test_info_tells_where_the_nodes_are_when_it_is_asked(host: Serving, peer: Peer) -> None:

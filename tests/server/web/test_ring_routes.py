@@ -234,7 +234,7 @@ def test_the_command_shows_a_ring(served: Served) -> None:
     assert " ".join(lines[1].split()) == "node address weight rack roles partitions filled leads epoch state"
     assert lines[3].split()[:5] == ["b", "b:1", "2", "r1", "data"]
     assert lines[4].split()[-4:] == ["-", "-", "not", "heard"]
-    assert lines[5:] == ["no leaders: leases are not active in this region"]
+    assert lines[5:] == ["placement: hash-tags, pinned 'orders:'", "no leaders: leases are not active in this region"]
     shown = json.loads(served.run("show", "--output=json")[1])
     assert shown == call(served.node, "GET", "/v1/ring")[1]
 
@@ -258,7 +258,7 @@ def test_leaders_are_shown(
     assert [node["partitions_led"] for node in found["nodes"]] == led
     lines = served.run("show")[1].splitlines()
     assert [int(line.split()[7]) for line in lines[2:5]] == led
-    assert lines[5:] == summary
+    assert lines[6:] == summary
 
 
 def test_the_command_plans(served: Served) -> None:

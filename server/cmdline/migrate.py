@@ -1,0 +1,60 @@
+"""`everwrite ring migrate`: move stopped nodes to another placement rule."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import ExitStack
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from everwrite.server.cmdline.options import output_option
+
+__all__ = ["migrate"]
+
+
+@click.command()
+@click.argument("paths", metavar="STORE...", type=click.Path(path_type=Path), nargs=-1, required=True)
+@click.option(
+    "--to", "rule", type=click.Choice(["hash-tags", "whole-key"]), default="hash-tags", show_default=True,
+    help="The new placement rule.",
+)  # fmt: skip
+@click.option("--pin", "pins", multiple=True, metavar="PREFIX", help="Keep a bucket on one replica set; name them all.")
+@click.option(
+    "--exchange", type=click.Path(path_type=Path, file_okay=False), metavar="DIRECTORY",
+    help="Where the nodes of a sharded cluster leave keys for each other.",
+)  # fmt: skip
+@click.option("--cancel", is_flag=True, help="Keep the old rule; only while no node of the cluster has finished.")
+@output_option
+def migrate(
+    paths: tuple[Path, ...], rule: str, pins: tuple[str, ...], exchange: Path | None, cancel: bool, output: str
+) -> None:
+    """Change how keys map to partitions, in the data directories STORE of stopped nodes.
+
+    Stop the whole cluster, and run the same command for every node of every region. In a sharded cluster a node
+    finishes once the exchange directory has the files of all data nodes; until then the exit status is 1. Repeat the
+    command after copying these files, and after any interruption.
+    """
+    import everwrite
+    from everwrite.server.peers import placement_migration
+
+    with ExitStack() as stack:
+        stores = [stack.enter_context(everwrite.open(path, create=False, background=False)) for path in paths]
+        if cancel:
+            results = [placement_migration.Migration(store, exchange).cancel() for store in stores]
+        else:
+            prefixes = [os.fsencode(pin) for pin in pins]
+            results = placement_migration.migrate(stores, exchange, hash_tags=rule == "hash-tags", pins=prefixes)
+    for each in results:
+        if output == "json":
+            click.echo(json.dumps(asdict(each)))
+        elif each.waits_for:
+            click.echo(
+                f"{each.node}: exported; repeat when {exchange} has the current files of {', '.join(each.waits_for)}"
+            )
+        else:
+            click.echo(f"{each.node}: places keys by {each.placement}")
+    if any(each.waits_for for each in results):
+        click.get_current_context().exit(1)

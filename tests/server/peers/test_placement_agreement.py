@@ -1,0 +1,128 @@
+"""Which placement rule a node starts with, and how the nodes of a cluster come to share one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
+from everwrite.errors import ConfigError
+from everwrite.replica.identity import PlacementState
+from everwrite.server.conf.config import NodeConfig
+from everwrite.server.peers.placement_agreement import choose_placement
+from everwrite.server.peers.protocol import Identity
+from everwrite.server.peers.reports import announce_origin
+from tests.support.bootstrap import BITS
+from tests.support.placement import PlacedNetwork, Start
+from tests.support.stores import open_store
+
+FINAL, PROVISIONAL = PlacementState.FINAL, PlacementState.PROVISIONAL
+NEW = PlacementRule(BITS), PROVISIONAL
+OLD = WHOLE_KEY, FINAL
+TAGGED = PlacementRule(BITS), FINAL
+PINNED = PlacementRule(BITS, [b"orders:"]), FINAL
+SHARDED = ["us-a", "us-b", "us-c", "us-d"]
+
+
+def rules(network: PlacedNetwork) -> set[Start]:
+    return {(node.store.placement, node.store.identity.placement_state) for node in network.nodes.values()}
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, NEW),
+        ({"placement": "hash-tags"}, TAGGED),
+        ({"placement": "whole-key"}, OLD),
+        ({"pinned_buckets": ("orders:",)}, PINNED),
+    ],
+)
+def test_a_new_store_follows_the_settings(settings: dict[str, Any], expected: Start) -> None:
+    store = open_store(1)
+    choose_placement(NodeConfig(partitions=1 << BITS, **settings), store)
+    assert (store.placement, store.identity.placement_state) == expected
+
+
+def test_a_store_that_a_node_has_used_keeps_its_rule() -> None:
+    store = open_store(1)
+    announce_origin(store, Identity("test", "us", "a"))
+    choose_placement(NodeConfig(), store)
+    for settings in ({"placement": "hash-tags"}, {"pinned_buckets": ("a",)}):
+        with pytest.raises(ConfigError, match=r"places keys by whole-key, but .* ring migrate"):
+            choose_placement(NodeConfig(**settings), store)
+    assert (store.placement, store.identity.placement_state) == OLD
+
+
+def test_invalid_pins_and_unfinished_migrations_stop_the_start() -> None:
+    store = open_store(1)
+    with pytest.raises(ConfigError, match="pinned_buckets: the whole-key rule cannot pin"):
+        choose_placement(NodeConfig(placement="whole-key", pinned_buckets=("a",)), store)
+    for state in (PlacementState.EXPORTED, PlacementState.IMPORTING):
+        store.set_placement(WHOLE_KEY, state)
+        with pytest.raises(ConfigError, match="migration is unfinished"):
+            choose_placement(NodeConfig(), store)
+
+
+def test_a_new_cluster_settles_on_hash_tags_once_every_member_has_agreed() -> None:
+    network = PlacedNetwork(dict.fromkeys(["us-a", "us-b", "us-c"], NEW), late="us-c")
+    network.run(1.0)
+    assert rules(network) == {NEW}
+    network.start("us-c")
+    network.run(1.0)
+    assert rules(network) == {TAGGED}
+
+
+@pytest.mark.parametrize("existing", [OLD, PINNED], ids=["whole-key", "pinned"])
+def test_a_new_sharded_region_adopts_the_rule_of_the_cluster(existing: Start) -> None:
+    network = PlacedNetwork(dict.fromkeys(SHARDED, NEW) | {"eu-a": existing}, late="eu")
+    network.run(1.0)
+    assert rules(network) == {NEW}
+    first = network.start("eu-a")
+    keys = [b"orders:{%d}" % n for n in range(30)] + [b"{%d}" % n for n in range(30)]
+    for key in keys:
+        first.set(key, b"value")
+    network.run(3.0)
+    assert rules(network) == {existing}
+    for node in network.nodes.values():
+        held = node.replicator.membership.holdings()
+        assert node.keys().keys() == {key for key in keys if existing[0].partition_of(key, BITS) in held}
+        assert not node.errors()
+
+
+def test_a_node_with_all_partitions_adopts_a_rule_and_keeps_its_tagged_keys() -> None:
+    network = PlacedNetwork({"us-a": NEW, "eu-a": OLD}, late="eu")
+    network.nodes["us-a"].set(b"{tag}early", b"value")
+    other = network.start("eu-a")
+    network.run(2.0)
+    assert rules(network) == {OLD}
+    assert other.keys() == {b"{tag}early": b"value"}
+    assert other.store.digest_leaves() == network.nodes["us-a"].store.digest_leaves()
+
+
+def test_a_sharded_node_with_tagged_keys_refuses_to_misplace_them() -> None:
+    network = PlacedNetwork(dict.fromkeys(SHARDED, NEW) | {"eu-a": OLD}, late="eu")
+    network.run(1.0)
+    for node in network.nodes.values():
+        node.set(b"{tag}early", b"value")
+    other = network.start("eu-a")
+    network.run(2.0)
+    assert rules(network) == {NEW, OLD}
+    assert network.nodes["us-a"].errors() == {"placement_mismatch"}
+    assert not other.keys()
+
+
+@pytest.mark.parametrize("other", [OLD, PINNED], ids=["whole-key", "pinned"])
+def test_nodes_with_different_final_rules_exchange_nothing(other: Start) -> None:
+    network = PlacedNetwork({"us-a": TAGGED, "eu-a": other})
+    for node in network.nodes.values():
+        node.set(node.name.encode(), b"value")
+    network.run(2.0)
+    for node in network.nodes.values():
+        assert list(node.keys()) == [node.name.encode()]
+        assert any("places keys by" in log.message and "ring migrate" in log.message for log in node.logs)
+
+
+def test_a_node_with_all_keys_follows_the_number_of_partitions() -> None:
+    network = PlacedNetwork({"us-a": (PlacementRule(BITS + 2, [b"orders:"]), FINAL)})
+    assert rules(network) == {PINNED}
