@@ -19,7 +19,7 @@ __all__ = ["JOURNAL_DIRECTORIES", "node_files"]
 logger = logging.getLogger("everwrite.backup")
 
 # Each is replaced atomically, so a copy is never torn.
-_FILES: Final = ("bootstrap", "config-votes", "missed", "ring", "ring-votes")
+_FILES: Final = ("bootstrap", "config-votes", "features", "missed", "ring", "ring-votes")
 # The conflict journal is a store of its own.
 _JOURNAL: Final = "conflicts"
 JOURNAL_DIRECTORIES: Final = (f"{_JOURNAL}/tables", f"{_JOURNAL}/wal", _JOURNAL)

@@ -334,7 +334,7 @@ async def test_an_http_request_does_not_wait_for_longer_than_it_is_given(mock_cl
 async def test_a_write_that_its_client_has_given_up_replaces_no_newer_one(tmp_path: Path, leaves: bool) -> None:
     def begin() -> Peer:
         peer = host.connect()
-        assert peer.ask("EW.TOKEN", "")[:1] != b"-"
+        assert peer.ask("EW.CONSISTENCY", "GLOBAL_QUORUM") == b"+OK\r\n"
         # Its deadline, or its leaving.
         assert peer.ask("EW.DEADLINE", 60_000 if leaves else 20, "EACH") == b"+OK\r\n"
         peer.send(request("SET", "k", "old"))
