@@ -34,6 +34,10 @@ __all__ = ["Leases"]
 HURRIED: Final = 0.1  # between the first requests of an election or a takeover; later ones back off
 POLL: Final = 0.025  # while waiting for the clock to pass the floor, or for the last acknowledgements
 RECENT: Final = 2.5  # a leader that was heard so recently is taken to be alive
+# Between two evaluations, by the square of the number of peers and at most: each change makes every node send and
+# receive a message per peer. An overloaded node, whose timers are late, waits longer.
+PACE: Final = 0.0075
+PACE_MAX: Final = 0.25
 OWN_CONNECTION: Final = -1
 
 
@@ -76,6 +80,7 @@ class Leases:
         self._filled: tuple[frozenset[int], int] = frozenset(), 0
         self._probation_until = self._due_at = math.inf
         self._forgotten = 0
+        self._paced_until = -math.inf
         # The last request: its number, when it was sent, and the partitions that it wanted and claimed.
         self._round = 0
         self._sent_at = self._changed_at = -math.inf
@@ -98,7 +103,7 @@ class Leases:
 
     def wake(self, now: float) -> None:
         """The ring, the region's features, a link or this node's health has changed."""
-        self._step(now)
+        self._step_soon(now)
 
     def tick(self, now: float) -> None:
         """Do what is due."""
@@ -142,8 +147,14 @@ class Leases:
         if standing or content != before or now - heard_at > RECENT * self._interval or (
             isinstance(message, LeaseGrant) and self._awaits_grants(now)
         ):  # fmt: skip
-            self._step(now)
+            self._step_soon(now)
         return True
+
+    def _step_soon(self, now: float) -> None:
+        if now >= self._paced_until or self._sets is None or self._sets.ring is not self._membership.ring:
+            self._step(now)
+        else:
+            self._due_at = min(self._due_at, self._paced_until)
 
     def _awaits_grants(self, now: float) -> bool:
         holder, takeover = self._holder, self._takeover
@@ -229,6 +240,8 @@ class Leases:
             self._due_at = math.inf
             self._show(LeadersChanged())
             return
+        pace = min(PACE * len(self._living) ** 2, PACE_MAX) * self._interval
+        self._paced_until = now + min(max(pace, now - self._due_at), self._interval)
         self._notice_pause(now)
         self._living = alive = self._alive(now)
         renewed = self._advance(now, sets, alive)
@@ -345,13 +358,13 @@ class Leases:
             # A pause of this process shows only as a late timer.
             now + RECENT * self._interval,
         ]
-        if self._resigning:
-            times.append(max(now, self._resign_at))
         if self._takeover.unconfirmed & self._holder.valid:
             times.append(now + POLL * self._interval)
         if (self._holder.tenure | self._election.standing, self._holder.valid) != self._sent:
             times.append(now)
-        self._due_at = min(at for at in times if at is not None)
+        self._due_at = max(self._paced_until, min(at for at in times if at is not None))
+        if self._resigning:
+            self._due_at = min(self._due_at, max(now, self._resign_at))
 
     def _notice_pause(self, now: float) -> None:
         if (late := now - self._due_at) > self._interval:
