@@ -129,10 +129,13 @@ class Coordination:
 
     def region_changed(self, region: RegionChanged) -> None:
         """Replicas have come, gone, or acknowledged more."""
-        others = region.members != self.region.members
-        self.region = region
-        if others:
+        before, self.region = self.region, region
+        if region.members != before.members:
             self._place()
+        elif region.alive == before.alive and region.recovering == before.recovering:
+            # An acknowledgement: this runs for every batch.
+            self._frontend.set_members(self._frontend.quorums.alive, self._acked(), recovering=self.recovering)
+            return
         self._count()
 
     def ring_changed(self, changed: RingChanged) -> None:
@@ -365,13 +368,16 @@ class Coordination:
             found.setdefault(self.node if self.node in able else able[0], set()).add(partition)
         return {node: frozenset(each) for node, each in found.items()}
 
+    def _acked(self) -> list[int]:
+        acked = self.region.acked
+        return [acked[place] if place is not None else 0 for place in self._places]
+
     def _count(self) -> None:
         """Tell the tick who is alive and has acknowledged what."""
         region = self.region
         places = self._places
         alive = sum(region.alive[place] << number for number, place in enumerate(places) if place is not None)
-        acked = [region.acked[place] if place is not None else 0 for place in places]
-        self._frontend.set_members(alive, acked, recovering=self.recovering)
+        self._frontend.set_members(alive, self._acked(), recovering=self.recovering)
         caches = sum(1 << self._members.index(name) for name in self._caches if name in self._members)
         self._frontend.set_reachable((alive | caches) & ~1)
 

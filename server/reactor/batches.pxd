@@ -23,6 +23,9 @@ cdef struct Batch:
     int level
     int protocol
     int flags
+    bint reads                      # some of its commands do
+    bint writes
+    int64_t sent_ns                 # monotonic
     bint cancelled                  # a blocking command that nobody waits for
     int64_t deadline_ns             # monotonic, of its commands, within a few milliseconds
     Buffer text                     # the commands, one after the other

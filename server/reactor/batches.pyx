@@ -8,7 +8,7 @@ from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:
     BATCH_BYTES_MAX = 4 << 20           # above it another batch is begun
-    SAME_DEADLINE_NS = 5_000_000
+    SAME_DEADLINE_NS = 25_000_000
 
 cdef uint64_t newest_number = 0
 
@@ -58,6 +58,8 @@ cdef bint batch_add(Batch* batch, Slot* slot, const uint8_t* text, size_t size) 
     slot.size = size
     batch.slots[batch.count] = slot
     batch.newest = slot.connection
+    batch.writes |= slot.writes
+    batch.reads |= not slot.writes
     batch.count += 1
     return True
 

@@ -46,6 +46,7 @@ cdef class Connections:
     cdef ConnectionList served          # those without a socket that may have replies to hand out
     cdef size_t without_socket
     cdef size_t slots_waiting           # commands that other nodes run
+    cdef size_t returning               # clients that were answered after a wait, and have sent nothing since
     cdef Reply reply_writer
     cdef Traffic traffic
     cdef Latency latencies

@@ -92,5 +92,6 @@ cdef class Forwarder:
     cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil
+    cdef bint _may_wait(self, const Batch* batch) noexcept nogil
     cdef int _cancel_abandoned(self) except -1
     cdef int _send(self, Batch* batch) except -1

@@ -42,6 +42,8 @@ cdef enum:
     RUN_BYTES_MAX = 1 << 20
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
     PAIR_BYTES = 4                      # of the header of an array of two
+    GATHER_NS = 20_000_000              # how long writes wait for the answer to the batch before them
+    GATHER_COMMANDS = 256
     MEMBER_GONE = -1                    # of a batch whose member is none any more
 
 cdef const char* GONE = (
@@ -365,12 +367,30 @@ cdef class Forwarder:
         # What comes back at once, from a member that is gone, is sent elsewhere too.
         batch = self.batches
         while batch != NULL:
-            if batch.state == BATCH_OPEN:
+            if batch.state == BATCH_OPEN and not self._may_wait(batch):
                 self._send(batch)
                 batch = self.batches
             else:
                 batch = batch.next
         return 0
+
+    cdef bint _may_wait(self, const Batch* batch) noexcept nogil:
+        """Whether a batch of writes should grow until the one before it is answered.
+
+        The target replicates one batch at a time, so it would make these wait anyway.
+        """
+        cdef const Batch* before = self.batches
+        if batch.reads or batch.member <= 0 or batch.count >= GATHER_COMMANDS or batch.flags & FLAG_BLOCKING:
+            return False
+        while before != NULL:
+            if (
+                before.state == BATCH_SENT and before.member == batch.member and before.writes
+                and before.level == batch.level and not before.flags & FLAG_BLOCKING
+                and monotonic_ns() - before.sent_ns < GATHER_NS
+            ):
+                return True
+            before = before.next
+        return False
 
     cdef int _cancel_abandoned(self) except -1:
         """Tell the targets of blocking commands whose clients have left or timed out."""
@@ -395,6 +415,7 @@ cdef class Forwarder:
         cdef int flags = batch.flags & ~FLAG_RELAY
         cdef Connection* c
         batch.state = BATCH_SENT
+        batch.sent_ns = monotonic_ns()
         # The target gives up first: it can say more than that it hasn't answered.
         left = left - left // 10 if left > 1_000_000 else 1_000_000
         self.counters.batches += 1

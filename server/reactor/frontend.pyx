@@ -30,7 +30,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.server.redis.commands import TABLE as _TABLE
 
 cdef enum:
-    ROUNDS_MAX = 32
+    ROUNDS_MAX = 128
     # How long commands wait, instead of being refused, after a replica is lost: another may be about to connect.
     RECONNECT_NS = 500_000_000
 

@@ -167,6 +167,7 @@ cdef class HeldReplies:
             self.let_go(c)
             self.connections.note_latency(c, now)
             if intact:
+                self.connections.returning += c.source.descriptor >= 0
                 self.connections.flush(c)
                 self.connections.make_ready(c)
             else:

@@ -31,6 +31,7 @@ cdef class Rounds:
     # Run at most `left` rounds: until nothing is ready (False), or a limit is reached or Python is needed (True).
     cdef bint run(self, int* left) noexcept nogil
 
+    cdef bint _run(self, int* left) noexcept nogil
     cdef bint _may_pause(self) noexcept nogil
     cdef int _round(self) noexcept nogil
     cdef void _serve(self, int count) noexcept nogil

@@ -43,6 +43,13 @@ cdef class Rounds:
         free(self.received)
 
     cdef bint run(self, int* left) noexcept nogil:
+        cdef bint more = self._run(left)
+        if self.replies.wants_sync and self.replies.syncer is not None:
+            self.replies.wants_sync = False
+            self.replies.syncer.request()
+        return more
+
+    cdef bint _run(self, int* left) noexcept nogil:
         cdef int64_t start = monotonic_ns()
         cdef bint served = False
         while left[0] > 0:
@@ -51,7 +58,10 @@ cdef class Rounds:
                 if self.connections.draining:
                     self.connections.drop_idle()
                     return False
-                if not served or not self._may_pause() or not poller_pause(self.connections.poller, PAUSE_NS):
+                if not served or not self._may_pause():
+                    return False
+                if not poller_pause(self.connections.poller, PAUSE_NS):
+                    self.connections.returning = 0
                     return False
                 served = False
                 continue
@@ -61,11 +71,16 @@ cdef class Rounds:
         return True
 
     cdef bint _may_pause(self) noexcept nogil:
-        """Whether nothing is waiting to go to other nodes, or for them: that comes before more clients."""
-        return self.executor.quorums.members == 1 or not (
-            self.wrote or self.connections.held.size or self.connections.asking.size
-            or self.connections.slots_waiting or self.connections.served.size
+        """Whether to wait a moment for more clients.
+
+        An fsync, or a message to another node, costs as much as a dozen requests. So these wait for the clients that
+        were just answered, which are likely to ask again, but for no others.
+        """
+        cdef bint pending = self.replies.wants_sync or self.connections.held.size or (
+            self.executor.quorums.members > 1
+            and (self.wrote or self.connections.asking.size or self.connections.slots_waiting)
         )
+        return not self.connections.served.size and (self.connections.returning or not pending)
 
     cdef int _round(self) noexcept nogil:
         """Receive, execute, commit, send. Returns how many sources had work."""
@@ -143,9 +158,7 @@ cdef class Rounds:
         self.wrote |= wrote
         self.commits += wrote
         if self.replies.syncer is not None:
-            if wrote or self.replies.wants_sync:
-                self.replies.syncer.request()
-            self.replies.wants_sync = False
+            self.replies.wants_sync |= wrote
             return Status.OK
         if not wrote:
             return Status.OK
@@ -234,6 +247,7 @@ cdef class Rounds:
                 self.connections.touch(c)
             return
         self.bytes_received += <uint64_t>count
+        self.connections.returning -= self.connections.returning > 0
         c.active_ns = self.connections.now_ns
         if place != self.received:
             c.input.size += <size_t>count

@@ -96,6 +96,7 @@ cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size
         else:
             c.run_commands_max = min(RUN_COMMANDS_MAX, 2 * c.run_commands_max)
         connections.account(c)
+        connections.returning += c.source.descriptor >= 0
         connections.flush(c)
         connections.make_ready(c)
     elif output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
