@@ -76,6 +76,7 @@ cdef struct Connection:
     int protocol                # 2 or 3
     int interest                # what the poller watches
     bint deferred               # Python owes a reply; later commands wait
+    bint brief                  # that reply comes soon, so it is also sent to a client that has closed its half
     bint handed                 # that command still waits for its turn in this tick
     bint paused                 # too much output waits; later commands wait
     bint touched                # in the round's list of connections to send to
@@ -102,6 +103,7 @@ cdef struct Connection:
     Lack lack                   # of what, for which they are refused
     bint anew                   # it has asked before, under another ring: its deadline stays
     Buffer spans                # of held_replies.Span: the replies in `output` that wait
+    size_t held_from            # where the first of them begins
     size_t spans_reached        # so many of them, from the first on, wait no longer
     Buffer repeatable           # the commands of those that changed nothing
     Slot* first_slot            # the commands that other nodes run, up to the last that it may send for now

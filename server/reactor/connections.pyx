@@ -296,6 +296,10 @@ cdef class Connections:
             close(c.source.descriptor)
             self.connected -= 1
         else:
+            if c.spans.size:
+                # Unconfirmed replies are not handed out; their commands' outcome is unknown, not refused.
+                c.output.size = min(c.output.size, c.held_from)
+                c.refused = False
             self.without_socket -= 1
             self.collect(c)
         list_push(&self.dead, c)

@@ -105,6 +105,7 @@ cdef class Executor:
         cdef Lookahead ahead
         ahead.executed = ahead.seen = ahead.at = 0
         self.connections.touch(c)
+        c.brief = False
         if self.leaders.leased:
             self.leaders.check()
         if c.stamped:
@@ -205,6 +206,7 @@ cdef class Executor:
         elif level == 0 and command != NULL and command.first_key == 0 and c.token == 0:
             if self.forwarder.routes.lists_at_follower(command, &c.parser, self.levels.level_of(c, command, &c.parser)):
                 detour = DETOUR_SPLIT
+                c.brief = True
         if detour != DETOUR_NONE:
             if detour == DETOUR_SPLIT:
                 self._split(c)

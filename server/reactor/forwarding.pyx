@@ -20,7 +20,7 @@ from everwrite.server.reactor.connection cimport (
 )
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.context cimport carries_contexts, has_context, put_command, raise_to, strip_context
-from everwrite.server.reactor.levels cimport Levels
+from everwrite.server.reactor.levels cimport Levels, is_data_command
 from everwrite.server.reactor.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, PARTITION_ANY
 from everwrite.server.reactor.routes cimport (
@@ -296,7 +296,7 @@ cdef class Forwarder:
                 text = slice_of(data + at, consumed)
                 if slot != NULL and wraps:
                     slot.flags |= FLAG_CONTEXT
-                    slot.in_session = c.in_session
+                    slot.in_session = c.in_session and is_data_command(command, &self.scout)
                     self.wrapped.size = 0
                     if put_command(&self.wrapped, c, &self.scout):
                         free(slot)

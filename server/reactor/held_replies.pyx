@@ -102,10 +102,12 @@ cdef class HeldReplies:
             if span.leased and not changed:
                 failed |= put_bytes(&c.repeatable, text.data, text.size)
             if before == 0:
+                c.held_from = start
                 # The deadline of the question that was before it, or its own.
                 c.held_deadline_ns = monotonic_ns() + c.limit_ns if c.limit_ns and not c.deadline_ns else c.deadline_ns
         if failed:
-            # Its reply cannot be taken back, so it must not go out unacknowledged.
+            # Its reply must not go out unacknowledged.
+            c.output.size = start
             self.connections.drop(c)
 
     cdef uint64_t _newest_write(self, Slice key) noexcept nogil:
@@ -164,14 +166,16 @@ cdef class HeldReplies:
             intact = c.state != ConnectionState.CONNECTION_DEAD and self._rewind(c) and self._replace_failed(c)
             if intact and c.in_session:
                 intact = self._learn(c)
+            if not intact:
+                self.connections.drop(c)
             self.let_go(c)
             self.connections.note_latency(c, now)
             if intact:
                 self.connections.returning += c.source.descriptor >= 0
                 self.connections.flush(c)
                 self.connections.make_ready(c)
-            else:
-                self.connections.drop(c)
+            elif c.token:
+                self.connections.collect(c)
         self.connections.held.size = kept
 
     cdef bint _is_due(self, const Span* span, bint live) noexcept nogil:

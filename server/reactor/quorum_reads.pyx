@@ -28,7 +28,7 @@ cdef enum:
     ASKED_COMMANDS_MAX = 1024       # of one connection at a time
     QUESTION_BYTES_MAX = 1 << 18    # above it the question goes as it is, and the next ones make another
     MIXED_COMMANDS_MAX = 64         # that begin anew for the sake of those behind them
-    COMMAND_BYTES_MAX = 16 << 20    # above it, with what else is asked for, a command is refused
+    COMMAND_BYTES_MAX = 16 << 20    # of one command's keys; above it the command is refused
 
 
 @cython.final
@@ -112,7 +112,8 @@ cdef class QuorumReads:
             self.newest_question += 1
             self.question_numbers[level] = self.newest_question
             self.question_deadlines[level] = 0
-        while asked < ASKED_COMMANDS_MAX and question.size < QUESTION_BYTES_MAX and at < size:
+        # The first command is asked for however large the question is: it runs next.
+        while asked < ASKED_COMMANDS_MAX and (asked == 0 or question.size < QUESTION_BYTES_MAX) and at < size:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
                 break
             at += consumed
@@ -171,6 +172,7 @@ cdef class QuorumReads:
         cdef const Placement* placement
         cdef size_t key = command.first_key
         cdef size_t end = keys_end(command, &self.scout)
+        cdef size_t before = question.size
         cdef int status = 0, partition = 0
         cdef bint once = command.run == run_once and self.scout.count > 3 and self.scout.args[1].size == ID_BYTES
         cdef Divider divider
@@ -196,7 +198,7 @@ cdef class QuorumReads:
                     divider.read_set = placement.read_set
                     if put_bytes(&self.dividers[level], &divider, sizeof(divider)) < 0:
                         status = Status.ERR_MEMORY
-                if status == 0 and question.size > COMMAND_BYTES_MAX:
+                if status == 0 and question.size - before > COMMAND_BYTES_MAX:
                     return REFUSAL_TOO_LARGE
             key += command.key_step
         return status

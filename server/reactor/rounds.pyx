@@ -210,7 +210,7 @@ cdef class Rounds:
         cdef uint8_t* place = self.received
         if c.state == ConnectionState.CONNECTION_DEAD or c.ready:
             return
-        if c.deferred and socket_ended(c.source.descriptor):
+        if c.deferred and not c.brief and socket_ended(c.source.descriptor):
             self.connections.drop(c)
             return
         # One that has only ended its own half still gets its replies, within the time that they may wait.

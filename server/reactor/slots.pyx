@@ -43,7 +43,7 @@ cdef Slot* new_slot(
         slot.protocol = c.protocol
         slot.flags = c.flags
         slot.partition = partition
-        slot.writes = command.family == Family.FAMILY_WRITE
+        slot.writes = command.family == Family.FAMILY_WRITE or command.creates
         buffer_init(&slot.reply)
     return slot
 

@@ -214,3 +214,35 @@ def test_an_fsync_stalls_only_the_replies_that_depend_on_it() -> None:
         finally:
             proceed.set()
             host.frontend.close_all()
+
+
+def test_no_command_skips_its_quorum_read_when_the_question_is_full(node: Leased) -> None:
+    node.lead(catching_up=ALL)
+    large = b"".join(request("GET", b"%d" % number + bytes(60_000)) for number in range(5))
+    node.frontend.serve_forward(1, Level.LOCAL_QUORUM, 2, 0, large)
+    node.frontend.serve_forward(2, Level.LOCAL_QUORUM, 2, 0, request("SET", "lock", "me", "NX"))
+    node.tick(lambda: node.asked)
+    assert b"lock" not in node.host.store
+    assert any(b"lock" in question for _, _, parts in node.asked for _, _, question in parts)
+
+
+def test_a_closed_batch_hands_out_no_unconfirmed_reply(node: Leased) -> None:
+    node.lead()
+    node.frontend.serve_forward(7, Level.LOCAL_QUORUM, 2, 0, request("GET", "other") + request("SET", "k", "v"))
+    node.tick(lambda: node.count("clients_held"))
+    node.frontend.close_all()
+    node.frontend.expire()
+    assert [served[1:4] for served in node.served] == [(b"$-1\r\n", False, "")]
+
+
+def test_gathered_writes_go_out_with_the_answer_before_them_and_reads_at_once(node: Leased) -> None:
+    node.follow(1)
+    with node.host.connect() as first, node.host.connect() as second, node.host.connect() as third:
+        for waiting, peer in enumerate((first, second, third), 1):
+            peer.send(request("INCR", "n"))
+            node.tick(lambda waiting=waiting: node.count("forwards_waiting") == waiting)
+        node.frontend.forwarded(node.sent[0].number, b":1\r\n")
+        assert sum(batch.count for batch in node.sent) == 3
+        first.send(request("GET", "n"))
+        node.tick(lambda: node.count("forwards_waiting") == 3)
+        assert node.sent[-1].text == request("GET", "n")

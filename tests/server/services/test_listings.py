@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -31,6 +32,18 @@ def test_only_a_follower_hands_the_start_of_a_listing_to_python(tmp_path) -> Non
         node.lead()
         assert ask("DBSIZE") == b":0\r\n"
         assert handed == [[b"DBSIZE"], [b"SCAN", b"0"]]
+
+
+def test_a_client_that_has_closed_its_half_gets_its_listing(tmp_path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node, waiting = Leased(host), []
+        host.scatter = lambda client, args: waiting.append(client.id)
+        node.follow(1)
+        peer.send(request("DBSIZE"))
+        peer.sock.shutdown(socket.SHUT_WR)
+        node.tick(lambda: waiting)
+        assert node.frontend.reply(waiting[0], b":7\r\n")
+        assert peer.reply() == b":7\r\n"
 
 
 @pytest.mark.parametrize(("lag", "answered_at"), [(0.1, 0.1), (60.0, CATCH_UP_SECONDS)])
