@@ -60,6 +60,7 @@ cdef class Forwarder:
     cdef Parser rereader                # of commands that are sent again
     cdef Buffer wrapped                 # a command with its context
     cdef Batch* batches
+    cdef bint gathered_writes           # since the last `send`
     cdef int64_t retry_ns               # when what is parked is tried again
     cdef ForwardCounters counters
     cdef Caching caching

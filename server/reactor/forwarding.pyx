@@ -338,6 +338,7 @@ cdef class Forwarder:
         cdef Batch* batch = batch_for(&self.batches, slot, member, size)
         if batch == NULL or not batch_add(batch, slot, text, size):
             return False
+        self.gathered_writes |= slot.writes
         if member < 0 and not self.retry_ns:
             self.retry_ns = monotonic_ns() + RETRY_NS
         if slot.writes and slot.connection != NULL and member >= 0:
@@ -364,6 +365,7 @@ cdef class Forwarder:
                 self.answered(token, replies, more, refused)
             else:
                 self.on_served(token, replies, more, refused, wrote_at)
+        self.gathered_writes = False
         # What comes back at once, from a member that is gone, is sent elsewhere too.
         batch = self.batches
         while batch != NULL:

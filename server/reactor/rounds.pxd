@@ -21,6 +21,7 @@ cdef class Rounds:
     cdef HeldReplies replies
     cdef uint8_t* received              # RECEIVE_BYTES, shared by all connections
     cdef PollEvent events[POLL_EVENTS_MAX]
+    cdef int64_t round_ns               # what the next round may take
     cdef bint wrote                     # there is more in the log to replicate; the frontend resets it
     cdef bint synced                    # the syncer has finished a commit during this round
     cdef int64_t commit_ns              # what the last inline commit took
@@ -32,7 +33,8 @@ cdef class Rounds:
     cdef bint run(self, int* left) noexcept nogil
 
     cdef bint _run(self, int* left) noexcept nogil
-    cdef bint _may_pause(self) noexcept nogil
+    cdef bint _has_pending(self) noexcept nogil
+    cdef int64_t _share_ns(self) noexcept nogil
     cdef int _round(self) noexcept nogil
     cdef void _serve(self, int count) noexcept nogil
     cdef int _commit(self) noexcept nogil

@@ -25,6 +25,10 @@ cdef enum:
     # replies go out.
     ROUND_NS_MAX = 2000000
     COMMIT_NS_MAX = 50000000
+    # How long work for other nodes is gathered before they get it, so that they work while this node does. Writes
+    # cost an fsync per batch there, so their batches are larger.
+    SHARE_READS_NS = 250000
+    SHARE_WRITES_NS = 1000000
 
 
 @cython.final
@@ -35,6 +39,7 @@ cdef class Rounds:
         self.executor = executor
         self.connections = executor.connections
         self.replies = executor.replies
+        self.round_ns = ROUND_NS_MAX
         self.received = <uint8_t*>malloc(RECEIVE_BYTES)
         if self.received == NULL:
             raise MemoryError("out of memory")
@@ -50,6 +55,8 @@ cdef class Rounds:
         return more
 
     cdef bint _run(self, int* left) noexcept nogil:
+        """An fsync, or a message to another node, costs as much as dozens of requests. So these wait a moment for the
+        clients that were just answered, which are likely to ask again, but for no others."""
         cdef int64_t start = monotonic_ns()
         cdef bint served = False
         while left[0] > 0:
@@ -58,7 +65,9 @@ cdef class Rounds:
                 if self.connections.draining:
                     self.connections.drop_idle()
                     return False
-                if not served or not self._may_pause():
+                if not served or self.connections.served.size:
+                    return False
+                if self._has_pending() and not self.connections.returning:
                     return False
                 if not poller_pause(self.connections.poller, PAUSE_NS):
                     self.connections.returning = 0
@@ -68,19 +77,21 @@ cdef class Rounds:
             served = True
             if self.connections.handed.size or self.connections.now_ns - start > TICK_NS_MAX:
                 return True
+            self.round_ns = self._share_ns()
+            if self.round_ns < ROUND_NS_MAX and monotonic_ns() - start > self.round_ns:
+                left[0] = 0
         return True
 
-    cdef bint _may_pause(self) noexcept nogil:
-        """Whether to wait a moment for more clients.
+    cdef int64_t _share_ns(self) noexcept nogil:
+        if self.executor.quorums.members == 1 or not self._has_pending():
+            return ROUND_NS_MAX
+        return SHARE_WRITES_NS if self.wrote or self.executor.forwarder.gathered_writes else SHARE_READS_NS
 
-        An fsync, or a message to another node, costs as much as a dozen requests. So these wait for the clients that
-        were just answered, which are likely to ask again, but for no others.
-        """
-        cdef bint pending = self.replies.wants_sync or self.connections.held.size or (
+    cdef bint _has_pending(self) noexcept nogil:
+        return self.replies.wants_sync or self.connections.held.size or (
             self.executor.quorums.members > 1
             and (self.wrote or self.connections.asking.size or self.connections.slots_waiting)
         )
-        return not self.connections.served.size and (self.connections.returning or not pending)
 
     cdef int _round(self) noexcept nogil:
         """Receive, execute, commit, send. Returns how many sources had work."""
@@ -94,7 +105,9 @@ cdef class Rounds:
             return 0
         self.count += 1
         self.connections.now_ns = monotonic_ns()
-        self.executor.begin_round(self.connections.now_ns + ROUND_NS_MAX + min(self.commit_ns, COMMIT_NS_MAX))
+        self.executor.begin_round(
+            self.connections.now_ns + self.round_ns + min(self.commit_ns, COMMIT_NS_MAX)
+        )
         # Those that become ready again in this round are for a later one, behind those that it has no time for.
         for r in range(resumed):
             if self.executor.is_over():

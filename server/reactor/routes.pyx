@@ -8,7 +8,7 @@ from libc.string cimport memset
 from everwrite.server.reactor.connection cimport monotonic_ns
 from everwrite.server.reactor.leaders cimport NO_MEMBER, ROLE_CATCHING_UP, Leaders
 from everwrite.server.reactor.levels cimport is_data_command, keys_end
-from everwrite.server.reactor.quorums cimport MEMBERS_MAX, PARTITION_ANY, Quorums
+from everwrite.server.reactor.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Quorums
 from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, arity_fits
 from everwrite.server.redis.key_commands cimport run_dbsize, run_scan
 from everwrite.server.redis.replies cimport is_word
@@ -145,7 +145,7 @@ cdef class Routes:
             if self.leaders.roles[partition] >= ROLE_CATCHING_UP and self.leaders.may_run():
                 return TARGET_HERE
             return TARGET_LATER
-        if monotonic_ns() < self.leaders.patient_until_ns:
+        if level < LEVEL_ALL and monotonic_ns() < self.leaders.patient_until_ns:
             return TARGET_LATER
         return TARGET_NO_QUORUM if self.lack.received else TARGET_GONE
 
