@@ -64,6 +64,8 @@ cdef struct Slot:
     int partition               # of its key, PARTITION_ANY when it has several
     bint writes
     bint in_session             # its reply comes with a vector; see context.pxd
+    bint once                   # it has a request id
+    bint in_doubt               # an earlier attempt may have been applied
     bint overtaken              # a read that must not be run any more
     bint done                   # `reply` is what it waited for
     Buffer reply

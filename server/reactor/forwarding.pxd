@@ -82,6 +82,7 @@ cdef class Forwarder:
     cdef void _refuse_now(self, Connection* c, const char* text) noexcept nogil
     cdef void _reply_now(self, Connection* c, Slice reply) noexcept nogil
     cdef void _again(self, Batch* batch, bint sent, bint elsewhere) noexcept nogil
+    cdef bint _can_repeat(self, const Slot* slot) noexcept nogil
     cdef void _route_again(self, Batch* batch, Slot* slot) noexcept nogil
     cdef bint _take_session_reply(self, Batch* batch, Slot* slot, Slice reply) noexcept nogil
     cdef void _take_back(self, Slot* slot, const uint8_t* text) noexcept nogil

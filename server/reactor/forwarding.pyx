@@ -79,6 +79,11 @@ cdef const char* CROSS_SLOT = (
 cdef const char* NO_MEMORY = b"-OOM out of memory; the command was not run\r\n"
 
 
+cdef bint _was_not_run(const uint8_t* reply, size_t size) noexcept nogil:
+    """Whether a reply says that the command lacked its quorum, which tells nothing of an earlier attempt."""
+    return size > 12 and (memcmp(reply, b"-UNAVAILABLE", 12) == 0 or memcmp(reply, b"-READTIMEOUT", 12) == 0)
+
+
 cdef uint64_t _moved_mask(list moved, uint64_t members) except? 0:
     cdef uint64_t found = 0
     for before, after in enumerate(moved):
@@ -466,7 +471,10 @@ cdef class Forwarder:
             slot = batch.slots[batch.answered]
             batch.slots[batch.answered] = NULL
             batch.answered += 1
-            if slot != NULL:
+            if slot != NULL and slot.in_doubt and _was_not_run(batch.replies.data + at, batch.scan.at):
+                slot.tried |= <uint64_t>1 << batch.member
+                self._route_again(batch, slot)
+            elif slot != NULL:
                 if slot.lease or (slot.writes and self.caching.active):
                     self.caching.answered(batch, slot, slice_of(batch.replies.data + at, batch.scan.at))
                 if not slot.in_session or batch.replies.data[at] == b"-":
@@ -558,7 +566,11 @@ cdef class Forwarder:
             if slot == NULL:
                 continue
             batch.slots[i] = NULL
-            if sent and slot.writes:
+            if sent and self._can_repeat(slot):
+                # The quorum read at ALL finds the record of the first attempt, wherever that was applied.
+                slot.in_doubt = True
+                slot.level = LEVEL_ALL
+            elif sent and slot.writes:
                 self.counters.unknown += 1
                 if self.caching.active:
                     self.caching.answered(batch, slot, slice_of(NULL, 0))
@@ -571,6 +583,13 @@ cdef class Forwarder:
                 slot.tried |= <uint64_t>1 << batch.member
             self._route_again(batch, slot)
         self._free_batch(batch)
+
+    cdef bint _can_repeat(self, const Slot* slot) noexcept nogil:
+        """Whether a write that may have been applied can be sent again: it has a request id, and is not pipelined."""
+        return (
+            slot.once and self.leaders.governs(slot.level, slot.flags) and slot.connection != NULL
+            and slot.connection.first_slot == slot == slot.connection.last_slot and not slot.in_session
+        )
 
     cdef void _route_again(self, Batch* batch, Slot* slot) noexcept nogil:
         cdef const uint8_t* text = batch.text.data + slot.start
@@ -588,6 +607,8 @@ cdef class Forwarder:
             find_command(self.rereader.args[0]), &self.rereader, slot.level, slot.flags, slot.tried
         )
         parser_restart(&self.rereader)
+        if slot.in_doubt and target < TARGET_HERE:
+            target = TARGET_LATER
         if target == TARGET_NO_QUORUM:
             self.reads.describe(REFUSAL_UNAVAILABLE, self.routes.lack, refusal)
             answer(self.connections, slot, refusal)
@@ -691,7 +712,9 @@ cdef class Forwarder:
                 if self.caching.active and slot.writes and batch.state == BATCH_SENT:
                     self.caching.answered(batch, slot, slice_of(NULL, 0))
                 self.counters.expired += 1
-                if batch.state != BATCH_SENT:
+                if slot.in_doubt:
+                    text = WRITE_UNKNOWN
+                elif batch.state != BATCH_SENT:
                     text = UNSERVED
                 else:
                     text = WRITE_EXPIRED if slot.writes else READ_EXPIRED

@@ -71,6 +71,7 @@ cdef class Frontend:
         self.connections = Connections(clients_max, buffer_bytes_max)
         self.levels = Levels()
         self.leaders = Leaders(self.quorums, store.clock)
+        self.leaders.last_led = max(store.keyspace.last_timestamp(), 1)
         self.routes = Routes(self.quorums, self.leaders)
         self.reads = QuorumReads(store, self.connections, self.levels, self.leaders)
         self.replies = HeldReplies(store, self.connections, self.levels, self.leaders)
@@ -257,6 +258,7 @@ cdef class Frontend:
         self.replies.take_sync()
         self.replies.release()
         if self.leaders.assign(leased, masks, leaders, relays):
+            self.leaders.last_led = max(self.replies.store.keyspace.last_timestamp(), 1)
             self.reads.ask_anew()
             while c != NULL:
                 # Their nodes send them again, to whichever node leads now.

@@ -11,6 +11,7 @@ from everwrite.server.reactor.levels cimport is_data_command, keys_end
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Quorums
 from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, arity_fits
 from everwrite.server.redis.key_commands cimport run_dbsize, run_scan
+from everwrite.server.redis.once_commands cimport run_once
 from everwrite.server.redis.replies cimport is_word
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
@@ -126,6 +127,9 @@ cdef class Routes:
             each = self._leader_of(partition, level, command.family == FAMILY_WRITE, tried)
             if each == TARGET_GONE or each == TARGET_NO_QUORUM:
                 return each
+            if command.run == run_once and each > 0 and self.quorums.placement(partition).read & 1:
+                # The record of an earlier attempt may be in this node's log alone.
+                each = each if self.quorums.acked[each] >= self.leaders.last_led else TARGET_LATER
             self.partition = partition if keys == 0 else PARTITION_ANY
             self.catching_up |= self.leaders.roles[partition] == ROLE_CATCHING_UP
             later |= each == TARGET_LATER

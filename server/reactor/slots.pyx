@@ -15,6 +15,7 @@ from everwrite.server.reactor.connection cimport (
 )
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.redis.commands cimport Command, Family
+from everwrite.server.redis.once_commands cimport run_once
 from everwrite.util.coding cimport buffer_init, put_bytes
 
 cdef enum:
@@ -44,6 +45,7 @@ cdef Slot* new_slot(
         slot.flags = c.flags
         slot.partition = partition
         slot.writes = command.family == Family.FAMILY_WRITE or command.creates
+        slot.once = command.run == run_once
         buffer_init(&slot.reply)
     return slot
 

@@ -246,3 +246,35 @@ def test_gathered_writes_go_out_with_the_answer_before_them_and_reads_at_once(no
         first.send(request("GET", "n"))
         node.tick(lambda: node.count("forwards_waiting") == 3)
         assert node.sent[-1].text == request("GET", "n")
+
+
+ONCE = request("EW.ONCE", bytes(16), "INCR", "n")
+
+
+def test_a_former_leader_forwards_a_request_id_only_after_its_log(node: Leased) -> None:
+    node.lead()
+    node.host.store.put(b"unacknowledged", b"v")
+    node.follow(1)
+    with node.host.connect() as peer:
+        peer.send(ONCE)
+        node.tick(lambda: node.count("forwards_waiting"))
+        assert not node.sent
+        node.acknowledge()
+        eventually(lambda: node.frontend.expire() or node.sent)
+        assert node.sent[0].text == ONCE
+
+
+def test_a_request_id_that_was_lost_with_the_leader_is_repeated_at_all(node: Leased) -> None:
+    node.follow(1)
+    node.frontend.set_members(0b111, [HELD] * 3)
+    with node.host.connect() as peer:
+        peer.send(ONCE)
+        node.tick(lambda: node.sent)
+        node.frontend.forward_lost(node.sent.pop().number, sent=True)
+        node.follow(2)
+        node.frontend.forwarded(node.sent.pop().number, b"-UNAVAILABLE too few replicas (required 3, alive 2)\r\n")
+        assert silent(peer)
+        eventually(lambda: node.frontend.expire() or node.sent)
+        assert (node.sent[0].member, node.sent[0].level, node.sent[0].text) == (2, Level.ALL, ONCE)
+        node.frontend.forwarded(node.sent[0].number, b":1\r\n")
+        assert peer.reply() == b":1\r\n"
