@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from dataclasses import asdict
 from pathlib import Path
 
@@ -36,9 +37,14 @@ def repair_clock(
     """
     from everwrite.tools import clock_repair
 
-    found = clock_repair.repair_clock(
-        *directories, dry_run=dry_run, keep_expiry=keep_expiry, force=force, max_clock_drift_ms=max_clock_drift_ms
-    )
+    log = logging.getLogger("everwrite.clock")
+    was_disabled, log.disabled = log.disabled, True  # opening such a store logs the advice to run this command
+    try:
+        found = clock_repair.repair_clock(
+            *directories, dry_run=dry_run, keep_expiry=keep_expiry, force=force, max_clock_drift_ms=max_clock_drift_ms
+        )
+    finally:
+        log.disabled = was_disabled
     for each in found:
         if output == "json":
             click.echo(json.dumps(asdict(each) | {"repaired": bool(each.ahead_ms) and not dry_run}))
