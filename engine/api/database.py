@@ -576,7 +576,7 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         return access.system_get(self, name)
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a store can't be copied or pickled: open its folder where it is needed, or take a backup")
+        raise TypeError("a store can't be copied or pickled: open its directory where it is needed, or take a backup")
 
     def system_set(self, name: bytes, value: bytes, *, wait: bool = True) -> None:
         """Write a system register; the last writer wins. Without `wait`, the next commit makes it durable."""

@@ -312,7 +312,7 @@ def read_marker(files: Files, path: str) -> BackupInfo:
     """What the backup in the folder `path` says of itself. Raises BackupError when it isn't one."""
     name = place(path, MARKER)
     if not files.exists(name):
-        what = "no such folder" if not files.exists(path) else f"not a backup: it has no file {MARKER}"
+        what = "no such directory" if not files.exists(path) else f"not a backup: it has no file {MARKER}"
         hint = "; a backup that was opened as a store is one from then on" if files.exists(path) else ""
         raise BackupError(f"{path}: {what}{hint}")
     return decode_marker(bytes(files.read_file(name)), name)

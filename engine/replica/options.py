@@ -49,5 +49,5 @@ def path_of(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> str:
     """The path of a folder, from the root: it stays the same wherever the process goes. Raises ConfigError for ""."""
     name = os.fsdecode(path)
     if not name:
-        raise ConfigError("the path is empty: name the folder, '.' for the current one")
+        raise ConfigError("the path is empty: name the directory, '.' for the current one")
     return str(Path(name).absolute())

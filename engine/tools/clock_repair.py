@@ -129,7 +129,7 @@ def _check_origins(store: Database, origins: Iterable[int], named: Collection[in
         raise ConfigError(
             f"{store.path}: it has future timestamps of other stores ({', '.join(f'{each:012x}' for each in others)}); "
             "nothing was changed. Either this machine's clock is behind, or those stores were ahead too and their "
-            "directories must be repaired in the same run. Use --force only if they are gone for good"
+            "directories must be repaired in the same run. Use --force only if they are permanently lost"
         )
 
 

@@ -95,7 +95,7 @@ class Salvaged:
 
 def _locked(files: PosixFiles, path: Path) -> Any:
     if not path.is_dir():
-        raise ConfigError(f"{path}: no such folder")
+        raise ConfigError(f"{path}: no such directory")
     if not any((path / name).exists() for name in ("IDENTITY", "wal", "tables")):
         raise ConfigError(f"{path}: not a store: it has neither IDENTITY nor wal nor tables")
     return files.lock(str(path / "LOCK"))

@@ -137,8 +137,8 @@ class _Side:
             share = max(1, round(100 * missing / (1 << _LEAF_BITS)))
             raise ConfigError(
                 f"{', '.join(str(store.path) for store in self.stores)}: {share} % of the keys are in none of these: "
-                "their region has more nodes than replicas, and each has a part of the keys; name the folders of all "
-                "its nodes"
+                "their region has more nodes than replicas, and each has a part of the keys; name the directories of "
+                "all its nodes"
             )
 
 
@@ -178,8 +178,8 @@ def _find_note(others: _Side, here: _Side) -> _Note:
             last = key if last is None else max(last, key)
         elif noted.keys() & more.keys():
             raise ConfigError(
-                "some of what these stores have written was replayed before, from others: it would be written twice. "
-                "Name all folders of a region together; what is still missing has to be written by hand"
+                "some writes of these stores were already replayed from other directories, and would be applied twice. "
+                "Name all directories of a region together; the remaining writes must be applied manually"
             )
     # Two that are written in different stores must not meet under one name.
     origins = b"".join(origin.to_bytes(8, "big") for origin in sorted(more))

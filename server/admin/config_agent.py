@@ -318,8 +318,8 @@ class ConfigAgent:
             return replies.first
         if replies.maybe_executed:
             raise WriteTimeout(
-                f"{[*replies.failures][-1]} was asked for the change and hasn't answered: `everwrite config history` "
-                "tells whether it was made (received 0, required 1)",
+                f"{[*replies.failures][-1]} did not answer the change request:`everwrite config history` "
+                "shows whether it was made (received 0, required 1)",
                 received=0, required=1,
             )  # fmt: skip
         if here:
@@ -348,8 +348,8 @@ class ConfigAgent:
                     raise refused("concurrent changes kept conflicting; nothing was done: try again")
                 if wish.expected is not None and wish.expected != before.version:
                     raise VersionError(
-                        f"version {before.version} is current, not {wish.expected}; nothing was changed: see what is "
-                        "new with `everwrite config diff`, and try again"
+                        f"version {before.version} is current, not {wish.expected}; nothing was changed: review the "
+                        "changes with `everwrite config diff`, and try again"
                     )
                 if wish.leader:
                     if wish.leader not in (known := self._candidates()):
@@ -442,7 +442,7 @@ class ConfigAgent:
         if missing:
             raise refused(
                 f"all nodes have to agree on the first configuration, and {', '.join(sorted(missing))} can't be "
-                "reached; nothing was done: try again when it is there, or expel it"
+                "reached; nothing was done: try again when it is back, or expel it"
             )
         first = Document.first(self._store.now_ms(), self._store.store_id, self._region, everybody)
         try:
@@ -450,7 +450,7 @@ class ConfigAgent:
         except WriteTimeout:
             raise refused(
                 f"all nodes have to agree on the first configuration, and not all of {', '.join(everybody)} have "
-                "answered; nothing was set: try again when they are there"
+                "answered; nothing was set: try again when they are back"
             ) from None
 
     async def _settle(self, after: Document, deadline: float) -> None:
@@ -465,7 +465,7 @@ class ConfigAgent:
             while self.document.epoch < after.epoch:
                 if trio.current_time() >= deadline or not self._council.could_settle(self._reached()):
                     raise WriteTimeout(
-                        "too few nodes have agreed in time: `everwrite config history` tells later whether the change "
+                        "too few nodes have agreed in time: `everwrite config history` will show whether the change "
                         "was made (received 0, required 1)",
                         received=0, required=1,
                     )  # fmt: skip

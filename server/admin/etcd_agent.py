@@ -140,7 +140,7 @@ class EtcdAgent(ConfigAgent):
             self._council.keep()
 
     def _damage(self, view: View) -> str:
-        return f"what etcd has as {view.prefix}document is no configuration: {view.fault}"
+        return f"what etcd has as {view.prefix}document is not a valid configuration: {view.fault}"
 
     @contextmanager
     def _noting(self) -> Iterator[None]:
@@ -282,7 +282,7 @@ class EtcdAgent(ConfigAgent):
                     raise refused(f"{error}; nothing was done") from None
                 if trio.current_time() >= deadline:
                     raise WriteTimeout(
-                        f"{error}: `everwrite config history` tells later whether the change was made "
+                        f"{error}: `everwrite config history` will show whether the change was made "
                         "(received 0, required 1)",
                         received=0, required=1,
                     ) from None  # fmt: skip

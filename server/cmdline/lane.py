@@ -68,7 +68,7 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
             echo_line(_line(addition))
             written += not addition.by_hand
             left += bool(addition.by_hand)
-    click.echo(f"{written} keys {'written' if replay else 'to write: add --replay'}, {left} to resolve manually")
+    click.echo(f"{written} keys {'written' if replay else 'to write with --replay'}, {left} to resolve manually")
 
 
 def _parts(stores: Sequence[Database]) -> list[Part]:

@@ -197,7 +197,7 @@ def converged(address: str, output: str) -> None:
     if output == "json":
         click.echo(json.dumps(found, indent=2))
         return
-    echo_line(f"{', '.join(found['regions'])} are equal up to {shown_time(found['as_of_ms'])}")
+    echo_line(f"{', '.join(found['regions'])} converged up to {shown_time(found['as_of_ms'])}")
     if found["keys_differed"]:
         echo_line(f"{found['keys_differed']} keys differed at first, usually because of concurrent writes")
 
@@ -301,7 +301,7 @@ def _circumstances(found: Any) -> list[str]:
 
 def _tell_missed(found: Any) -> None:
     name, count = found["region"], f"{'' if found['exact'] else 'at least '}{found['writes']}"
-    ended = f"{name} ended at {shown_time(found['ended_ms'])}"
+    ended = f"{name} failed at {shown_time(found['ended_ms'])}"
     state = {
         "away": "its unreplicated writes will be known when it recovers",
         "arriving": f"{count} unreplicated writes have arrived so far, and more may follow",

@@ -76,7 +76,7 @@ class Rotation:
 
     def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, datetime.datetime]:
         certs, expires = self._config.certs, check_certs(self._config)
-        assert certs is not None, "who has no certificates has none to replace"
+        assert certs is not None, "a node without certificates has none to rotate"
         assert expires is not None
         return server_context(certs), client_context(certs), expires
 

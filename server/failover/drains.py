@@ -183,7 +183,7 @@ class Drains:
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         """Begin to hand over, unless that was done; how far the nodes are, by name. Nobody: none has heard of it."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
-        unheard = _Far(why=f"it hasn't heard that {self._region} is drained to {asked.to}")
+        unheard = _Far(why=f"it has not learned that {self._region} is drained to {asked.to}")
         own = self._hand_over_to(asked.to)
         passed_on = msgspec.msgpack.encode(_Asked(asked.to, passed_on=True))
         decode = msgspec.msgpack.Decoder(dict[str, _Far]).decode

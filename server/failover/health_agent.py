@@ -313,7 +313,7 @@ class HealthAgent:
             else:
                 self._late.add(region)
                 known = f", {changes} changes or more" if changes else ""
-                reasons.append(f"what was written in {region} in the last {seconds:.0f} s{known}, may be missing")
+                reasons.append(f"writes made in {region} in the last {seconds:.0f} s{known}, may be missing")
         return reasons
 
     async def _ask(self, region: str, node: str, announcement: bytes) -> None:

@@ -232,7 +232,9 @@ def refuse_second(folder: Path) -> None:
 
 
 def _runs_already(folder: Path, pid: int) -> str:
-    return f"{folder}: a lab runs here already, process {pid}: stop it with Ctrl-C, or name another folder with --data"
+    return (
+        f"{folder}: a lab runs here already, process {pid}: stop it with Ctrl-C, or name another directory with --data"
+    )
 
 
 @contextlib.contextmanager
@@ -318,7 +320,7 @@ def _find(folder: Path) -> Address:
     pid = holder(folder)
     if pid is None:
         raise NotRunningError(
-            f"{folder}: no lab runs here: start one with `everwrite lab`, or name its folder with --data"
+            f"{folder}: no lab runs here: start one with `everwrite lab`, or name its directory with --data"
         )
     path = folder / ADDRESS_FILE
     try:

@@ -93,7 +93,7 @@ async def play(data: Path, region: str | None) -> None:
     if tally.problem:
         raise LabError(tally.problem)
     lost = await _missing(regions, tally)
-    tally.tell(f"every region has been asked for all {len(tally.acknowledged)} acknowledged writes")
+    tally.tell(f"every region has been checked for all {len(tally.acknowledged)} acknowledged writes")
     failed = "; ".join(f"{count}, {reason}" for reason, count in tally.failed.most_common()) or "none"
     click.echo(
         f"\nlongest wait of a client: {tally.waited:.1f} s\n"

@@ -230,7 +230,7 @@ class Lab:
         self._load.stop()
         running = {node.place.node: node.child for node in self._nodes.values() if node.child is not None}
         if running:
-            self._view.event("stopping: every node finishes what it has accepted; Ctrl-C again ends them at once")
+            self._view.event("stopping: every node finishes its accepted requests; Ctrl-C again ends them at once")
         for name, child in running.items():
             self._nodes[name].state = "stopping"
             child.send_signal(signal.SIGTERM)
@@ -514,10 +514,10 @@ def _make_folder(folder: Path) -> None:
     """Make the lab's folder, or check that it is one. Raises `ConfigError`."""
     try:
         if folder.is_dir() and any(folder.iterdir()) and not (folder / lab_control.LOCK_FILE).exists():
-            raise ConfigError(f"{folder}: isn't empty and no lab's folder: name another one with --data")
+            raise ConfigError(f"{folder}: is neither empty nor a lab's directory: name another one with --data")
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
-        raise ConfigError(f"{folder}: can't be used as the lab's folder: {error.strerror or error}") from error
+        raise ConfigError(f"{folder}: can't be used as the lab's directory: {error.strerror or error}") from error
 
 
 def _list(places: list[Place]) -> str:

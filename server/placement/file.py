@@ -76,8 +76,8 @@ class RingFile:
 
     def _damaged(self, what: str, offset: int) -> NoReturn:
         raise CorruptionError(
-            f"{self.path}: {what} (damaged at byte offset {offset}): replace this node by another one with an empty "
-            "folder (everwrite ring apply --replace), because its consensus votes are lost",
+            f"{self.path}: {what} (damaged at byte offset {offset}): replace this node by one with an empty data "
+            "directory (everwrite ring apply --replace), because its consensus votes are lost",
             path=str(self.path),
             offset=offset,
         )

@@ -115,7 +115,7 @@ def _free_slot(name: str, taken: set[str]) -> str:
 
 def _put(nodes: dict[str, RingNode], node: RingNode) -> None:
     if node.name in nodes:
-        raise ValueError(f"{node.name} is there already: the nodes are {', '.join(sorted(nodes))}")
+        raise ValueError(f"{node.name} is already a member: the nodes are {', '.join(sorted(nodes))}")
     if fault := fault_of_node(node):
         raise ValueError(fault)
     nodes[node.name] = node

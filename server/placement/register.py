@@ -208,7 +208,7 @@ class Register(Generic[D]):
         try:
             vote = _decoder.decode(payload)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise ProtocolError(f"{len(payload)} bytes are no vote for a ring: {error}") from None
+            raise ProtocolError(f"{len(payload)} bytes are not a valid ring vote: {error}") from None
         # Who is behind, or ahead, has been or will be told the document itself.
         if self._base is None or vote.epoch != self._base.epoch + 1 or vote.base != self._base_digest:
             return

@@ -429,7 +429,7 @@ def _initial_ring(region: str, listed: tuple[RingNode, ...], partitions: int, re
 def fault_of_node(node: RingNode) -> str | None:
     """What is wrong with a node's entry, as a sentence that names it; None: nothing."""
     if not re.fullmatch(NAME_PATTERN, node.name):
-        return f'"{node.name[:80]}" is no name of a node: must be 1 to 63 of a-z, 0-9 and -'
+        return f'"{node.name[:80]}" is not a valid node name: must be 1 to 63 of a-z, 0-9 and -'
     if node.rack and not re.fullmatch(NAME_PATTERN, node.rack):
         return f'node {node.name}: rack "{node.rack[:80]}" must be 1 to 63 of a-z, 0-9 and -'
     if not WEIGHT_MIN <= node.weight <= WEIGHT_MAX:
@@ -462,7 +462,7 @@ def _check(ring: Ring) -> None:
     """Raise `ValueError` when a ring breaks a rule of its parts together."""
     _check_numbers(ring.partitions, ring.replication_factor)
     if not re.fullmatch(NAME_PATTERN, ring.region):
-        raise ValueError(f'"{ring.region[:80]}" is no name of a region')
+        raise ValueError(f'"{ring.region[:80]}" is not a valid region name')
     if not 1 <= len(ring.nodes) <= NODES_MAX:
         raise ValueError(f"{len(ring.nodes)} nodes: must be from 1 to {NODES_MAX}")
     for node in ring.nodes.values():

@@ -72,7 +72,7 @@ def change_in(body: bytes) -> Change:
     try:
         wanted = msgspec.json.decode(body, type=ChangeBody)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ValueError(f"the body is no change of a ring: {error}") from None
+        raise ValueError(f"the body is not a valid ring change: {error}") from None
     change = Change(
         tuple(each.node() for each in wanted.add),
         wanted.remove,

@@ -163,7 +163,7 @@ class Watching:
         watcher = self._watchers.get(number)
         if not isinstance(link, Sender) or not self._near(link) or store is None:
             raise PeerError(
-                f"{link.session.who} wants to be told of changed keys, but isn't of this region",
+                f"{link.session.who} subscribed to invalidations, but is in another region",
                 cause="illegal_message",
             )
         if (watcher is None) != (message.taken == 0) or (watcher is not None and message.taken > watcher.sent):
@@ -186,7 +186,7 @@ class Watching:
             self._emit(KeysChanged("", message.keys))
             return
         if number not in self._told:
-            raise PeerError(f"{link.session.who} tells of changed keys unasked", cause="illegal_message")
+            raise PeerError(f"{link.session.who} sent invalidations without a subscription", cause="illegal_message")
         self._emit(KeysChanged(name, message.keys, everything=message.everything))
         self._told[number] += 1
         if self._told[number] % FRAMES_TAKEN == 0:

@@ -199,8 +199,8 @@ class Sessions:
         if lack is None:  # it has come in the same moment
             return 0.0
         raise Behind(
-            "this node lacks what the session has seen; nothing was done: try again, or ask another node; if none ever "
-            "has it, it was lost with the node that wrote it, unacknowledged: begin a new session "
+            "this node lacks updates that the session has seen; nothing was done: try again, or ask another node; "
+            "if they never arrive, they were lost unacknowledged with the node that wrote them: begin a new session "
             f"(origin {lack.origin:016x}, wanted {lack.wanted}, held {lack.held})",
             origin=lack.origin, wanted=lack.wanted, held=lack.held,
         )  # fmt: skip

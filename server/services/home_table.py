@@ -115,7 +115,7 @@ class HomeTable:
         """
         newest = self._drains.get(move.drained, move) if move.drained else self.newest(move.prefix)
         if newest.order[:2] > move.order[:2]:
-            raise Unavailable("the home of these keys has been moved once more since", required=1, alive=0)
+            raise Unavailable("the home of these keys has since been moved again", required=1, alive=0)
         kind, what = (_DRAINS, move.drained.encode()) if move.drained else (_ENTRIES, move.prefix)
         name = kind + b"%012x/" % self._store.store_id + what
         self._store.system_set(name, msgspec.msgpack.encode(move))

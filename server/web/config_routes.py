@@ -81,7 +81,7 @@ def config_routes(host: ConfigurationHost) -> list[Route]:
         """Change the cluster-wide configuration."""
         body = await json_body(request, ConfigChange, '{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
         if body.settings is not None and body.version is not None:
-            raise HTTPException(400, "settings and version don't go together: each says all that shall hold")
+            raise HTTPException(400, "settings and version are mutually exclusive: each is a complete configuration")
         settings = None if body.settings is None else flat(body.settings)
         changes = {path: None if value is None else taken(path, value) for path, value in body.changes.items()}
         return await _answer(Wish(changes, settings, body.version, "", body.expect))
@@ -91,7 +91,7 @@ def config_routes(host: ConfigurationHost) -> list[Route]:
         """Make another region the configuration leader."""
         body = await json_body(request, ConfigLeader, '{"region": "apac"}')
         if not body.region:
-            raise HTTPException(400, "region is empty: it must name the region that shall lead")
+            raise HTTPException(400, "region is empty: it must name the new leader region")
         return await _answer(Wish(leader=body.region, forced=body.force))
 
     async def _answer(wish: Wish) -> Response:

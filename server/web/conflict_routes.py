@@ -145,7 +145,7 @@ class _Shown(msgspec.Struct, forbid_unknown_fields=True):
 
     def value(self) -> bytes:
         if (self.text is None) == (self.base64 is None):
-            raise msgspec.ValidationError("either text or base64 must say what the bytes are")
+            raise msgspec.ValidationError("give the bytes as either text or base64")
         return (self.text or "").encode() if self.base64 is None else self.base64
 
 

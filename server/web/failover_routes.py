@@ -91,7 +91,7 @@ def failing_routes(host: FailingHost, shown: Callable[[], list[dict[str, Any]]])
         """Preview a drain, failure or restore."""
         body = await json_body(request, RegionPlan, '{"action": "drain", "region": "apac", "to": "eu-west"}')
         if (body.action is Action.DRAIN) != (body.to is not None):
-            raise HTTPException(400, "to says where a region is drained to: drain needs it, and nothing else has it")
+            raise HTTPException(400, "to names the target region: it is required for drain, and invalid otherwise")
         return json_response(host.plan(body.action, body.region, body.to))
 
     async def missed(_request: Request) -> Response:

@@ -133,7 +133,9 @@ def region_routes(host: RegionsHost, health: HealthHost) -> list[Route]:
         """Set this node's weight for load balancers."""
         body = await json_body(request, Share, '{"share": 0.5}')
         if not health.set_share(body.share):
-            message = "the node has no agent_check, where load balancers would hear of its share: nothing was changed"
+            message = (
+                "the node has no agent_check, from which load balancers would read its weight: nothing was changed"
+            )
             return error_response(409, "no_agent_check", message)
         return json_response({"share": health.share})
 

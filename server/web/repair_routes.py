@@ -46,7 +46,7 @@ def repair_routes(host: RepairHost) -> list[Route]:
         """Compare and repair the replicas of this node's keys."""
         body = await json_body(request, RepairOptions, '{"dry_run": true}')
         if not host.start(dry_run=body.dry_run, thorough=body.thorough):
-            message = "a repair is under way already: GET /v1/repair says how far it is"
+            message = "a repair is already running: GET /v1/repair shows its progress"
             return error_response(409, "repair_running", message)
         return json_response(host.status())
 

@@ -79,4 +79,4 @@ async def _change(request: Request) -> Change:
 
 
 def _no_ring() -> Response:
-    return error_response(503, "no_ring", "this node has no ring yet: it waits for a node of its region to tell it one")
+    return error_response(503, "no_ring", "this node has no ring yet: it waits for a node of its region to send one")

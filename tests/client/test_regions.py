@@ -366,7 +366,11 @@ def refused_by_all(requests: Requests, level: str | None, refusal: str) -> tuple
 @pytest.mark.parametrize(
     ("level", "refusal", "kind"),
     [
-        (None, "BEHIND this node lacks what the session has seen; nothing was done (origin 1, missing 5)", Behind),
+        (
+            None,
+            "BEHIND this node lacks updates that the session has seen; nothing was done (origin 1, missing 5)",
+            Behind,
+        ),
         ("GLOBAL_QUORUM", "UNAVAILABLE too few regions; nothing was done (required 2, alive 1)", Unavailable),
         (None, "UNAVAILABLE too few regions can be reached, eu can't (required 2, alive 1)", Unavailable),
         (None, "UNAVAILABLE the home region of the key, eu, can't be reached (required 1, alive 0)", Unavailable),

@@ -162,7 +162,7 @@ def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path:
         )
         into = [f"--into={folder}" for folder in there.stop().values()]
         done = everwrite("lane", str(old[0]), *into, cwd=tmp_path, check=False)
-        assert "name the folders of all its nodes" in done.stderr
+        assert "name the directories of all its nodes" in done.stderr
         written = everwrite("lane", *map(str, old), *into, "--replay", cwd=tmp_path).stdout
         assert "key:0: '110' -> '111'\n" in written
         assert "40 keys written, 0 left" in written

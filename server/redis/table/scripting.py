@@ -29,7 +29,7 @@ ROWS = (
     Row("script", -2, "", "", "2.6.0", "Manage Lua scripts"),
     Row("script|load", 3, "noscript stale may_replicate routed everywhere", "@scripting", "2.6.0",
         "Store a script at every node", run=commands.script_load, merge="All loaded scripts survive."),
-    Row("script|exists", -3, "noscript routed", "@scripting", "2.6.0", "Tell which scripts are stored",
+    Row("script|exists", -3, "noscript routed", "@scripting", "2.6.0", "Check which scripts are stored",
         run=commands.script_exists),
     Row("script|flush", -2, "noscript may_replicate routed everywhere", "@scripting", "2.6.0", "Remove all scripts",
         run=commands.script_flush, merge=merges.REMOVES_SEEN),

@@ -243,7 +243,7 @@ def test_what_can_not_be_done_says_why_and_changes_nothing(tmp_path: Path) -> No
     for source in ("full", "db"):
         with pytest.raises(everwrite.BackupError, match="not a backup"):
             everwrite.restore(tmp_path / source, tmp_path / "new")
-    with pytest.raises(everwrite.BackupError, match="no such folder"):
+    with pytest.raises(everwrite.BackupError, match="no such directory"):
         everwrite.restore(tmp_path / "nowhere", tmp_path / "new")
     with pytest.raises(everwrite.BackupError, match=r"exists.*name a new directory"):
         everwrite.restore(tmp_path / "backup", tmp_path / "full")

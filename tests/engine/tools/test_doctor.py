@@ -357,7 +357,7 @@ def test_elements_whose_head_is_lost_are_kept(tmp_path: Path) -> None:
 
 
 def test_what_is_no_store_or_open_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(everwrite.ConfigError, match="no such folder"):
+    with pytest.raises(everwrite.ConfigError, match="no such directory"):
         diagnose(tmp_path / "nowhere")
     with pytest.raises(everwrite.ConfigError, match="not a store"):
         diagnose(tmp_path)

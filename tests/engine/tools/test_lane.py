@@ -121,9 +121,9 @@ def test_stores_of_one_region_belong_together() -> None:
     other.counter(b"count").increment(2)
     assert [each.then.value for each in additions([Part(lost), Part(other)], [Part(here)])] == [b"13"]
     assert len(list(replay([Part(lost)], [Part(here)]))) == 1
-    with pytest.raises(ConfigError, match="would be written twice"):
+    with pytest.raises(ConfigError, match="would be applied twice"):
         list(additions([Part(other)], [Part(here)]))
-    with pytest.raises(ConfigError, match="Name all folders"):
+    with pytest.raises(ConfigError, match="Name all directories"):
         list(replay([Part(lost), Part(other)], [Part(here)]))
 
 
@@ -227,7 +227,7 @@ def test_regions_that_share_their_keys_out_are_compared_as_a_whole() -> None:
     assert len(list(additions(lost.parts[1:], here.parts[:2]))) > 0
     with pytest.raises(ConfigError, match="31 % of the keys are in none of these"):
         list(additions(lost.parts[1:2], here.parts))
-    with pytest.raises(ConfigError, match="name the folders of all its nodes"):
+    with pytest.raises(ConfigError, match="name the directories of all its nodes"):
         list(additions(lost.parts, here.parts[:1], incomplete=True))
     rest = {each.key for each in additions(lost.parts[1:2], here.parts, incomplete=True)}
     assert rest == {key for at, key in enumerate(keys[:30]) if lost.stores[1] in lost.holding(key)[at >= 20 :]}

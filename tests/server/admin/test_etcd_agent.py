@@ -281,9 +281,9 @@ def test_garbage_in_etcd_is_told_and_changes_nothing(garbage: bytes, caplog: pyt
         await settled(world)
         world.set_key("nodes/what/ever/this/is", garbage)
         world.set_key("document", garbage)
-        await eventually_async(lambda: "/everwrite/shop/document is no configuration" in caplog.text)
+        await eventually_async(lambda: "/everwrite/shop/document is not a valid configuration" in caplog.text)
         for wish in (weight(2), Wish(leader="us")):
-            with pytest.raises(Unavailable, match=r"/everwrite/shop/document is no configuration.*--force"):
+            with pytest.raises(Unavailable, match=r"/everwrite/shop/document is not a valid configuration.*--force"):
                 await world.agents["us/d"].change(wish)
         await trio.sleep(2 * LEASE_SECONDS)
         assert goes_by(world, held)

@@ -192,7 +192,7 @@ def test_the_lane_shows_and_writes_what_only_expelled_stores_have(ew: Command) -
         expel(store, "apac", {names[0]: "apac-0"})
     shown = [json.loads(line) for line in ew.output("lane", "old", "--into=store", "--output=json").splitlines()]
     assert [(each["key"], each["then"]["value"]) for each in shown] == [("s", ["a", "b"]), ("seen", 1), ("\\xff", "\0")]
-    assert ew.output("lane", "old", "--into=store").endswith("2 keys to write: add --replay, 1 to resolve manually\n")
+    assert ew.output("lane", "old", "--into=store").endswith("2 keys to write with --replay, 1 to resolve manually\n")
     assert "s: nothing -> set of 2\n" in ew.output("lane", "old", "--into=store", "--replay")
     with everwrite.open(ew.folder / "store") as store:
         assert (set(store.set(b"s")), store[b"\xff"]) == ({b"a", b"b"}, b"\0")

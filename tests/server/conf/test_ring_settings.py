@@ -104,7 +104,7 @@ def test_settings_that_name_no_nodes_leave_them() -> None:
         ("nodes.eu/d.address=unknown", "needs the address"),
         ("nodes.eu/d.address=nowhere", "address"),
         ("nodes.eu/d.address=d:1 nodes.eu/d.roles=cook", "roles"),
-        ("nodes.eu.address=d:1", "no name of a node"),
+        ("nodes.eu.address=d:1", "not a valid node name"),
         ("rings.eu.epoch=7", "is read-only"),
         ("rings.eu.replication_factor=2", "is read-only"),
         ("nodes.mars/d.address=d:1", "no such region"),

@@ -319,7 +319,7 @@ def test_taken_ports_are_all_named_and_nothing_is_made(tmp_path: Path) -> None:
 
 def test_a_folder_of_something_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("")
-    assert "isn't empty and no lab's folder" in fails(tmp_path, ConfigError)
+    assert "is neither empty nor a lab's directory" in fails(tmp_path, ConfigError)
     assert "can't be used" in fails(tmp_path / "thesis.txt", ConfigError)
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.txt"]
 

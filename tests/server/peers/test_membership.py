@@ -143,7 +143,7 @@ def test_what_is_no_vote_is_an_error_of_the_peer() -> None:
     _, nodes = region(2)
     membership = nodes[0].replicator.membership
     link = next(peer.receiver for peer in nodes[0].replicator.peers if peer.receiver is not None)
-    with pytest.raises(PeerError, match="no vote for a ring"):
+    with pytest.raises(PeerError, match="not a valid ring vote"):
         membership.handle(1.0, link, RingVote(b"?"))
 
 

@@ -377,9 +377,9 @@ def test_who_takes_a_place_takes_it_as_it_is() -> None:
     [
         (Change(remove=("x",)), "x can't be removed: the nodes are a, b, c"),
         (Change(replace=(("x", RingNode("d")),)), "x can't be replaced"),
-        (Change(replace=(("a", RingNode("b")),)), "b is there already"),
-        (Change(add=(RingNode("a"),)), "a is there already"),
-        (Change(add=(RingNode("A"),)), "no name of a node"),
+        (Change(replace=(("a", RingNode("b")),)), "b is already a member"),
+        (Change(add=(RingNode("a"),)), "a is already a member"),
+        (Change(add=(RingNode("A"),)), "not a valid node name"),
         (Change(add=(RingNode("d", "d"),)), "must be HOST:PORT"),
         (Change(weights=(("x", 1.0),)), "x can't be given another weight"),
         (Change(weights=(("a", 0.0),)), "weight 0.0"),

@@ -403,7 +403,7 @@ def test_it_tries_again_later_and_later_but_at_intervals_that_are_bounded() -> N
 
 @pytest.mark.parametrize("payload", [b"", b"\xc0", b"\x96\x01", b"\x93\x01\x02\x03", bytes(100)])
 def test_what_is_no_vote_is_refused(payload: bytes) -> None:
-    with pytest.raises(ProtocolError, match="no vote for a ring"):
+    with pytest.raises(ProtocolError, match="not a valid ring vote"):
         Wire().register.receive(0.0, "b", payload)
 
 

@@ -176,7 +176,7 @@ THREE = [node("a"), node("b"), node("c")]
     ("change", "complaint"),
     [
         ({0: 2}, "version 2 isn't known"),
-        ({1: "EU"}, "no name of a region"),
+        ({1: "EU"}, "not a valid region name"),
         ({2: 0}, "epoch|>= 1"),
         ({3: 3}, ">= 4"),
         ({3: 13}, "<= 12"),
@@ -185,7 +185,7 @@ THREE = [node("a"), node("b"), node("c")]
         ({4: 17}, "replication factor 17"),
         ({3: 12, 4: 8}, "must be at most 6"),
         ({5: []}, "it names node|0 nodes"),
-        ({5: [node("a"), node("B"), node("c")]}, "no name of a node"),
+        ({5: [node("a"), node("B"), node("c")]}, "not a valid node name"),
         ({5: [node("a"), node("b", "b:0"), node("c")]}, "must end in a port"),
         ({5: [node("a", weight=0.0), *THREE[1:]]}, "weight 0.0"),
         ({5: [node("a", weight=float("nan")), *THREE[1:]]}, "weight nan"),

@@ -219,7 +219,7 @@ def test_the_command_waits_for_the_proof(
     if reason:
         assert reason in errors
     else:
-        assert output.startswith("apac, us-east are equal up to 2023-11-14 22:13:20.123+00:00\n2 keys differed")
+        assert output.startswith("apac, us-east converged up to 2023-11-14 22:13:20.123+00:00\n2 keys differed")
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ def test_an_older_move_is_refused_and_a_later_one_closes_at_once() -> None:
     assert table.home_of(b"o") is None
     table.take(Move(b"o", 9, 1, "ap"))
     assert table.home_of(b"o") == "ap"
-    with pytest.raises(Unavailable, match="moved once more"):
+    with pytest.raises(Unavailable, match="moved again"):
         table.take(Move(b"o", 7, 1, "us", {}))
     table.take(Move(b"o", 9, 1, "ap", {}))
     table.take(Move(b"o", 9, 1, "ap"))  # late

@@ -115,7 +115,7 @@ def test_a_change_is_made_as_the_body_says() -> None:
 @pytest.mark.parametrize(
     ("body", "status", "complaint"),
     [
-        (b"", 400, "no change of a ring"),
+        (b"", 400, "not a valid ring change"),
         (b"{}", 400, "names no change"),
         (b'{"ad": []}', 400, "unknown field `ad`"),
         (b'{"add": [{"name": "d"}]}', 400, "missing required field `address`"),
