@@ -16,6 +16,7 @@ __all__ = ["Destination", "Directory", "S3Bucket", "open_destination"]
 
 TEMPORARY: Final = ".incomplete-"
 _S3_URL: Final = re.compile(r"s3://([a-zA-Z0-9._-]+)(?:/([^?#]*))?", re.IGNORECASE)
+_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./~%-]*)?", re.ASCII)
 
 
 class Destination(Protocol):
@@ -142,18 +143,27 @@ def _sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
+def _endpoint() -> str:
+    """The S3 endpoint in the environment, if any. Raises `ConfigError` for a malformed one, on which obstore panics."""
+    names = [name for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT") if name in os.environ]
+    for name in names:
+        if not _ENDPOINT.fullmatch(os.environ[name]):
+            raise ConfigError(f"{name} must be unset or a URL, such as https://s3.example:9000")
+    return os.environ[names[0]] if names else ""
+
+
 class S3Bucket:
     """A `Destination` below a prefix of a bucket, configured by the AWS_* variables. Needs the `s3` extra."""
 
     def __init__(self, bucket: str, prefix: str) -> None:
         self.url = f"s3://{bucket}/{prefix}".rstrip("/")
+        endpoint = _endpoint()
         try:
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError:
             raise ConfigError("s3:// needs obstore: pip install 'everwrite[s3]'") from None
         self._failures = (BaseError, OSError, ValueError)
-        endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT") or ""
         with self._errors(""):
             self._store = S3Store(
                 bucket,

@@ -206,3 +206,14 @@ def test_reads_of_tables_and_of_the_log_are_audited_once(ew, server, caplog, mon
         ew.backup(server)
     for path in ("table", "log"):
         assert caplog.text.count(f'"GET /v1/backup/{path}?node={server.node.config.node}" [event=admin user=') == 1
+
+
+@pytest.mark.parametrize("name", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"])
+def test_a_malformed_s3_endpoint_is_refused(ew, monkeypatch, name):
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    for endpoint in ("127.0.0.1:8333", "", "http://", "http://127.0.0.1:port", "http://127.0.0.1/ a"):
+        monkeypatch.setenv(name, endpoint)
+        assert f"{name} must be unset or a URL" in ew.refusal(2, "backups", "list", "s3://backups/shop")
+    for endpoint in ("http://127.0.0.1:8333", "https://localhost/s3/", "http://[::1]:9000"):
+        monkeypatch.setenv(name, endpoint)
+        assert "needs obstore" in ew.refusal(2, "backups", "list", "s3://backups/shop")
