@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from everwrite.errors import BackupError, ServerError
+from everwrite.errors import AuthenticationError, BackupError, ServerError
 from everwrite.server.admin.config_agent import newest_in
 from everwrite.server.auth.directory import PREFIX as USERS
 from everwrite.server.auth.rules import DEFAULT
@@ -73,7 +73,13 @@ def add_users(image: Image, client: Client) -> tuple[list[bytes], list[bytes]]:
     added, kept = [], []
     # Replacing `default` may end this connection's login.
     for name in sorted(records, key=lambda name: name == DEFAULT):
-        [reply] = run_retried(client, [("EW.PUTUSER", name, b"", records[name])])
+        try:
+            [reply] = run_retried(client, [("EW.PUTUSER", name, b"", records[name])])
+        except AuthenticationError as error:
+            # The new record closed the connection before the reply, and refused the retry's login.
+            if name != DEFAULT or not str(error).startswith(("NOAUTH", "WRONGPASS")):
+                raise
+            reply = "OK"
         if reply in ("OK", b"OK"):
             added.append(name)
         elif reply != records[name]:

@@ -9,10 +9,12 @@ import msgspec
 import pytest
 import redis
 
+from everwrite import Client
 from everwrite.bindings import access, contents, ordered_access
 from everwrite.errors import BackupError
 from everwrite.server.backup import key_writer, schedule
 from everwrite.server.backup.destinations import Directory
+from everwrite.server.backup.key_writer import run_retried
 from everwrite.server.backup.nodes import Nodes
 from everwrite.server.backup.repository import Repository
 from everwrite.server.cmdline.backup import _parse_time
@@ -272,6 +274,28 @@ def test_another_cluster_gets_the_settings_scripts_and_users(ew, tmp_path):
         assert [(each["prefix"], each["region"]) for each in other.node.homes.shown()] == [("orders:", "local")]
         with redis.Redis(port=other.node.ports["redis"], username="shop", password="secret") as shop:
             assert (shop.get("cart:1"), shop.evalsha(sha, 0), shop.fcall("seven", 0)) == (b"pears", 42, 7)
+
+
+def test_restoring_the_default_users_password_ends_the_login_but_not_the_restore(ew, tmp_path, monkeypatch):
+    def resent(client, commands):
+        """Lose the reply that races with the end of the login."""
+        replies = run_retried(client, commands)
+        if commands and commands[0][0] == "EW.PUTUSER":
+            eventually(lambda: other.http("GET", "/v1/status")[0] == 401)
+            with Client(f"127.0.0.1:{other.node.ports['redis']}") as reconnected:
+                return run_retried(reconnected, commands)
+        return replies
+
+    monkeypatch.setattr("everwrite.server.backup.config_writer.run_retried", resent)
+    with serving(tmp_path / "one") as one, serving(tmp_path / "other") as other:
+        one.redis.set("key", "value")
+        one.redis.execute_command("ACL", "SETUSER", "default", ">secret")
+        with monkeypatch.context() as patch:
+            patch.setenv("EVERWRITE_PASSWORD", "secret")
+            ew.backup(one)
+        assert ew.restore(other)["users"] == ["default"]
+        with redis.Redis(port=other.node.ports["redis"], password="secret") as admin:
+            assert admin.get("key") == b"value"
 
 
 @pytest.mark.parametrize(
