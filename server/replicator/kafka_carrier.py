@@ -195,7 +195,8 @@ class KafkaCarrier:
                     for message in (first, *consumer.consume(BATCH_RECORDS, 0)):
                         if message.error() is None:
                             records.append(message.value() or b"")
-                        else:
+                        # The library looks up the unused group's coordinator, which Kafka's ACLs need not allow.
+                        elif message.error().code() != self._kafka.KafkaError.GROUP_AUTHORIZATION_FAILED:
                             self._note(f"cannot read the topic {self._topic}: {message.error().str()}")
                 if records:
                     trio.from_thread.run_sync(hand_over, records)

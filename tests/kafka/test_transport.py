@@ -245,6 +245,16 @@ def test_sharded_regions(broker, tmp_path):
         exchange(us, eu, "sharded")
 
 
+def deny_consumer_groups(address, properties):
+    from confluent_kafka import admin
+
+    login = dict(line.split("=") for line in properties.read_text().splitlines())
+    client = admin.AdminClient({"bootstrap.servers": address, **login})
+    groups = (admin.ResourceType.GROUP, "*", admin.ResourcePatternType.LITERAL)
+    rule = admin.AclBinding(*groups, "User:app", "*", admin.AclOperation.ALL, admin.AclPermissionType.DENY)
+    client.create_acls([rule])[rule].result()
+
+
 def test_sasl_credentials_come_from_the_properties_file(tmp_path):
     address, controller = f"{HOST}:{free_port()}", f"{HOST}:{free_port()}"
     login_module = "org.apache.kafka.common.security.plain.PlainLoginModule"
@@ -258,6 +268,8 @@ def test_sasl_credentials_come_from_the_properties_file(tmp_path):
         "sasl.enabled.mechanisms=PLAIN",
         "sasl.mechanism.inter.broker.protocol=PLAIN",
         f"listener.name.sasl_plaintext.plain.sasl.jaas.config={login_module} required {users};",
+        "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "allow.everyone.if.no.acl.found=true",
     ]
     properties = tmp_path / "kafka.properties"
     text = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.username=app\nsasl.password={}\n"
@@ -272,9 +284,11 @@ def test_sasl_credentials_come_from_the_properties_file(tmp_path):
         us.stop()
         eu.stop()
         properties.write_text(text.format("right-secret"))
+        deny_consumer_groups(address, properties)
         for region in (us, eu):
             region.nodes[0].start()
         exchange(us, eu, "sasl")
+        assert "Group authorization failed" not in us.nodes[0].background.output()
 
         properties.write_text("no.such.property=1\n")
         us.nodes[0].launch()
