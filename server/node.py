@@ -52,8 +52,8 @@ from everwrite.server.failover.initial_sync import InitialSync
 from everwrite.server.failover.manual_failover import Failing
 from everwrite.server.failover.readiness import Readiness, ReplicaCheck
 from everwrite.server.feed.service import Feed
+from everwrite.server.peers import effects
 from everwrite.server.peers.clock_watch import ClockWatch
-from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.peers.peer import PeerAddress, called
 from everwrite.server.peers.placement_agreement import choose_placement
 from everwrite.server.peers.protocol import Identity
@@ -100,6 +100,7 @@ from everwrite.server.util.cadence import next_beat, poll_interval
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.descriptors import client_budget, raise_descriptor_limit
 from everwrite.server.util.name_lookups import NameLookups
+from everwrite.server.util.native_loop import NativeLoop
 from everwrite.server.util.ports import close_all, listen, trio_listeners
 from everwrite.server.util.version import software_version
 from everwrite.server.web.adapter import HttpServer
@@ -182,18 +183,7 @@ class Node:
         self.control.add(AclCommands(self.access, self._run_at_leader).handlers())
         self.control.info_fields["stats"].append(self.access.statistics)
         self.control.info_fields["everwrite"].append(self._known_stores)
-        self.coordination: Coordination
-        self.remote: Remote
-        self.pubsub: PubSub
-        self.feed: Feed
         arrivals = Arrivals(store)
-
-        def applied() -> None:
-            arrivals.notice()
-            self.frontend.notice_changes()
-            self.pubsub.log_grew()
-            self.feed.log_grew()
-
         self.transport = Transport(
             self.replicator,
             commit=store.commit,
@@ -201,14 +191,6 @@ class Node:
             server_context=certs.server_context(config.certs) if config.certs is not None else None,
             client_context=certs.client_context(config.certs) if config.certs is not None else None,
             on_resolve=self._resolved,
-            on_answered=lambda token, received: self.coordination.answered(token, received),
-            on_region_changed=lambda region: self.coordination.region_changed(region),
-            on_ring_changed=lambda changed: self.coordination.ring_changed(changed),
-            on_leaders_changed=self._leaders_changed,
-            on_forward=lambda effect: self.remote.handle(effect),
-            on_cache=lambda changed: self.coordination.cache_changed(changed),
-            on_applied=applied,
-            on_pubsub=lambda effect: self.pubsub.received(effect),
             tunnel=kafka_tunnel(config),
         )
         self.replicator.pubsub = router = Router(config.region, self.replicator.hubs)
@@ -244,7 +226,7 @@ class Node:
             self.transport,
             node=config.node,
             name_of=self.coordination.name_of,
-            on_write=self._requests_wrote,
+            on_write=self.coordination.members.replicate,
             choice=choice,
             on_wait=self.coordination.notice_waits,
         )
@@ -278,6 +260,8 @@ class Node:
         self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
         self.coordination.across, self.coordination.serial, self.serial = across, serial, serial
         self.feed = Feed(self, arrivals, self.access.directory)
+        self.transport.watch_log(arrivals, self.frontend, self.pubsub, self.feed.source)
+        self._subscribe()
         self.control.add(feed_commands(self.feed.subscriptions, self.access))
         self.watermarks = Watermarks(
             store,
@@ -511,7 +495,7 @@ class Node:
     async def _run_at_leader(self, command: bytes) -> bytes:
         return await self.remote.run_anywhere(command, Level.LOCAL_QUORUM, 2, self.config.request_timeout_ms / 1000)
 
-    def _leaders_changed(self, changed: LeadersChanged) -> None:
+    def _leaders_changed(self, changed: effects.LeadersChanged) -> None:
         self.coordination.leadership.changed(changed)
         self.pubsub.leaders_changed(changed)
 
@@ -631,7 +615,8 @@ class Node:
                 self.ports["dns"] = names.port
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                await nursery.start(self.transport.run, trio_listeners(peers))
+                loop = NativeLoop(self.coordination.gate.apart)
+                await nursery.start(self.transport.run, trio_listeners(peers), loop)
                 for sock in redis:
                     self.frontend.add_listener(sock, self.tls.redis_context if self.tls is not None else None)
                 if self.tls is not None:
@@ -640,10 +625,10 @@ class Node:
                 nursery.start_soon(
                     serve_frontend,
                     self.frontend,
-                    self._requests_wrote,
+                    self.coordination.members.replicate,
                     self.coordination.notice_waits,
-                    self.coordination.gate.apart,
-                    lambda: self.store.crowded,
+                    loop,
+                    partial(getattr, self.store, "crowded"),
                 )
                 nursery.start_soon(self._run_upkeep)
                 for part in (
@@ -678,14 +663,25 @@ class Node:
                 nursery.start_soon(systemd.report_status, self.ready_reasons)
                 task_status.started(self)
 
+    def _subscribe(self) -> None:
+        subscribe, coordination = self.transport.subscribe, self.coordination
+        subscribe(effects.Acknowledged, coordination.members.acknowledged)
+        subscribe(effects.Answered, coordination.answered)
+        subscribe(effects.RegionChanged, coordination.region_changed)
+        subscribe(effects.RingChanged, coordination.ring_changed)
+        subscribe(effects.CachesChanged, coordination.cache_changed)
+        subscribe(effects.KeysChanged, coordination.cache_changed)
+        subscribe(effects.LeadersChanged, self._leaders_changed)
+        subscribe(effects.PubSubReceived, self.pubsub.received)
+        subscribe(effects.ForwardReceived, self.remote.handle)
+        subscribe(effects.ForwardAnswered, self.remote.handle)
+        subscribe(effects.ForwardLost, self.remote.handle)
+
     def _known_stores(self) -> dict[str, str]:
         try:
             return {"known_stores": ",".join(f"{each:012x}" for each in known_stores(self.store))}
         except StorageError:
             return {}  # INFO must still answer
-
-    def _requests_wrote(self) -> None:
-        self.transport.local_write(self.coordination.awaited_nodes())
 
     async def _run_upkeep(self) -> None:
         """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""

@@ -38,13 +38,12 @@ class FeedHost(Protocol):
 
 
 class Feed:
-    """`subscriptions` serves clients. The node calls `log_grew` whenever the store may have committed changes."""
+    """`subscriptions` serves clients. `source` is a watcher of the log."""
 
     def __init__(self, host: FeedHost, arrivals: Arrivals, directory: Directory) -> None:
         membership, call, seconds = host.replicator.membership, host.remote.ask, host.config.request_timeout_ms / 1000
         neighbours = host.coordination.living_neighbours
-        source = Source(host.store, membership, arrivals, neighbours, call, host.ready_reasons, seconds)
+        self.source = source = Source(host.store, membership, arrivals, neighbours, call, host.ready_reasons, seconds)
         host.remote.servers[FEED] = source.serve
         region = RegionFeed(source, membership, neighbours, call, seconds)
         self.subscriptions = Subscriptions(region, directory)
-        self.log_grew = source.log_grew

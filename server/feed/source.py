@@ -61,6 +61,7 @@ class Source:
         self._searches = trio.CapacityLimiter(SEARCHES_MAX)
         # The committed position at which readers began to wait, and what wakes them.
         self._waiting: tuple[int, trio.Event] | None = None
+        self.watches_log = False
         self._regions: dict[int, str] = {}
         self._authors: dict[int, str] = {}
 
@@ -68,7 +69,7 @@ class Source:
         """The store may have committed changes."""
         if self._waiting is not None and self._reader.committed > self._waiting[0]:
             self._waiting[1].set()
-            self._waiting = None
+            self._waiting, self.watches_log = None, False
 
     async def serve(self, payload: bytes, _seconds: float) -> bytes:
         """Answer a request of another node."""
@@ -149,7 +150,7 @@ class Source:
     async def _wait_for_more(self, shard: Shard) -> None:
         while not self._reader.has_more(shard):
             if self._waiting is None:
-                self._waiting = self._reader.committed, trio.Event()
+                self._waiting, self.watches_log = (self._reader.committed, trio.Event()), True
             with trio.move_on_after(RECHECK_SECONDS):
                 await self._waiting[1].wait()
         await trio.sleep(LINGER_SECONDS)

@@ -15,6 +15,7 @@ from everwrite.server.peers.messages import Forward, Forwarded
 from everwrite.server.placement.ring import Ring
 
 __all__ = [
+    "Acknowledged",
     "Answered",
     "CachesChanged",
     "Close",
@@ -127,9 +128,21 @@ class RegionChanged(msgspec.Struct, frozen=True):
         """How many of them are alive."""
         return sum(self.alive)
 
+    def after(self, ack: Acknowledged) -> RegionChanged:
+        """The region with this acknowledgement."""
+        acked = (ack.timestamp if name == ack.node else at for name, at in zip(self.members, self.acked, strict=True))
+        return msgspec.structs.replace(self, acked=tuple(acked))
+
     def held(self, replicas: int) -> int:
         """The newest timestamp up to which so many members, at least 1, hold this node's own updates."""
         return sorted(self.acked, reverse=True)[replicas - 1]
+
+
+class Acknowledged(msgspec.Struct, frozen=True):
+    """A node of the region durably holds this node's updates up to `timestamp`; see `RegionChanged.acked`."""
+
+    node: str
+    timestamp: int
 
 
 class RingChanged(msgspec.Struct, frozen=True):
@@ -245,6 +258,7 @@ Effect = (
     | Resolve
     | Answered
     | RegionChanged
+    | Acknowledged
     | RingChanged
     | LeadersChanged
     | CachesChanged

@@ -105,7 +105,7 @@ class Membership:
         self._emit = emit
         self._elsewhere: dict[str, Ring] = {}  # the rings of other regions
         # All of them, and whether any is sharded: looked at in each event.
-        self._rings: Mapping[str, Ring] = {}
+        self.known_rings: Mapping[str, Ring] = {}
         self._anywhere_sharded = False
         # By way of which regions changes get to others, as all regions have it; None: as each node is configured.
         self.topology: Topology | None = None
@@ -170,7 +170,7 @@ class Membership:
 
     def rings(self) -> Mapping[str, Ring]:
         """The rings that are known, by region: the same object until one is another."""
-        return self._rings
+        return self.known_rings
 
     def holders_of(self, key: bytes) -> list[tuple[str, str]]:
         """The region and name of every node that holds a key, as far as the rings are known."""
@@ -409,8 +409,8 @@ class Membership:
         self._note_rings()
 
     def _note_rings(self) -> None:
-        self._rings = {**self._elsewhere, **({self.ring.region: self.ring} if self.ring is not None else {})}
-        self._anywhere_sharded = any(ring.sharded for ring in self._rings.values())
+        self.known_rings = {**self._elsewhere, **({self.ring.region: self.ring} if self.ring is not None else {})}
+        self._anywhere_sharded = any(ring.sharded for ring in self.known_rings.values())
 
     def _learn(self, now: float, link: Link, document: bytes) -> None:
         # Every neighbour tells a ring: to look through it once is enough.

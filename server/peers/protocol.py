@@ -1,4 +1,4 @@
-"""One replication connection as a state machine: bytes in, checked messages out, no I/O.
+"""The rules of one replication connection: its states, and the checks of a hello. `Session` applies them.
 
 The node that dials is the receiver of the other's log, the node that accepts is its sender; a pair
 of nodes has one connection each way. What may happen in which state is the table `TRANSITIONS`,
@@ -10,13 +10,10 @@ should not have taken.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from everwrite.errors import LocalProtocolError, PeerError, ProtocolError
-from everwrite.server.peers import codec
+from everwrite.errors import PeerError
 from everwrite.server.peers.expulsions import check_expelled
-from everwrite.server.peers.link_clock import LinkClock
 from everwrite.server.peers.messages import (
     PROTOCOL_VERSION,
     Ack,
@@ -27,7 +24,6 @@ from everwrite.server.peers.messages import (
     FeatureNews,
     Forward,
     Forwarded,
-    Fragment,
     Goodbye,
     Heartbeat,
     Hello,
@@ -49,31 +45,27 @@ from everwrite.server.peers.messages import (
     RingNews,
     RingState,
     RingVote,
-    Route,
     Subscriptions,
     SubscriptionsAck,
     Taken,
     Want,
     Watch,
 )
-from everwrite.server.peers.replicated_store import ReplicatedStore
-from everwrite.server.peers.request_kinds import ANSWERED
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.util.failure_detector import FailureDetector
 
 if TYPE_CHECKING:
     from everwrite.server.peers.rollback_guard import OwnLog
+    from everwrite.server.peers.session import Session
 
 __all__ = [
     "TRANSITIONS",
     "Identity",
     "Local",
     "Role",
-    "Session",
     "State",
     "check_clock",
     "check_greeting",
     "check_hello",
+    "event_name",
 ]
 
 
@@ -299,136 +291,3 @@ def check_clock(who: str, peer_ms: int, now_ms: int, max_clock_drift_ms: int) ->
             "accepted: correct the clocks (NTP); it then reconnects",
             cause="clock_drift",
         )
-
-
-class Session:
-    """The state of one connection, its framing and the times that heartbeats need.
-
-    Times are seconds of the caller's clock. `peer` is who the other end is, by its certificate
-    (accepted) or by configuration and then certificate (dialled).
-    """
-
-    def __init__(self, connection: int, role: Role, identity: Identity | None, now: float) -> None:
-        self.connection = connection
-        self.role = role
-        self.identity = identity
-        self.state = State.AWAIT_HELLO
-        self.hello: Hello | None = None
-        self.opened_at = now
-        self.heard_at = now  # the last sign of life
-        self.read_at = now  # the last bytes; a stopped process gives signs of life while its socket buffer fills
-        self.failure: FailureDetector | None = None  # that of a receiver
-        self.heartbeat_at = self.heartbeat_sent_at = now  # when one was last due, and sent
-        self.clock = LinkClock(now)
-        self.bytes_received = 0
-        self.bytes_sent = 0
-        # The regions to which the other end can pass changes on, by its heartbeats.
-        self.reaches: frozenset[str] = frozenset()
-        self._decoder = codec.FrameDecoder()
-        self._reassembler = codec.Reassembler()
-
-    @property
-    def who(self) -> str:
-        """The peer in messages for people."""
-        return f"peer {self.identity}" if self.identity is not None else "peer"
-
-    @property
-    def buffered(self) -> int:
-        """Bytes received and not yet taken as messages."""
-        return self._decoder.buffered
-
-    def feed(self, now: float, data: bytes | bytearray) -> bool:
-        """Take received bytes. False: they are just the beginning of a message, from which nothing follows."""
-        if goes_on := self._decoder.buffered > 0:
-            self.held_up(now)  # by a long message
-        self.heard_at = self.read_at = now
-        self.bytes_received += len(data)
-        self._decoder.feed(data)
-        return goes_on or self._decoder.ready
-
-    def held_up(self, now: float) -> None:
-        """The peer lives, though its heartbeats may have to wait: so much goes one way or the other."""
-        self.heard_at = now
-        if self.failure is not None:
-            self.failure.held_up(now)
-
-    def next_message(self) -> Message | None:
-        """The next whole message, legal in the present state; None when there is none yet.
-
-        Raises `PeerError` for bytes that aren't a message and for a message out of place.
-        """
-        try:
-            message = self._decoder.next_message()
-            while isinstance(message, Fragment) and self.hello is not None:
-                self._note_traffic()
-                message = self._reassembler.add(message) or self._decoder.next_message()
-        except codec.OversizedError as error:
-            raise PeerError(f"{self.who} sent an oversized frame: {error}", cause="oversized") from None
-        except ProtocolError as error:
-            raise PeerError(f"{self.who} sent garbage: {error}", cause="garbage") from None
-        if message is not None:
-            self.step(type(message))
-            if isinstance(message, Heartbeat):
-                self.clock.heard(self.read_at, message.age_us)
-            elif self.failure is not None:
-                self.failure.traffic(self.heard_at)
-        return message
-
-    def _note_traffic(self) -> None:
-        if self.failure is not None:
-            self.failure.traffic(self.heard_at)
-
-    def accept_hello(self, hello: Hello) -> None:
-        """The hello was checked: full-sized frames are welcome from here on."""
-        self.hello = hello
-        self.clock.heard(self.read_at, 0)
-        self._decoder.limit = codec.FRAME_BYTES_MAX
-
-    def step(self, event: Event) -> None:
-        """Move along the table."""
-        target = TRANSITIONS[self.role][self.state].get(event)
-        if target is None:
-            what = f"{event_name(event)!r} while the session ({self.role.value}) is {self.state.value!r}"
-            if isinstance(event, Local):
-                raise LocalProtocolError(f"this node tried {what}")
-            raise PeerError(f"{self.who} sent {what}", cause="illegal_message")
-        self.state = target
-
-    def due_at(self, settings: ReplicationSettings) -> float:
-        """When its silence ends it, or it has to say something again, whichever comes first."""
-        dead_at = self.heard_at + settings.dead_after
-        return dead_at if self.hello is None else min(dead_at, self.heartbeat_at + settings.heartbeat_interval)
-
-    def greeting(
-        self,
-        own: Identity,
-        store: ReplicatedStore,
-        applied: Mapping[int, int],
-        software: str,
-        ring: tuple[tuple[str, ...], bytes, bytes],
-        route: Route = Route.DIRECT,
-        system_ms: int = 0,
-        features: int = 0,
-        placement: tuple[bytes, bool] = (b"", False),
-    ) -> bytes:
-        """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
-        hello = Hello(
-            PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
-            dict(applied), software, *ring, route, ANSWERED, fragments=True, system_ms=system_ms, features=features,
-            placement=placement[0], provisional=placement[1],
-        )  # fmt: skip
-        return self.encode(hello)
-
-    def heartbeat(
-        self, store: ReplicatedStore, pending: int, complete: bool, reaches: tuple[str, ...], system_ms: int
-    ) -> bytes:
-        """The frame of a heartbeat; see `Heartbeat`."""
-        age_us = self.clock.age_us(max(self.heartbeat_sent_at, self.heard_at))
-        beat = Heartbeat(store.now_ms(), store.last_timestamp, pending, complete, reaches, system_ms, age_us)
-        return self.encode(beat)
-
-    def encode(self, message: Message) -> bytes:
-        """The frame of a message, counted as sent."""
-        frame = codec.encode(message)
-        self.bytes_sent += len(frame)
-        return frame

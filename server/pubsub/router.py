@@ -22,7 +22,8 @@ from everwrite.server.peers.effects import Effect, PubSubReceived, SendFrame
 from everwrite.server.peers.features import Feature
 from everwrite.server.peers.membership import Link
 from everwrite.server.peers.messages import Message, Published, PublishedAck, Subscriptions, SubscriptionsAck
-from everwrite.server.peers.protocol import Role, Session
+from everwrite.server.peers.protocol import Role
+from everwrite.server.peers.session import Session
 from everwrite.server.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, Interest, Publication, Topic
 
 __all__ = ["Router"]

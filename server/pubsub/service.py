@@ -82,6 +82,7 @@ class PubSub:
         self._leaders = LeadersChanged()
         self._published = 0
         self._polling = False
+        self.watches_log = False
         self._timer = trio.CancelScope()
         self._events.listen(self)
         self._arrange()
@@ -300,6 +301,7 @@ class PubSub:
         self._watches_expiry = tracks or notifications.wants("x")
         self._events.watch_expiry(self._watches_expiry)
         (self._changes.open if tracks else self._changes.close)()
+        self.watches_log = self._changes.is_open
 
     def _hears_leaders(self) -> bool:
         shown = self._leaders

@@ -17,10 +17,11 @@ import trio
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import EverwriteError, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
-from everwrite.server.peers.effects import CachesChanged, KeysChanged, RegionChanged, RingChanged
+from everwrite.server.peers.effects import Answered, CachesChanged, KeysChanged, RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.quorum.admission_queue import Gate
 from everwrite.server.quorum.leadership import Leadership
+from everwrite.server.quorum.members import Members
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
 from everwrite.server.reactor.hot_cache import HotCache
 from everwrite.server.util.consistency import Level
@@ -59,7 +60,10 @@ class _Outcome:
 
 
 class Coordination:
-    """See the module. `timeout_seconds`: how long an operation may wait that says nothing else."""
+    """See the module. `timeout_seconds`: how long an operation may wait that says nothing else.
+
+    `on_write` is `Transport.local_write`.
+    """
 
     def __init__(
         self,
@@ -70,7 +74,7 @@ class Coordination:
         consistency: Level,
         buckets: Mapping[bytes, Level],
         timeout_seconds: float,
-        on_write: Callable[[], object],
+        on_write: Callable[..., object],
         cache_bytes: int = 0,
         cache_ttl_ms: int = 1,
         cache_unwell_factor: int = 1,
@@ -95,9 +99,8 @@ class Coordination:
         self._ring: Ring | None = None
         self._filled: frozenset[int] = frozenset()
         # The members by their bits in masks: those of the region, and whom the ring names besides.
-        self._members = self.region.members
-        # Of each member its place in `region`, if it is there.
-        self._places: list[int | None] = [0]
+        self.members = Members(frontend, on_write)
+        self.name_of = self.members.name_of
         self._caching = frontend.caching
         self._cache_bytes = cache_bytes
         # By whether the region is unwell.
@@ -105,7 +108,6 @@ class Coordination:
         # The nodes that cache and are alive, and the data nodes that tell which keys change.
         self._caches: tuple[str, ...] = ()
         self._watched: frozenset[str] = frozenset()
-        self._names: dict[int, tuple[str, ...] | None] = {}
         self._configured = buckets
         self.shedding = frontend.shedding
         self.gate = Gate(frontend.shedding)
@@ -123,26 +125,22 @@ class Coordination:
 
     # -- events of replication ------------------------------------------------------------------------
 
-    def answered(self, token: int, received: int) -> None:
-        """The ask `token` is over: so many other replicas have answered, and what they had is joined."""
-        done = self._asks.pop(token, None)
+    def answered(self, answered: Answered) -> None:
+        """An ask is over: other replicas have answered, and what they had is joined."""
+        done = self._asks.pop(answered.token, None)
         if done is not None:
-            done(received)
+            done(answered.received)
 
     def region_changed(self, region: RegionChanged) -> None:
         """Replicas have come, gone, or acknowledged more."""
         before, self.region = self.region, region
+        self.members.set_acked(region)
         if region.members != before.members:
             self._place()
         elif region.alive == before.alive and region.recovering == before.recovering:
-            # An acknowledgement: this runs for every batch.
-            self._frontend.set_members(self._frontend.quorums.alive, self._acked(), recovering=self.recovering)
+            self._frontend.set_members(self._frontend.quorums.alive, self.members.acked, recovering=self.recovering)
             return
         self._count()
-
-    def awaited_nodes(self) -> tuple[str, ...] | None:
-        """The other nodes whose acknowledgements would release all held replies."""
-        return self._names_of(self._frontend.awaited_members())
 
     def ring_changed(self, changed: RingChanged) -> None:
         """The region's ring is another one, or this node has filled other partitions."""
@@ -178,12 +176,9 @@ class Coordination:
                 # Who isn't named there holds nothing that is counted, and is left out first.
                 members = (members[0], *sorted(members[1:], key=lambda name: name not in named))
         members = members[:MEMBERS_MAX]
-        places = {name: place for place, name in enumerate(self.region.members)}
-        self._places = [places.get(name) for name in members]
         numbers = {name: number for number, name in enumerate(members)}
-        moved = [numbers.get(name, -1) for name in self._members] if members != self._members else None
-        self._members = members
-        self._names = {(1 << len(members)) - 1: None}
+        moved = [numbers.get(name, -1) for name in self.members.names] if members != self.members.names else None
+        self.members.set_names(members)
         if ring is None:
             return
         bits = {name: 1 << number for number, name in enumerate(members)}
@@ -253,7 +248,7 @@ class Coordination:
 
     def _place_cache(self, *, renumbered: bool = False) -> None:
         """Tell the tick which of the nodes that cache has which keys, and whose answers count here."""
-        ring, caching, members = self._ring, self._caching, self._members
+        ring, caching, members = self._ring, self._caching, self.members.names
         caches = [name for name in self._caches if name in members]
         if ring is None or members[0] not in caches or not self._cache_bytes:
             caching.rest()
@@ -267,12 +262,12 @@ class Coordination:
         caching.set_watched(sum(1 << number for number, name in enumerate(members) if name in self._watched))
 
     def _tell_written(self, member: int, keys: bytes) -> None:
-        self._replicas.tell_written(self._members[member], keys)
+        self._replicas.tell_written(self.members.names[member], keys)
 
     @property
     def node(self) -> str:
         """This node's name."""
-        return self._members[0]
+        return self.members.names[0]
 
     @property
     def partitions(self) -> int:
@@ -284,17 +279,13 @@ class Coordination:
         """Whether this node, like every data node of the region, holds every key."""
         return not self._frontend.quorums.sharded
 
-    def name_of(self, member: int) -> str:
-        """The name of a member by its bit in masks; empty when there is none."""
-        return self._members[member] if member < len(self._members) else ""
-
     def members_in(self, mask: int) -> list[str]:
         """The names of the members in a mask."""
-        return [name for number, name in enumerate(self._members) if mask >> number & 1]
+        return [name for number, name in enumerate(self.members.names) if mask >> number & 1]
 
     def mask_of(self, names: Iterable[str]) -> int:
         """A mask of those of the nodes that are members."""
-        return sum(1 << self._members.index(name) for name in {*names} if name in self._members)
+        return sum(1 << self.members.names.index(name) for name in {*names} if name in self.members.names)
 
     def serves(self, key: bytes) -> bool:
         """Whether this node answers for a key."""
@@ -381,17 +372,13 @@ class Coordination:
             )
         return {node: frozenset(each) for node, each in found.items()}
 
-    def _acked(self) -> list[int]:
-        acked = self.region.acked
-        return [acked[place] if place is not None else 0 for place in self._places]
-
     def _count(self) -> None:
         """Tell the tick who is alive and has acknowledged what."""
-        region = self.region
-        places = self._places
-        alive = sum(region.alive[place] << number for number, place in enumerate(places) if place is not None)
-        self._frontend.set_members(alive, self._acked(), recovering=self.recovering)
-        caches = sum(1 << self._members.index(name) for name in self._caches if name in self._members)
+        alive = self.mask_of(
+            name for name, living in zip(self.region.members, self.region.alive, strict=True) if living
+        )
+        self._frontend.set_members(alive, self.members.acked, recovering=self.recovering)
+        caches = sum(1 << self.members.names.index(name) for name in self._caches if name in self.members.names)
         self._frontend.set_reachable((alive | caches) & ~1)
 
     @property
@@ -460,7 +447,7 @@ class Coordination:
         outcome = _Outcome(0)
         for mask, answers, question in parts:
             own = mask & 1
-            token = self._replicas.ask(question, answers, seconds, self._names_of(mask))
+            token = self._replicas.ask(question, answers, seconds, self.members.names_in(mask))
             self._asks[token] = partial(self._part_over, outcome, over, own, own + answers)
             outcome.parts += 1
 
@@ -472,12 +459,6 @@ class Coordination:
         outcome.parts -= 1
         if outcome.parts == 0:
             over(outcome)
-
-    def _names_of(self, mask: int) -> tuple[str, ...] | None:
-        """The members of a mask; None: all."""
-        if mask not in self._names:
-            self._names[mask] = tuple(name for number, name in enumerate(self._members) if mask >> number & 1)
-        return self._names[mask]
 
     def _ask_for_tick(self, number: int, level: int, parts: Sequence[tuple[int, int, bytes]], seconds: float) -> None:
         if self.leadership.shown.catching_up:

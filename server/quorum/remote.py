@@ -1,24 +1,23 @@
 """Requests to other nodes, of any region: the glue between the reactor's tick, HTTP and the peer links.
 
-The tick's batches pass through here in both directions. What Python asks another node for by itself (a part of a scan,
+The tick's batches take command_links.pyx. What Python asks another node for by itself (a part of a scan,
 an HTTP request) is a *call*. Numbers of calls lie above those of the tick's batches.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
-from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from everwrite.errors import EverwriteError, ProtocolError, WriteTimeout
+from everwrite.errors import EverwriteError, WriteTimeout
 from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.peers.messages import Forward
 from everwrite.server.peers.request_kinds import COMMANDS
+from everwrite.server.quorum.command_links import CommandLinks
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
@@ -47,7 +46,7 @@ class _Carrier(Protocol):
     """What moves requests and answers: a `Transport`."""
 
     def forward(self, node: str, forward: Forward) -> None: ...
-    def answer(self, connection: int, number: int, replies: bytes, *, more: bool = ..., refused: str = ...) -> None: ...
+    def answer(self, connection: int, number: int, replies: bytes, more: bool = ..., refused: str = ...) -> None: ...
     def refuse(self, connection: int, reason: str) -> None: ...
 
 
@@ -73,20 +72,15 @@ class Remote:
         self._on_wait = on_wait
         self.choice = choice
         self.servers: dict[int, Server] = {}
-        # Commands of the tick that were sent, by node.
-        self.forwarded: Counter[str] = Counter()
+        self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call)
+        self.handle, self.forwarded, self._serving = commands.handle, commands.forwarded, commands.serving
         self._frontend = frontend
         self._carrier = carrier
         self._node = node
-        self._name_of = name_of
         self._on_write = on_write
         self._pending = PendingCalls(choice)
-        # What the tick runs for others, by token: what to do with the replies, the last ones or more to come.
-        self._tokens = itertools.count(1)
-        self._serving: dict[int, Callable[[bytes, bool, str, int], object]] = {}
         self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
         self._nursery: trio.Nursery | None = None
-        frontend.set_forwarding(self._send_batch, self._served)
 
     async def run(self) -> None:
         """Serve the calls of other nodes and time out this node's, until cancelled."""
@@ -148,7 +142,7 @@ class Remote:
 
         With `cached` it runs at its default level instead of `level`, and the cache may answer it.
         """
-        token, pieces = next(self._tokens), []
+        token, pieces = self._commands.next_token(), []
 
         def take(replies: bytes, more: bool, _refused: str, _wrote_at: int) -> None:
             pieces.append(replies)
@@ -207,7 +201,7 @@ class Remote:
             if not more:
                 done(b"".join(pieces), bool(refused), wrote_at)
 
-        token = next(self._tokens)
+        token = self._commands.next_token()
         self._serving[token] = take
         timeout_ns = max(1_000_000, int(seconds * 1e9))  # 0 would be the default
         if not self._frontend.serve_forward(
@@ -228,19 +222,9 @@ class Remote:
         if self._frontend.waiting:
             self._on_wait()
 
-    def _send_batch(
-        self, number: int, member: int, level: int, protocol: int, timeout_ns: int, count: int, text: bytes, flags: int
-    ) -> None:
-        timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
-        forward = Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags)
-        node = self._name_of(member)
-        self.forwarded[node] += count
-        self._carrier.forward(node, forward)
-
     # -- what comes from links --------------------------------------------------------------------
 
-    def handle(self, effect: ForwardReceived | ForwardAnswered | ForwardLost) -> None:
-        """Take what replication says of requests between nodes."""
+    def _handle_call(self, effect: ForwardReceived | ForwardAnswered | ForwardLost) -> None:
         match effect:
             case ForwardReceived(connection, forward) if forward.flags & BLOCKING:
                 self._serve_blocking(connection, forward)
@@ -250,22 +234,17 @@ class Remote:
                 self._pending.end(number, Outcome(None, sent=sent))
             case ForwardLost(number, sent):
                 self._frontend.forward_lost(number, sent=sent)
-            case ForwardAnswered(connection, answer) if answer.number >= FIRST_CALL:
+            case ForwardAnswered(_, answer):
                 self._pending.answered(answer.number, answer.replies, answer.more, answer.refused)
-            case ForwardAnswered(connection, answer):
-                try:
-                    self._frontend.forwarded(answer.number, answer.replies, more=answer.more, refused=answer.refused)
-                except ProtocolError as error:
-                    self._carrier.refuse(connection, str(error))
 
     # -- other nodes ask --------------------------------------------------------------------------
 
     def _answer(self, connection: int, number: int, replies: bytes, more: bool, refused: str) -> None:
-        self._carrier.answer(connection, number, replies, more=more, refused=refused)
+        self._carrier.answer(connection, number, replies, more, refused)
 
     def _serve(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         if forward.kind == COMMANDS:
-            self._serve_commands(next(self._tokens), forward, answer)
+            self._serve_commands(self._commands.next_token(), forward, answer)
         elif self._nursery is not None and forward.kind in self.servers:
             self._nursery.start_soon(self._serve_call, forward, answer)
         else:
@@ -280,30 +259,13 @@ class Remote:
             self._answer(connection, forward.number, replies, more, refused)
 
         if forward.count:
-            self._blocked[at] = token = next(self._tokens)
+            self._blocked[at] = token = self._commands.next_token()
             self._serve_commands(token, forward, answer)
         elif at in self._blocked:
             self._frontend.cancel(self._blocked[at])
 
     def _serve_commands(self, token: int, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
-        self._serving[token] = lambda replies, more, refused, _wrote_at: answer(replies, more, refused)
-        taken = not self._frontend.is_draining and self._frontend.serve_forward(
-            token,
-            forward.level,
-            forward.protocol,
-            forward.timeout_ms * 1_000_000,
-            forward.requests,
-            flags=forward.flags,
-        )
-        if not taken:
-            del self._serving[token]
-            answer(b"", False, "this node accepts no requests now")
-        else:
-            self.flush()
-
-    def _served(self, token: int, replies: bytes, more: bool, refused: str, wrote_at: int) -> None:
-        answer = self._serving[token] if more else self._serving.pop(token)
-        answer(replies, more, refused, wrote_at)
+        self._commands.serve(token, forward, lambda replies, more, refused, _wrote_at: answer(replies, more, refused))
 
     async def _serve_call(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         seconds = forward.timeout_ms / 1000

@@ -185,11 +185,21 @@ cdef class Frontend:
         return clients + self.connections.slots_waiting + len(self.events.pending)
 
     @property
+    def timer_ns(self):
+        """The time of `time.monotonic_ns` at which `timer_seconds` end; 0: there is none."""
+        return self.blocking.next_ns
+
+    @property
     def timer_seconds(self):
         """Seconds until blocked clients need a tick although `fileno` is not readable; None: they do not."""
         return max(self.blocking.next_ns - monotonic_ns(), 0) / 1e9 if self.blocking.next_ns else None
 
-    def notice_changes(self):
+    @property
+    def watches_log(self):
+        """Whether blocked clients have changes to look at."""
+        return self.blocking.lags()
+
+    def log_grew(self):
         """The store may have changed outside a tick, as by replication: blocked clients may be able to go on."""
         if self.blocking.lags():
             self.connections.wake_up()
@@ -332,6 +342,13 @@ cdef class Frontend:
             self.leaders.be_patient(RECONNECT_NS)
         self.quorums.set_members(alive, acked)
         self.quorums.recovering = recovering
+        with nogil:
+            self.replies.release()
+        self._settle()
+
+    def set_acked(self, member, timestamp):
+        """Another member durably holds this node's updates up to `timestamp`."""
+        self.quorums.set_acked(member, timestamp)
         with nogil:
             self.replies.release()
         self._settle()

@@ -52,6 +52,13 @@ cdef class Quorums:
             self.placements.read = self.placements.writes = EVERYTHING >> (MEMBERS_MAX - self.members)
         self._note_held()
 
+    def set_acked(self, int member, uint64_t timestamp):
+        """Say how far one other member durably holds this node's own updates. Raises ValueError if it is none."""
+        if not 0 < member < self.members:
+            raise ValueError(f"there is no other member with the number {member}")
+        self.acked[member] = timestamp
+        self._note_held()
+
     def set_ring(self, uint64_t epoch, int bits, bytes serving not None, read, writes, joint):
         """Say which quorums the operations on each of 2**bits partitions need.
 

@@ -26,24 +26,24 @@ class FillHorizon:
         self._store = store
         self._name = b"fill-horizon/%012x" % store.store_id
         stored = store.system_get(self._name)
-        self._horizon = msgspec.msgpack.decode(stored, type=dict[int, int]) if stored else {}
+        self.ahead = msgspec.msgpack.decode(stored, type=dict[int, int]) if stored else {}
 
     def raise_to(self, horizon: Mapping[int, int]) -> None:
         """Add a source's horizon before its partitions are compared. Raises ReadOnlyError when the disk is full.
 
         The comparison removes what the logs have brought until now. The entry precedes the fill in the WAL.
         """
-        raised = self._ahead(merge(self._horizon, horizon))
-        if raised != self._ahead(self._horizon):
+        raised = self._beyond_applied(merge(self.ahead, horizon))
+        if raised != self._beyond_applied(self.ahead):
             self._store.system_set(self._name, msgspec.msgpack.encode(raised))
-        self._horizon = raised
+        self.ahead = raised
 
     def screen(self, batch: bytes) -> bytes:
         """A batch of a peer's log without the user changes behind the horizon. Raises ProtocolError if malformed."""
-        if self._horizon:
-            self._horizon = self._ahead(self._horizon)
-        return drop_covered(batch, self._horizon) if self._horizon else batch
+        if self.ahead:
+            self.ahead = self._beyond_applied(self.ahead)
+        return drop_covered(batch, self.ahead) if self.ahead else batch
 
-    def _ahead(self, horizon: Mapping[int, int]) -> dict[int, int]:
+    def _beyond_applied(self, horizon: Mapping[int, int]) -> dict[int, int]:
         applied = self._store.applied
         return {origin: stamp for origin, stamp in horizon.items() if applied.get(origin, 0) < stamp}

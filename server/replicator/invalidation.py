@@ -93,6 +93,11 @@ class Watching:
             return False
         return True
 
+    @property
+    def has_watchers(self) -> bool:
+        """Whether `flush` has anybody to tell."""
+        return bool(self._watchers)
+
     def flush(self) -> bool:
         """Tell what the log has got since the last time; whether there was anything. Raises what reading it raises."""
         return bool(self._watchers) and sum(self._flush(watcher) for watcher in self._watchers.values()) > 0

@@ -126,7 +126,6 @@ class Region:
         self._event_at = math.inf
         self._suspicion_at = math.inf  # when the first of those that are alive is suspected, if it stays silent
         self._shown_of: list[object] = []
-        self._places: dict[Peer, int] = {}  # of the other members in `_shown`
         self._suspects = False  # a member that is connected is silent: any message of it is a change
 
     @property
@@ -137,7 +136,7 @@ class Region:
 
     @property
     def steady(self) -> bool:
-        """Whether batches change nothing here, and `note_ack` is all that an acknowledgement needs."""
+        """Whether batches change nothing here, and `Acknowledged` is all that an acknowledgement needs."""
         return not (self._suspects or self._asks or self._positions or self._asks.fillable) and self.complete
 
     # -- what the replicator drives ---------------------------------------------------------------
@@ -274,17 +273,8 @@ class Region:
             self._shown_of = of
             self._show(now)
 
-    def note_ack(self, peer: Peer, timestamp: int) -> None:
-        """A peer holds this node's updates up to `timestamp`: say so, as `note_changes` would while it is `steady`."""
-        shown, place = self._shown, self._places.get(peer)
-        if shown is not None and place is not None:
-            acked = (*shown.acked[:place], timestamp, *shown.acked[place + 1 :])
-            self._shown, self._shown_of = RegionChanged(shown.members, shown.alive, acked, shown.recovering), []
-            self._emit(self._shown)
-
     def _show(self, now: float) -> None:
         others, origin = sorted(self._members.values(), key=_by_name), self._store.origin
-        self._places = {peer: place for place, peer in enumerate(others, 1)}
         shown = RegionChanged(
             (self._own.node, *[str(peer.node or peer.address) for peer in others]),
             (True, *[self._is_alive(now, peer) for peer in others]),

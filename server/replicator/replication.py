@@ -4,12 +4,11 @@ Thread safety: none; one thread drives it. Each method that takes `now` (seconds
 clock) returns the effects to perform, in order. The wall clock is the store's.
 
 Invariants:
-- A batch is acknowledged only after a `store.commit()` that began when it was applied as a whole.
 - At most one dialled and one accepted connection a peer; a newer one replaces the older.
 - What is queued for a peer is bounded by its window: the log is the queue.
 
-An event ends in `_finish`, which lets every part react. Batches, acknowledgements, commits and forwarded requests are
-frequent and concern no part that is `steady`: they end in `_finish_data`, and housekeeping waits for its timer.
+An event ends in `finish`, which lets every part react. Batches, acknowledgements, commits and forwarded requests are
+frequent and concern no part that is `steady`: `DataPath` handles them natively, and housekeeping waits for its timer.
 """
 
 from __future__ import annotations
@@ -26,20 +25,15 @@ from everwrite.server.peers.causes import cause_of
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.cursor_waits import RegionWaits
 from everwrite.server.peers.dialler import Dialler
-from everwrite.server.peers.effects import Close, Delivered, Effect, Fail, Log, Persist, Resume, SendFrame, SetTimer
+from everwrite.server.peers.effects import Close, Delivered, Effect, Fail, Log, SendFrame
 from everwrite.server.peers.expulsions import consequences
 from everwrite.server.peers.features import Features
 from everwrite.server.peers.forwards import Forwards
 from everwrite.server.peers.membership import Membership, RingSetup
 from everwrite.server.peers.messages import (
     CALM,
-    HEAVY,
-    Ack,
     Answer,
     Ask,
-    Batch,
-    Forward,
-    Forwarded,
     Goodbye,
     Heartbeat,
     Hello,
@@ -52,24 +46,25 @@ from everwrite.server.peers.messages import (
     Receipt,
     Reroute,
     Resync,
-    Route,
     Subscriptions,
     SubscriptionsAck,
     Want,
 )
 from everwrite.server.peers.peer import Peer, PeerAddress, PeerTable
 from everwrite.server.peers.placement_agreement import PlacementAgreement
-from everwrite.server.peers.protocol import Identity, Role, Session, check_greeting
+from everwrite.server.peers.protocol import Identity, Role, check_greeting
 from everwrite.server.peers.receiver import Receiver
 from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.reports import Reporter, announce_origin, has_run
 from everwrite.server.peers.rollback_guard import OwnLog
 from everwrite.server.peers.sender import Sender
+from everwrite.server.peers.session import Session
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.driver import Request
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.region_paths import MESH, Topology
 from everwrite.server.replicator.bootstrap import Filling
+from everwrite.server.replicator.data_path import DataPath
 from everwrite.server.replicator.expiry import Expiry
 from everwrite.server.replicator.fill_horizon import FillHorizon
 from everwrite.server.replicator.garbage_collection import Collection
@@ -120,11 +115,11 @@ class Replicator:
         self._near_settings = self.settings.within_region()
         self.peers = PeerTable(identity.region, peers)
         self._store, self._software, self._clock = store, software, clock
-        self._links: dict[int, Receiver | Sender] = {}
-        self._senders: dict[int, Sender] = {}
-        self._receivers: dict[int, Receiver] = {}
         self._peer_of: dict[int, Peer] = {}
-        self._effects: list[Effect] = []
+        self.path = path = DataPath(store, identity.region, self._peer_of)
+        self._links, self._effects, self._emit = path.links, path.effects, path.effects.append
+        self.received, self.local_write = path.received, path.local_write
+        self.persisted, self.timer = path.persisted, path.timer
         setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
         self.membership = Membership(identity, setup, self.peers, self._links, self._emit, rng)
         self._placement = PlacementAgreement(self.membership, self._emit)
@@ -147,12 +142,11 @@ class Replicator:
         self.features = Features(self.membership, setup.features, self._links, self._emit, new_node=not has_run(store))
         self.leases = Leases(
             store, self.membership, self.features, self.settings, self._emit, rng,
-            alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: self._committed,
+            alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
         )  # fmt: skip
         reconciliations.known, reconciliations.note_joined = self.leases.known, self.leases.note_joined
         parts = (
-            self._gateways, self._relays, self.forwards, self.leases, self.filling, self.membership, self.watching,
-            self.features,
+            self._gateways, self._relays, self.leases, self.filling, self.membership, self.watching, self.features,
         )  # fmt: skip
         self._part_handlers: list[Handler] = [part.handle for part in parts]
         self.pubsub: PubSubRouter | None = None
@@ -165,36 +159,28 @@ class Replicator:
             self._expiry,
         )
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
-        self._timer_at: float | None = None
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self.leases)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
         self._timers = Timers(self._links, self._dialler, self.region, sources)
-        self._stirred = True  # anything may have changed but positions since `_finish` has looked
-        # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last,
-        # and whether a peer's has come when the next are half due.
+        self._stirred = True  # anything may have changed but positions since `finish` has looked
+        # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
         self._beat_at = -math.inf
-        self._joins_beat = False
-        self._rings = self.membership.rings()  # as of `_finish`
         self._featured_rings: object = None  # by which the features were computed
-        self._steady = False  # nothing but data has come since `_finish`, which found every part steady
-        self._reported: int | None = None  # the store's `user_changes`, if `_finish` found no report owed
-        # The applied vector as of the last commit that has ended, and of the one under way.
-        self._committed: dict[int, int] = {}
-        self._committing: tuple[dict[int, int], dict[int, tuple[int, int]]] | None = None
-        self._stopping = self._failed = False
+        self._stopping = False
+        path.attach(self, self._reporter)
 
     # -- the shell's events -----------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect]:
         """Begin: announce this node's origin, dial every peer."""
-        self._committed = dict(self._store.applied)
+        self.path.committed = dict(self._store.applied)
         self._guard(now, None, announce_origin, self._store, self.identity)
         self._guard(now, None, self.filling.start, now)
         self.leases.start(now)
         for peer in self.peers:
             peer.behind_since = now
         self._dialler.arrange(now)
-        return self._finish(now)
+        return self.finish(now)
 
     def accepted(self, now: float, identity: Identity) -> tuple[int, list[Effect]]:
         """A peer has connected and its certificate says `identity`. Returns the connection's number."""
@@ -203,8 +189,8 @@ class Replicator:
         for old in list(self._links.values()):
             if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
                 self._refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
-        self._links[connection] = self._senders[connection] = Sender(session, self._store, self._settings_for(identity))
-        return connection, self._finish(now)
+        self.path.add(Sender(session, self._store, self._settings_for(identity)))
+        return connection, self.finish(now)
 
     def dialled(self, now: float, connection: int, identity: Identity) -> list[Effect]:
         """A dial has succeeded and the peer's certificate says `identity`."""
@@ -212,32 +198,24 @@ class Replicator:
             return [Close(connection, "no longer wanted")]
         self._peer_of[connection] = peer
         session = Session(connection, Role.RECEIVER, identity, now)
-        receiver = Receiver(session, self._store, self._settings_for(identity), peer.level, self._fill_horizon.screen)
-        self._links[connection] = self._receivers[connection] = peer.receiver = receiver
+        receiver = Receiver(session, self._store, self._settings_for(identity), peer.level, self._fill_horizon)
+        peer.receiver = receiver
+        self.path.add(receiver)
         try:
             peer.check_certificate(identity, self.identity.cluster)
             peer.node = identity.node
         except PeerError as error:
             self._refuse(now, receiver, error.cause, str(error))
-            return self._finish(now)
+            return self.finish(now)
         receiver.route = self._relays.first_route(peer, connection)
         receiver.begin(self._send_hello(receiver), self.membership.wanted(), receiver.route)
-        return self._finish(now)
+        return self.finish(now)
 
     def dial_failed(self, now: float, connection: int, reason: str) -> list[Effect]:
         """A dial has failed."""
         if (peer := self._dialler.ended(connection)) is not None:
             self._unreachable(now, peer, reason)
-        return self._finish(now)
-
-    def received(self, now: float, connection: int, data: bytes | bytearray | None) -> list[Effect]:
-        """Bytes have arrived, in any division; None: go on with those that have arrived before."""
-        if (link := self._links.get(connection)) is None or self._failed:
-            return []
-        if data is not None and not link.session.feed(now, data) and not link.has_held:
-            return []
-        self._drain(now, link)
-        return self.review(now) if self._joins_beat else self._finish_data(now)
+        return self.finish(now)
 
     def resume(self, now: float, connection: int) -> list[Effect]:
         """Go on with what has arrived before; the answer to a `Resume`."""
@@ -255,33 +233,7 @@ class Replicator:
             if peer is not None and not self._stopping:
                 self._note(now, peer, "disconnected", f"the connection with peer {peer} has ended: {reason}")
             self._drop(now, link)
-        return self._finish(now)
-
-    def local_write(self, now: float, awaited: Sequence[str] | None = None) -> list[Effect]:
-        """The local log has grown. Cheap when nothing is to be sent at once.
-
-        `awaited`: the nodes of the region that make up the quorums of the waiting requests; None: all. The others get
-        fewer, larger batches. If it is empty, no request waits, and nothing changes in that respect.
-        """
-        scheduled = bool(self._guard(now, None, self.watching.flush))
-        for peer in self.peers:
-            if peer.sender is None and peer.behind_since is None:
-                peer.behind_since = now
-        for link in list(self._senders.values()):
-            before = link.flush_at
-            if link.settings is self._near_settings and (identity := link.session.identity) is not None:
-                if awaited is None or identity.node in awaited:
-                    link.hurry()
-                elif awaited:
-                    link.relax(now)
-            if link.write_noticed(now):
-                self._flush(now, link)
-                scheduled = True
-            elif link.flush_at != before:
-                scheduled = True
-        if not scheduled and (self._timer_at is not None or self._reporter.due_at() is None):
-            return []
-        return self._finish_data(now)
+        return self.finish(now)
 
     def expire(self, now: float, limit: int, until_ms: float = math.inf) -> tuple[int, list[Effect]]:
         """Remove about `limit` expired keys and repair expiry conflicts; call it several times a second.
@@ -290,51 +242,22 @@ class Replicator:
         more for now, and effects. Raises ReadOnlyError when the disk is full.
         """
         database = self.membership.database
-        if database is None or self._failed or self._stopping:
+        if database is None or self.path.failed or self._stopping:
             return 0, []
         report_at = self._reporter.due_at()
         done = self._expiry.step(now, database, limit, until_ms)
         effects = self.local_write(now) if done else []
         if self._expiry.uncommitted or self._reporter.due_at() != report_at:
-            effects += self._finish(now, stirred=False)
+            effects += self.finish(now, stirred=False)
         return done, effects
-
-    def persisted(self, now: float) -> list[Effect]:
-        """The commit that a `Persist` asked for has succeeded."""
-        if self._committing is not None:
-            self._committed, marks = self._committing
-            self._committing = None
-            for connection, progress in marks.items():
-                link = self._receivers.get(connection)
-                if link is not None and (frame := link.acknowledge(progress, self._committed)) is not None:
-                    self._effects.append(SendFrame(connection, frame, urgent=True))
-            if not (self._steady and self._reporter.recovered):
-                self._steady = False
-                self._gateways.committed(self._committed)
-                self._check_recovered(now)
-            self._wake_senders(now)
-        return self._finish_data(now)
-
-    def timer(self, now: float) -> list[Effect]:
-        """The time that `SetTimer` named has come."""
-        self._timer_at = None
-        if self._failed:
-            return []
-        if self._steady and now < self._timers.housekeeping_at:
-            due = [link for link in self._senders.values() if link.flush_at is not None and link.flush_at <= now]
-            for link in due:
-                self._flush(now, link)
-            if due:
-                return self._finish_data(now)
-        return self.review(now)
 
     def review(self, now: float) -> list[Effect]:
         """Do whatever is due, also because a part was changed from outside."""
-        if self._failed:
+        if self.path.failed:
             return []
         self._check_dials(now)
         self._gateways.read_names(now)
-        beat, self._joins_beat = self._is_beat_near(now), False
+        beat, self.path.review_wanted = self._is_beat_near(now), False
         if beat:
             self._beat_at = now
         for link in list(self._links.values()):
@@ -347,11 +270,11 @@ class Replicator:
             self.leases.wake(now)
         self._guard(now, None, self.membership.tick, now)
         self._guard(now, None, self.filling.tick, now)
-        if self._guard(now, None, self._reporter.tick, now, self._committed):
-            self._wake_senders(now)
+        if self._guard(now, None, self._reporter.tick, now, self.path.committed):
+            self.path.wake_senders(now)
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)
-        return self._finish(now, stirred=False, timed=beat or self._timers.stirs(now))
+        return self.finish(now, stirred=False, timed=beat or self._timers.stirs(now))
 
     def stop(self, now: float) -> list[Effect]:
         """Say goodbye to every peer; no effects but those follow."""
@@ -361,7 +284,7 @@ class Replicator:
             self._part(now, link, "stopping", "this node is stopping")
         self.waits.expire(math.inf)
         self.region.tick(math.inf)
-        return self._finish(now)
+        return self.finish(now)
 
     # -- waiting for acknowledgement, asking the region -------------------------------------------
 
@@ -372,7 +295,7 @@ class Replicator:
         regions that do, which is below `count` when the deadline (seconds, None for none) came first. Without
         a deadline, a count that can't be reached is answered at once.
         """
-        return self.waits.begin(now, timestamp, count, deadline), self._finish(now, stirred=False)
+        return self.waits.begin(now, timestamp, count, deadline), self.finish(now, stirred=False)
 
     def ask(
         self, now: float, question: bytes, answers: int, deadline: float, replicas: tuple[str, ...] | None = None
@@ -383,11 +306,11 @@ class Replicator:
         a token, and effects; an `Answered`, perhaps among them, has the token and how many answers were joined into the
         store: fewer than `answers` when the deadline came first, or so many replicas aren't alive.
         """
-        return self.region.ask(now, question, answers, deadline, replicas), self._finish(now, stirred=False)
+        return self.region.ask(now, question, answers, deadline, replicas), self.finish(now, stirred=False)
 
     def change_ring(self, now: float, change: Change) -> tuple[Request, list[Effect]]:
         """Ask for a change of the region's ring; `Request.done` says when it is made, or can't be."""
-        return self.membership.request(change), self._finish(now)
+        return self.membership.request(change), self.finish(now)
 
     # -- figures ----------------------------------------------------------------------------------
 
@@ -421,49 +344,38 @@ class Replicator:
             "reporting": int(self._reporter.recovered),
         }
 
-    # -- receiving --------------------------------------------------------------------------------
+    # -- for the data path ------------------------------------------------------------------------
 
-    def _drain(self, now: float, link: Receiver | Sender) -> None:
-        """Handle what has arrived, up to and including one batch or pull: these take time, and pulls memory."""
-        session = link.session
-        connection = session.connection
-        while connection in self._links:
-            if link.has_held:
-                ok = self._guard(now, link, self._send_held, link)
-                heavy = True
-            else:
-                if (message := self._guard(now, link, session.next_message)) is None:
-                    return
-                ok = self._guard(now, link, self._handle, now, link, message)
-                heavy = isinstance(message, HEAVY)
-            if ok and heavy and (session.buffered or link.has_held):
-                self._effects.append(Resume(connection))
-            if heavy or not ok or not (session.buffered or link.has_held):
-                return
+    def note_commit(self, now: float) -> None:
+        """A commit has ended while a part is not steady."""
+        self._gateways.committed(self.path.committed)
+        self._check_recovered(now)
 
-    def _send_held(self, link: Receiver | Sender) -> bool:
+    def tell_watchers(self, now: float) -> bool:
+        """Tell the nodes that cache which keys have changed; returns whether any have."""
+        return bool(self._guard(now, None, self.watching.flush))
+
+    def send_held(self, link: Receiver | Sender) -> None:
+        """Go on with one message that a link has held back."""
         if isinstance(link, Sender):
-            return self._send_answer(link, *link.next_held())
-        return self._send(link, link.next_held())
+            self._send_answer(link, *link.next_held())
+        else:
+            self.path.send(link, link.next_held())
 
-    def _handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
-        if isinstance(message, Batch) and isinstance(link, Receiver) and self._is_plain(link):
-            return self._send(link, link.handle(message))
-        if isinstance(message, (Forward, Forwarded)):
-            return self.forwards.handle(now, link, message)
-        if isinstance(message, Ack) and isinstance(link, Sender):
-            return self._handle_ack(now, link, message)
+    def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Take a message that the data path leaves to the parts. Returns False if the link has ended."""
         if isinstance(message, (Published, PublishedAck, Subscriptions, SubscriptionsAck)):
             self._effects += self.pubsub.handle(link, message) if self.pubsub is not None else ()
             return True
         if isinstance(message, (Heartbeat, LeaseRequest)) and link.settings is self._near_settings:
-            self._joins_beat |= self._is_beat_near(now)
+            self.path.review_wanted |= self._is_beat_near(now)
         if isinstance(message, (LeaseRequest, LeaseGrant)):
             self.leases.handle(now, link, message)
-            self._timers.advance(self.leases.next_time())
+            if (at := self.leases.next_time()) is not None:
+                self.path.housekeeping_at = min(self.path.housekeeping_at, at)
             return True
         if not self._is_routine(link, message):
-            self._steady = False
+            self.path.steady = False
         self._stirred |= not isinstance(message, CALM)
         if self._clock is not None and link.session.identity is not None:
             self._clock.heard(link.session.identity, message)
@@ -478,32 +390,27 @@ class Replicator:
             self._effects += [Close(link.session.connection, text), *consequences(message)]
             self._drop(now, link)
         elif isinstance(message, Probe):
-            self._send(link, [link.session.encode(Receipt(message.position))], urgent=True)
+            self._emit(SendFrame(link.session.connection, link.session.encode(Receipt(message.position)), urgent=True))
         elif isinstance(message, Receipt):
             self._emit(Delivered(link.session.connection, message.position))
-        elif not self._steady and self._offer(now, link, message):
+        elif not self.path.steady and self._offer(now, link, message):
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
         elif isinstance(link, Receiver):
             if isinstance(message, Resync):
-                self._log_resync(link, f"starts a full resync: {message.reason}")
-            self._send(link, link.handle(message))
+                self.log_resync(link, f"starts a full resync: {message.reason}")
+            self.path.send(link, link.handle(message))
         else:
             if isinstance(message, Ask):
                 self._send_answer(link, message.number, link.handle(now, message))
             else:
-                self._send(link, link.handle(now, message))
+                self.path.send(link, link.handle(now, message))
             if isinstance(message, (Want, Reroute)) and not self._arrange_link(now, link):
                 return False
-            if link.flush_at is not None and link.flush_at <= now:
-                self._flush(now, link)
+            if link.flush_at <= now:
+                self.path.flush(now, link)
         return True
-
-    def _is_plain(self, link: Receiver) -> bool:
-        """Whether a batch on this link concerns nobody but its receiver."""
-        self._steady &= link.arriving is Route.DIRECT and not self.handlers
-        return self._steady
 
     def _is_routine(self, link: Receiver | Sender, message: Message) -> bool:
         """Whether a message concerns nobody but its link."""
@@ -517,20 +424,6 @@ class Replicator:
 
     def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
-
-    def _handle_ack(self, now: float, link: Sender, ack: Ack) -> bool:
-        origin = self._store.origin
-        before = link.acked.get(origin, 0)
-        self._send(link, link.handle(now, ack))
-        if (acked := link.acked.get(origin, 0)) != before:
-            peer = self._peer_of[link.session.connection]
-            peer.acked = link.acked
-            self.waits.advance()
-            if self._steady:
-                self.region.note_ack(peer, acked)
-        if link.flush_at is not None and link.flush_at <= now:
-            self._flush(now, link)
-        return True
 
     def _greet(self, now: float, link: Receiver | Sender, hello: Hello) -> None:
         session = link.session
@@ -559,7 +452,7 @@ class Replicator:
             selection, behind = self._gateways.selection(now, link), peer.behind(self._local_changes()) or 0
             self._drive(link, link.begin, now, selection, peer.behind_since, behind)
             if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
-                self._send(link, [self._heartbeat_frame(link)])
+                self.path.send(link, [self._heartbeat_frame(link)])
             self._dialler.hurry(now, peer)
         else:
             peer = self._peer_of[session.connection]
@@ -584,8 +477,8 @@ class Replicator:
 
     def _check_recovered(self, now: float) -> None:
         self._reporter.check_recovered([peer.held_of_ours for peer in self.peers])
-        if self._guard(now, None, self.region.check, self._committed):
-            self._wake_senders(now)
+        if self._guard(now, None, self.region.check, self.path.committed):
+            self.path.wake_senders(now)
             self._tell_complete(now)
 
     def _tell_complete(self, now: float) -> None:
@@ -596,26 +489,15 @@ class Replicator:
 
     # -- sending ----------------------------------------------------------------------------------
 
-    def _emit(self, effect: Effect) -> None:
-        self._effects.append(effect)
-
     def _settings_for(self, identity: Identity) -> ReplicationSettings:
         return self._near_settings if identity.region == self.identity.region else self.settings
 
-    def _send(self, link: Receiver | Sender, frames: list[bytes], *, urgent: bool = False) -> bool:
-        # Acknowledgements and the receiver's other requests must not wait behind a reconciliation's data.
-        urgent = urgent or isinstance(link, Receiver)
-        for frame in frames:
-            self._effects.append(SendFrame(link.session.connection, frame, urgent))
-        return True
-
-    def _send_answer(self, link: Sender, number: int, frames: list[bytes]) -> bool:
+    def _send_answer(self, link: Sender, number: int, frames: list[bytes]) -> None:
         self._effects += [SendFrame(link.session.connection, frame, urgent=True, series=number) for frame in frames]
-        return True
 
     def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
         link.session.heartbeat_at = link.session.heartbeat_sent_at = now
-        self._send(link, [self._heartbeat_frame(link)], urgent=True)
+        self._emit(SendFrame(link.session.connection, self._heartbeat_frame(link), urgent=True))
 
     def _heartbeat_frame(self, link: Receiver | Sender) -> bytes:
         return link.heartbeat(self.region.complete, self._gateways.reaches(link), self._unconfirmed_ms())
@@ -625,7 +507,7 @@ class Replicator:
 
     def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
         store, session = self._store, link.session
-        applied = dict(self._committed)
+        applied = dict(self.path.committed)
         # Own updates beyond the last commit aren't to be sent back to their author.
         applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
         if not applied[store.origin]:
@@ -635,18 +517,8 @@ class Replicator:
             self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms(), self.features.own,
             self._placement.greeting(),
         )  # fmt: skip
-        self._send(link, [frame])
+        self.path.send(link, [frame])
         return applied
-
-    def _wake_senders(self, now: float) -> None:
-        self._guard(now, None, self.watching.flush)
-        # Also when nothing of it is for the peer: the cursor has to pass it, or the log is cut behind its back.
-        for link in list(self._senders.values()):
-            if link.write_noticed(now):
-                self._flush(now, link)
-
-    def _flush(self, now: float, link: Sender) -> None:
-        self._guard(now, link, self._drive, link, link.flush, now)
 
     def _carry(self, now: float, link: Sender) -> None:
         link.set_eager(self._gateways.is_eager(link))
@@ -655,11 +527,12 @@ class Replicator:
     def _drive(self, link: Sender, step: Callable[..., list[bytes]], *arguments: Any) -> None:
         """Send what a step of a stream gives, and say so when that begins with whole states."""
         resyncs = link.resyncs
-        self._send(link, step(*arguments))
+        self.path.send(link, step(*arguments))
         if link.resyncs > resyncs:
-            self._log_resync(link, "is far behind: it gets a full resync")
+            self.log_resync(link)
 
-    def _log_resync(self, link: Receiver | Sender, what: str) -> None:
+    def log_resync(self, link: Receiver | Sender, what: str = "is far behind: it gets a full resync") -> None:
+        """Log that a full resync begins on a link."""
         self._log(logging.WARNING, "resync", f"{link.session.who} {what}", peer=str(link.session.identity))
 
     def _local_changes(self) -> int:
@@ -675,8 +548,8 @@ class Replicator:
             self._guard(now, link, self._carry, now, link)
         elif self._gateways.follows(peer):
             self._relays.arrange(now, peer, link)
-            frame = link.remind(self._committed) if self._gateways.anywhere else None
-            self._send(link, [frame] if frame is not None else [])
+            frame = link.remind(self.path.committed) if self._gateways.anywhere else None
+            self.path.send(link, [frame] if frame is not None else [])
         else:
             self._part(now, link, STANDBY, "another node of its region follows this node")
         return session.connection in self._links
@@ -712,11 +585,11 @@ class Replicator:
             if not self._arrange_link(now, link):
                 return
         if isinstance(link, Receiver) and link.settle_at <= now:
-            self._guard(now, link, lambda: self._send(link, link.settle(now)))
-            self._drain(now, link)
+            self._guard(now, link, lambda: self.path.send(link, link.settle(now)))
+            self.path.drain(now, link)
         if isinstance(link, Sender):
-            if link.flush_at is not None and link.flush_at <= now:
-                self._flush(now, link)
+            if link.flush_at <= now:
+                self.path.flush(now, link)
         elif (peer := self._peer_of.get(session.connection)) is not None:
             peer.last_heard = session.heard_at
             if now - session.opened_at >= self.settings.backoff_max:
@@ -727,19 +600,21 @@ class Replicator:
         try:
             return action(*arguments)
         except EverwriteError as error:
-            self._steady = False
-            cause, message = cause_of(error), str(error)
-            if cause is None:
-                if not isinstance(error, StorageError):
-                    raise
-                self._failed = True
-                self._effects.append(Fail(error))
-                return None
-        if link is None:
-            self._log(logging.ERROR, cause, message)
-        else:
-            self._refuse(now, link, cause, message)
+            self.fail(now, link, error)
         return None
+
+    def fail(self, now: float, link: Receiver | Sender | None, error: EverwriteError) -> None:
+        """End the connection that an error concerns, or the node when the store has failed. Raises any other error."""
+        self.path.steady = False
+        if (cause := cause_of(error)) is None:
+            if not isinstance(error, StorageError):
+                raise error
+            self.path.failed = True
+            self._effects.append(Fail(error))
+        elif link is None:
+            self._log(logging.ERROR, cause, str(error))
+        else:
+            self._refuse(now, link, cause, str(error))
 
     def _refuse(self, now: float, link: Receiver | Sender, cause: str, message: str, *, quiet: bool = False) -> None:
         """End a connection, tell the peer why, count it, log it once a peer and cause."""
@@ -762,15 +637,14 @@ class Replicator:
 
     def _drop(self, now: float, link: Receiver | Sender) -> None:
         """Forget a connection and, if this node dialled it, plan the next dial."""
-        self._stirred, self._steady = True, False
+        self._stirred, self.path.steady = True, False
         connection = link.session.connection
         self.filling.link_lost(now, link)
         self.watching.link_lost(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.link_lost(link)
         self._relays.link_lost(connection)
-        del self._links[connection]
-        (self._senders if isinstance(link, Sender) else self._receivers).pop(connection)
+        self.path.remove(link)
         peer = self._peer_of.pop(connection, None)
         self.forwards.link_lost(connection)
         if isinstance(link, Sender):
@@ -793,10 +667,13 @@ class Replicator:
 
     # -- the end of every event -------------------------------------------------------------------
 
-    def _finish(self, now: float, *, stirred: bool = True, timed: bool = False) -> list[Effect]:
-        """`stirred`: anything may have changed. `timed`: what links and dials were due for has been done."""
+    def finish(self, now: float, *, stirred: bool = True, timed: bool = False) -> list[Effect]:
+        """End an event: let every part react, and return the effects.
+
+        `stirred`: anything may have changed. `timed`: what links and dials were due for has been done.
+        """
         self._stirred |= stirred
-        while not self._failed:
+        while not self.path.failed:
             if self._guard(now, None, self.filling.note_changes, now):
                 self._tell_complete(now)
             if not self._guard(now, None, self.membership.note_changes, now):
@@ -804,16 +681,16 @@ class Replicator:
             self._stirred = True
             self.region.set_members(now, self.membership.members())
             self._dialler.arrange(now)
-        if self.membership.rings() is not self._featured_rings and not self._failed:
+        if self.membership.rings() is not self._featured_rings and not self.path.failed:
             self._featured_rings = self.membership.rings()
             self._guard(now, None, self.features.update, now)
-        if self._committing is None and not self._failed:
-            self._persist(needed=any(writer.uncommitted for writer in self._writers))
+        if not (self.path.is_committing or self.path.failed):
+            self.path.persist(any(writer.uncommitted for writer in self._writers))
             for writer in self._writers:
                 writer.uncommitted = False
         self.region.note_changes(now)
         self.watching.note_changes(now)
-        if self._stirred and not (self._stopping or self._failed):
+        if self._stirred and not (self._stopping or self.path.failed):
             self.leases.wake(now)
         self._stirred |= timed
         if self._gateways.look(stirred=self._stirred):
@@ -823,41 +700,14 @@ class Replicator:
             for link in list(self._links.values()):
                 if link.session.hello is not None and self._arrange_link(now, link) and tells:
                     self._heartbeat(now, link)
-        over = self._stopping or self._failed
+        over = self._stopping or self.path.failed
         if not over:
-            self._timers.plan(now, stirred=self._stirred)
-        self._stirred, self._rings = False, self.membership.rings()
-        self._reported = self._store.user_changes if self._reporter.due_at() is None else None
-        self._steady = not over and self._parts_steady()
-        return self._take_effects(None if over else self._timers.next_time())
+            self.path.housekeeping_at = self._timers.plan(now, stirred=self._stirred)
+        self._stirred = False
+        self.path.note_housekeeping(not over and self._parts_steady())
+        return self.path.take_effects(over)
 
     def _parts_steady(self) -> bool:
-        if self._committing is not None and any(writer.uncommitted for writer in self._writers):
+        if self.path.is_committing and any(writer.uncommitted for writer in self._writers):
             return False
         return self.filling.steady and self.region.steady and self._gateways.steady
-
-    def _finish_data(self, now: float) -> list[Effect]:
-        steady = self._steady and now < self._timers.housekeeping_at and self.membership.rings() is self._rings
-        if not steady or self._owes_report():
-            return self._finish(now, stirred=False)
-        if self._committing is None:
-            self._persist(needed=False)
-        return self._take_effects(self._timers.next_time())
-
-    def _owes_report(self) -> bool:
-        """Whether a report has become due that the timer does not cover."""
-        return self._reported not in (None, self._store.user_changes) and self._reporter.due_at() is not None
-
-    def _persist(self, *, needed: bool) -> None:
-        """Ask for a commit if it is `needed`, or batches wait for their acknowledgement."""
-        marks = {connection: link.progress for connection, link in self._receivers.items() if link.uncommitted}
-        if marks or needed:
-            self._committing = (self._store.applied_dict(), marks)
-            self._effects.append(Persist())
-
-    def _take_effects(self, at: float | None) -> list[Effect]:
-        if at != self._timer_at:
-            self._timer_at = at
-            self._effects.append(SetTimer(at))
-        effects, self._effects = self._effects, []
-        return effects

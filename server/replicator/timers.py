@@ -32,14 +32,13 @@ class Timers:
         self._region = region
         self._sources = sources
         self._calm_until = math.inf
-        self.housekeeping_at = math.inf  # when anything is due besides the batches of the links
 
     def stirs(self, now: float) -> bool:
         """Whether a heartbeat, the end of a silent link or a dial may be due."""
         return self._calm_until <= now
 
-    def plan(self, now: float, *, stirred: bool) -> None:
-        """Compute `housekeeping_at`.
+    def plan(self, now: float, *, stirred: bool) -> float:
+        """When anything is due besides the batches of the links; infinite for never.
 
         `stirred`: a link or a dial has begun or ended since the last time, or what was due was done.
         """
@@ -53,17 +52,4 @@ class Timers:
         for source in self._sources:
             if (at := source()) is not None and at < first:
                 first = at
-        self.housekeeping_at = first
-
-    def advance(self, at: float | None) -> None:
-        """One of the sources is due at `at` now."""
-        if at is not None and at < self.housekeeping_at:
-            self.housekeeping_at = at
-
-    def next_time(self) -> float | None:
-        """When the machine has to be called, perhaps in vain; None: not before something happens."""
-        first = self.housekeeping_at
-        for link in self._links.values():
-            if (at := link.flush_at if isinstance(link, Sender) else link.settle_at) is not None and at < first:
-                first = at
-        return None if first == math.inf else first
+        return first

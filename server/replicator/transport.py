@@ -1,4 +1,4 @@
-"""The trio shell of replication: dials, TLS, bytes, timers. What they mean is decided in replication.py.
+"""The trio shell of replication: dials, accepts and TLS handshakes. pump.pyx moves the bytes, replication.py decides.
 
 Invariants:
 - Nothing that a connection does ends the node: each one's errors end that connection.
@@ -12,48 +12,28 @@ from __future__ import annotations
 import logging
 import math
 import ssl
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from functools import partial
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 import trio
 
 from everwrite.errors import PeerError, StorageError
 from everwrite.server.conf.certs import peer_identity
-from everwrite.server.peers.effects import (
-    Answered,
-    CachesChanged,
-    Close,
-    Delivered,
-    Dial,
-    Effect,
-    Fail,
-    ForwardAnswered,
-    ForwardLost,
-    ForwardReceived,
-    KeysChanged,
-    LeadersChanged,
-    Log,
-    Persist,
-    PubSubReceived,
-    RegionChanged,
-    Resolve,
-    Resume,
-    RingChanged,
-    SendFrame,
-    SetTimer,
-)
-from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.effects import Answered, Close, Dial, Effect, Fail, Log, Resolve
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.tunnel_records import NodeName
 from everwrite.server.placement import driver
 from everwrite.server.placement.plan import Change
 from everwrite.server.replicator.connection import CLOSE_SECONDS, CONNECTION_ERRORS, PeerConnection
+from everwrite.server.replicator.pump import Pump
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.tunnel import Tunnel, TunnelConnection
 from everwrite.server.util.accepting import serve
 from everwrite.server.util.addresses import split_address
+from everwrite.server.util.native_loop import NativeLoop
 from everwrite.server.util.syncer import Syncer
 from everwrite.server.util.tls_socket import TlsSocket
 
@@ -61,27 +41,28 @@ __all__ = ["Transport"]
 
 logger = logging.getLogger("everwrite.replication")
 
-READ_BYTES: Final = 64 << 10
-# What one connection may take of a turn of the loop. A single message in each would be too little where others take
-# long: requests would wait for answers that are there.
-TURN_SECONDS: Final = 0.005
+E = TypeVar("E", bound=Effect)
+
 HANDSHAKES_MAX: Final = 64
 HANDSHAKE_SECONDS: Final = 10.0
 TLS_LOG_SECONDS: Final = 600.0
+
+
+class LogWatcher(Protocol):
+    """Gets `log_grew` whenever the store may have applied more, as long as it `watches_log`."""
+
+    @property
+    def watches_log(self) -> bool: ...
+    def log_grew(self) -> None: ...
 
 
 class Transport:
     """Runs a `Replicator`.
 
     `commit` makes the store's log durable, and is called in the loop; when `commit_blocks` (it waits for the device)
-    a `Syncer` of the replicator's database does it instead.
-    `on_resolve(token, regions)` gets the results of waits,
-    `on_answered(token, received)` those of questions, `on_region_changed` what is known of the region,
-    `on_ring_changed` its ring, `on_forward` requests that go from node to node, `on_cache` what a cache has to know.
-    `on_leaders_changed` gets the region's leaders, `on_pubsub` the messages of other nodes.
-    `on_applied()` is called whenever the store may have applied more than before.
+    a `Syncer` of the replicator's database does it instead. `on_resolve(token, regions)` gets the results of waits.
     With a `tunnel`, the regions that it carries are dialled through it.
-    `run` raises `StorageError` when the store fails.
+    `perform`, `local_write`, `forward` and `answer` are those of the `Pump`.
     """
 
     def __init__(
@@ -93,92 +74,79 @@ class Transport:
         server_context: ssl.SSLContext | None,
         client_context: ssl.SSLContext | None,
         on_resolve: Callable[[int, int], None],
-        on_answered: Callable[[int, int], None] = lambda token, received: None,
-        on_region_changed: Callable[[RegionChanged], None] = lambda changed: None,
-        on_ring_changed: Callable[[RingChanged], None] = lambda changed: None,
-        on_leaders_changed: Callable[[LeadersChanged], None] = lambda changed: None,
-        on_forward: Callable[[ForwardReceived | ForwardAnswered | ForwardLost], None] = lambda effect: None,
-        on_cache: Callable[[CachesChanged | KeysChanged], None] = lambda effect: None,
-        on_applied: Callable[[], None] = lambda: None,
-        on_pubsub: Callable[[PubSubReceived], None] = lambda effect: None,
         tunnel: Tunnel | None = None,
     ) -> None:
         self.replicator = replicator
+        self.pump = pump = Pump(replicator, commit, self._do)
+        self.perform, self.local_write = pump.perform, pump.local_write
+        self.forward, self.answer = pump.forward, pump.answer
         self._tunnel = tunnel
-        self._commit = commit
         self._commit_blocks = commit_blocks
         self._server_context = server_context
         self._client_context = client_context
         self._on_resolve = on_resolve
-        self._on_answered = on_answered
-        self._on_region_changed = on_region_changed
-        self._on_ring_changed = on_ring_changed
-        self._on_leaders_changed = on_leaders_changed
-        self._on_forward = on_forward
-        self._on_cache = on_cache
-        self._on_applied = on_applied
-        self._on_pubsub = on_pubsub
-        self._connections: dict[int, PeerConnection] = {}
+        self._connections = pump.connections
         self._dials: dict[int, trio.CancelScope] = {}
         self._handshakes = 0
         self._counters: Counter[str] = Counter()
         self._tls_logged_at = float("-inf")
         self._nursery: trio.Nursery | None = None
-        # What is to be done: in this order, and the connections that frames were queued for.
-        self._effects: deque[Effect] = deque()
-        self._tell: deque[Callable[[], None]] = deque()
-        self._to_pump: dict[int, PeerConnection] = {}
-        self._to_persist = False
-        self._syncer: Syncer | None = None
-        self._performing = False
-        self._timer_at = math.inf
-        self._timer = trio.CancelScope()  # in which the timer's task sleeps
-        self._now: Callable[[], float] = trio.current_time
-        self._stopping = False
         self._drained = trio.Event()
         self._connection_ended = trio.Event()
 
     # -- for the node -----------------------------------------------------------------------------
 
+    def subscribe(self, kind: type[E], subscriber: Callable[[E], object]) -> None:
+        """Have effects of one kind handed to `subscriber`; without one they are dropped."""
+        self.pump.subscribers[kind] = subscriber
+
+    def watch_log(self, *watchers: LogWatcher) -> None:
+        """Add watchers of the log."""
+        self.pump.log_watchers.extend(watchers)
+
     async def run(
         self,
         listeners: Sequence[trio.SocketListener],
+        loop: NativeLoop | None = None,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Replicate until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            self._now = trio.lowlevel.current_clock().current_time  # a third of the cost
+        """Replicate until cancelled. `loop` is shared with the node's other services.
+
+        Raises `StorageError` when the store fails.
+        """
+        with ExitStack() as opened:
+            syncer = None
             if self._commit_blocks:
-                await nursery.start(self._run_syncer)
-            if self._tunnel is not None:
-                await nursery.start(self._tunnel.run, self._accept_tunnelled)
-            self.perform(self.replicator.start(trio.current_time()))
-            nursery.start_soon(self._run_timer)
-            if listeners:
-                nursery.start_soon(serve, self._accept, listeners)
-            task_status.started()
+                database = self.replicator.membership.database
+                assert database is not None, "only the commits of a database block"
+                syncer = opened.enter_context(closing(Syncer(database)))
+            opened.callback(self._close_pump)
+            self.pump.open(trio.current_time, syncer)
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                if self._tunnel is not None:
+                    await nursery.start(self._tunnel.run, self._accept_tunnelled)
+                self.perform(self.replicator.start(trio.current_time()))
+                nursery.start_soon((loop or NativeLoop()).run, self.pump)
+                if listeners:
+                    nursery.start_soon(serve, self._accept, listeners)
+                task_status.started()
+
+    def _close_pump(self) -> None:
+        if self.pump.descriptor >= 0:
+            trio.lowlevel.notify_closing(self.pump.descriptor)
+        self.pump.close()
 
     def is_tunnelled(self, region: str) -> bool:
         """Whether this node reaches a region through Kafka, and not by a direct link."""
         return self._tunnel is not None and self._tunnel.carries(region)
 
-    def local_write(self, awaited: Sequence[str] | None = None) -> None:
-        """The store has local changes; see `Replicator.local_write`."""
-        effects = self.replicator.local_write(self._now(), awaited)
-        if effects:
-            self.perform(effects)
-        else:
-            self._on_applied()
-
     def expire(self, limit: int, until_ms: float = math.inf) -> int:
         """Remove about `limit` expired keys; see `Replicator.expire`."""
         done, effects = self.replicator.expire(trio.current_time(), limit, until_ms)
-        if effects:
+        if effects or done:
             self.perform(effects)
-        elif done:
-            self._on_applied()
         return done
 
     def wait(self, timestamp: int, count: int, seconds: float | None) -> int:
@@ -195,7 +163,7 @@ class Transport:
         """Ask `answers` other replicas of the region, of those named if any are, what they know more of some keys;
         the token.
 
-        `on_answered` is called once, within `seconds`, but not before the loop runs again; see `Replicator.ask`.
+        An `Answered` follows within `seconds`, but not before the loop runs again; see `Replicator.ask`.
         """
         now = trio.current_time()
         token, effects = self.replicator.ask(now, question, answers, now + seconds, replicas)
@@ -204,7 +172,7 @@ class Transport:
         for effect in effects:
             # Who asks doesn't have its token yet.
             if isinstance(effect, Answered):
-                nursery.start_soon(self._later, partial(self._on_answered, effect.token, effect.received))
+                nursery.start_soon(self._later, partial(self.perform, [effect]))
         self.perform([effect for effect in effects if not isinstance(effect, Answered)])
         return token
 
@@ -241,17 +209,9 @@ class Transport:
         """Begin connections with these from now on; those that are there stay."""
         self._server_context, self._client_context = server_context, client_context
 
-    def forward(self, node: str, forward: Forward) -> None:
-        """Send requests to a node of the region; `on_forward` gets what comes of them."""
-        self.perform(self.replicator.forwards.send(self._now(), node, forward))
-
     def tell_written(self, node: str, keys: bytes) -> None:
         """Tell a node that caches of keys that were written through this one."""
         self.perform(self.replicator.watching.tell(node, keys))
-
-    def answer(self, connection: int, number: int, replies: bytes, *, more: bool = False, refused: str = "") -> None:
-        """Answer requests that another node has forwarded."""
-        self.perform(self.replicator.forwards.answer(connection, number, replies, more=more, refused=refused))
 
     def refuse(self, connection: int, reason: str) -> None:
         """End a connection whose node has answered with what is no answer."""
@@ -259,8 +219,8 @@ class Transport:
 
     async def stop(self, seconds: float) -> None:
         """Give connected peers up to `seconds` to take what they lack, then say goodbye and close."""
-        self._stopping = True
         if not self.replicator.drained():
+            self.pump.on_received = self._check_drained
             with trio.move_on_after(seconds):
                 await self._drained.wait()
         self.perform(self.replicator.stop(trio.current_time()))
@@ -270,6 +230,10 @@ class Transport:
             while self._connections:
                 self._connection_ended = trio.Event()
                 await self._connection_ended.wait()
+
+    def _check_drained(self) -> None:
+        if self.replicator.drained():
+            self._drained.set()
 
     def statistics(self) -> dict[str, int]:
         """Counters of the shell: handshakes, refused clients, bytes that wait."""
@@ -284,62 +248,10 @@ class Transport:
 
     # -- effects ----------------------------------------------------------------------------------
 
-    def perform(self, effects: Iterable[Effect]) -> None:
-        """Do what the replicator asks for; from within, what it asks for besides is done by the outer call."""
-        # In this order, because the callback may perform effects that have to follow these.
-        self._effects.extend(effects)
-        self._on_applied()
-        if self._performing:
-            return
-        self._performing = True
-        try:
-            while True:
-                while self._effects:
-                    self._do(self._effects.popleft())
-                # Frames first: others wait for them.
-                while self._to_pump:
-                    self._to_pump.popitem()[1].pump(self._now())
-                if self._to_persist:
-                    self._to_persist = False
-                    self._commit()
-                    self._effects.extend(self.replicator.persisted(trio.current_time()))
-                elif self._tell:
-                    self._tell.popleft()()
-                elif not self._effects:
-                    return
-        finally:
-            self._performing = False
-
     def _do(self, effect: Effect) -> None:
         nursery = self._nursery
         assert nursery is not None, "run comes first"
-        # The most frequent come first.
         match effect:
-            case SendFrame():
-                if (connection := self._connections.get(effect.connection)) is not None:
-                    connection.outbox.put(effect)
-                    self._to_pump[effect.connection] = connection
-            case Persist():
-                if self._syncer is not None:
-                    self._syncer.submit()
-                else:
-                    self._to_persist = True
-            case RegionChanged():
-                self._tell.append(partial(self._on_region_changed, effect))
-            case ForwardReceived() | ForwardAnswered() | ForwardLost():
-                self._tell.append(partial(self._on_forward, effect))
-            case Delivered(number, position):
-                if (connection := self._connections.get(number)) is not None:
-                    connection.outbox.delivered(trio.current_time(), position)
-                    self._to_pump[number] = connection
-            case SetTimer(at):
-                self._timer_at = self._timer.deadline = math.inf if at is None else at
-            case Resume(number):
-                if (connection := self._connections.get(number)) is not None:
-                    connection.resume = True
-                    if connection.waits:
-                        # It was the timer that went on with what had come before.
-                        nursery.start_soon(self._resume, connection)
             case Dial(number, address):
                 nursery.start_soon(self._dial, number, address)
             case Close(number, _):
@@ -350,16 +262,6 @@ class Transport:
             case Resolve(token, regions):
                 # Not at once: who waits may not have its token yet.
                 nursery.start_soon(self._later, partial(self._on_resolve, token, regions))
-            case Answered(token, received):
-                self._tell.append(partial(self._on_answered, token, received))
-            case RingChanged():
-                self._tell.append(partial(self._on_ring_changed, effect))
-            case LeadersChanged():
-                self._tell.append(partial(self._on_leaders_changed, effect))
-            case CachesChanged() | KeysChanged():
-                self._tell.append(partial(self._on_cache, effect))
-            case PubSubReceived():
-                self._tell.append(partial(self._on_pubsub, effect))
             case Log(level, event, message, fields):
                 shown = "".join(f" {name}={value}" for name, value in fields.items())
                 logger.log(level, "%s: %s [event=%s%s]", event, message, event, shown)
@@ -371,30 +273,6 @@ class Transport:
 
     async def _fail(self, error: Exception) -> None:
         raise error
-
-    async def _run_syncer(self, *, task_status: trio.TaskStatus[None]) -> None:
-        database = self.replicator.membership.database
-        assert database is not None, "only the commits of a database block"
-        self._syncer = syncer = Syncer(database)
-        try:
-            task_status.started()
-            while True:
-                # At most one commit is under way, so the one that has finished is the one that was asked for.
-                await trio.lowlevel.wait_readable(syncer.descriptor)
-                syncer.collect()
-                self.perform(self.replicator.persisted(self._now()))
-        finally:
-            trio.lowlevel.notify_closing(syncer.descriptor)
-            syncer.close()
-
-    async def _run_timer(self) -> None:
-        while True:
-            self._timer = trio.CancelScope(deadline=self._timer_at)
-            with self._timer:
-                await trio.sleep_forever()
-            if self._timer_at <= (now := self._now()):
-                self._timer_at = math.inf
-                self.perform(self.replicator.timer(now))
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -495,16 +373,20 @@ class Transport:
         self, number: int, tls: TlsSocket, begin: Callable[[], list[Effect]], tunnelled: TunnelConnection | None
     ) -> None:
         """Move bytes both ways until either side ends it."""
-        connection = PeerConnection(number, tls, lambda: self.replicator.taken(trio.current_time(), number))
+        connection = PeerConnection(
+            number, tls, lambda: self.replicator.taken(trio.current_time(), number), self.pump.start_reading
+        )
         self._connections[number] = connection
         reasons: list[str] = []
         try:
             self.perform(begin())
+            self.pump.start_reading(connection)
             with connection.scope:
                 async with trio.open_nursery() as nursery:
-                    for part in (partial(self._read, connection), connection.write):
+                    for part in (connection.wait_input_end, connection.write):
                         nursery.start_soon(self._run_part, part, connection, nursery.cancel_scope, reasons)
         finally:
+            self.pump.stop_reading(connection)
             del self._connections[number]
             self._connection_ended.set()
             tls.close()
@@ -530,48 +412,6 @@ class Transport:
             logger.exception("internal: connection %d failed and was closed [event=internal]", connection.number)
             reasons.append("an internal error of this node; its log says more")
         scope.cancel()
-
-    async def _read(self, connection: PeerConnection) -> str:
-        tls, outbox = connection.tls, connection.outbox
-        pause_at = self._now() + TURN_SECONDS
-        while True:
-            data = tls.read_now(READ_BYTES)
-            if data == b"":
-                return "the peer has closed it"
-            if data:
-                self.perform(self.replicator.received(self._now(), connection.number, data))
-                while connection.resume:
-                    connection.resume = False
-                    await connection.room()
-                    pause_at = await self._pause(pause_at)
-                    self.perform(self.replicator.resume(self._now(), connection.number))
-                if self._stopping and self.replicator.drained():
-                    self._drained.set()
-                if outbox.size:
-                    await connection.room()
-            # Others get their turn; while nothing more has come that is what waiting for it does.
-            if data and tls.buffered:
-                pause_at = await self._pause(pause_at)
-            else:
-                connection.waits = True
-                try:
-                    await tls.readable()
-                finally:
-                    connection.waits = False
-                pause_at = self._now() + TURN_SECONDS
-
-    async def _resume(self, connection: PeerConnection) -> None:
-        # While its outbox is full the rest waits for what comes next from the peer.
-        if connection.resume and not connection.outbox.full and self._connections.get(connection.number) is connection:
-            connection.resume = False
-            self.perform(self.replicator.resume(trio.current_time(), connection.number))
-
-    async def _pause(self, at: float) -> float:
-        """Let others run if it is time; when to do so next."""
-        if trio.current_time() < at:
-            return at
-        await trio.lowlevel.checkpoint()
-        return trio.current_time() + TURN_SECONDS
 
 
 def _failure(tunnelled: TunnelConnection | None) -> str:

@@ -55,6 +55,9 @@ class Tick:
     def set_members(self, alive: int, acked: Sequence[int], *, recovering: bool) -> None:
         self.quorums.set_members(alive, acked)
 
+    def set_acked(self, member: int, timestamp: int) -> None:
+        self.quorums.set_acked(member, timestamp)
+
     def set_routes(self, routes: Sequence[Sequence[int]], **_: object) -> None:
         """Who answers for a key is asked of the coordinator."""
 

@@ -18,6 +18,7 @@ from everwrite.crdt.digest import partition_of
 from everwrite.errors import ClockDriftError, StorageError
 from everwrite.replica.read_repair import Conversation, question_about
 from everwrite.server.peers.effects import (
+    Acknowledged,
     Answered,
     Effect,
     ForwardAnswered,
@@ -87,6 +88,9 @@ class LeaseClerk:
                 self._asks.pop(token)(received)
             case RegionChanged():
                 self._region = effect
+                self._release()
+            case Acknowledged():
+                self._region = self._region.after(effect)
                 self._release()
             case RingChanged(ring, filled):
                 self._invalidate(0 if ring is self.ring else -1)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from everwrite.errors import StorageError
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.effects import (
+    Acknowledged,
     Answered,
     Close,
     Dial,
@@ -79,6 +80,7 @@ class Node:
         self.store: Any = None
         self.replica: Any
         self.replicator: Replicator
+        self._last_region: RegionChanged
         self.connections: dict[int, Connection] = {}
         # What waits to be sent on a connection, of which urgent frames get ahead.
         self.outboxes: dict[int, deque[bytes]] = {}
@@ -307,7 +309,12 @@ class Node:
                     # Rounding must not make a timer fire early for ever.
                     due = at if self.rate == 1.0 else at / self.rate + 1e-9
                     self.world.after(max(0.0, due - self.world.now), self._timer, life, at)
+            elif type(effect) is Acknowledged:
+                self._last_region = self._last_region.after(effect)
+                self._perform(self._last_region)
             else:
+                if type(effect) is RegionChanged:
+                    self._last_region = effect
                 self._perform(effect)
 
     def _perform(self, effect: Effect) -> None:

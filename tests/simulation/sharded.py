@@ -14,6 +14,7 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import StorageError
 from everwrite.server.peers.effects import (
+    Acknowledged,
     Answered,
     Effect,
     ForwardAnswered,
@@ -151,8 +152,11 @@ class ShardNode(Node):
             return
         self.enter()
         match effect:
-            case Answered(token, received):
-                self.clerk.coordination.answered(token, received)
+            case Answered():
+                self.clerk.coordination.answered(effect)
+            case Acknowledged():
+                self.clerk.coordination.members.acknowledged(effect)
+                self.clerk.acknowledge()
             case RegionChanged():
                 self.world.tell(f"{self}: {effect}")
                 self.clerk.coordination.region_changed(effect)
@@ -177,7 +181,9 @@ class ShardNode(Node):
         self.clerk.route(self.scenario.operation(request, timeout))
 
 
-TOLD = (Answered, RegionChanged, RingChanged, LeadersChanged, ForwardReceived, ForwardAnswered, ForwardLost)
+TOLD = (
+    Acknowledged, Answered, RegionChanged, RingChanged, LeadersChanged, ForwardReceived, ForwardAnswered, ForwardLost,
+)  # fmt: skip
 
 
 def shown(ring: Ring) -> str:

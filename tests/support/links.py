@@ -33,7 +33,7 @@ class Links:
         if reply is not None:
             self.remote.handle(reply)
 
-    def answer(self, connection: int, number: int, replies: bytes, *, more: bool = False, refused: str = "") -> None:
+    def answer(self, connection: int, number: int, replies: bytes, more: bool = False, refused: str = "") -> None:
         self.answers.append((replies, refused))
 
     def refuse(self, connection: int, reason: str) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 
 from everwrite.server.peers import codec
 from everwrite.server.peers.effects import (
+    Acknowledged,
     Answered,
     Close,
     Dial,
@@ -163,6 +164,8 @@ class Node:
                     self.answered[token] = received
                 case RegionChanged():
                     self.region.append(effect)
+                case Acknowledged():
+                    self.region.append(self.region[-1].after(effect))
                 case RingChanged():
                     self.rings.append(effect)
                 case ForwardReceived() | ForwardAnswered() | ForwardLost():

@@ -48,7 +48,7 @@ class Wired:
             store.apply(batch)
         stream.close()
         store.commit()
-        self.nodes[target].frontend.notice_changes()
+        self.nodes[target].frontend.log_grew()
 
     def connect(self, node: Leased | None = None) -> Peer:
         """A client, by default of the follower."""

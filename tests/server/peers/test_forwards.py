@@ -147,7 +147,7 @@ def test_a_request_of_a_later_release_is_refused_and_the_link_stays(region: str)
     assert partitions_in(link.session.hello.requests) == KINDS
     # As if this release had told that it knows it.
     hello = msgspec.structs.replace(link.session.hello, requests=bitmap_of([77], 80))
-    link.session.hello = hello
+    link.session.accept_hello(hello)
     send(newer, older, Forward(7, 77, 0, 2, 1000, 1, b"what?"))
     network.run(0.5)
     (answer,) = newer.forwards
@@ -161,7 +161,7 @@ def test_a_request_of_a_later_release_is_refused_and_the_link_stays(region: str)
 def test_a_node_of_an_earlier_release_is_only_asked_what_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     network = Network()
     us = network.add("us", ["eu"])
-    monkeypatch.setattr("everwrite.server.peers.protocol.ANSWERED", b"")
+    monkeypatch.setattr("everwrite.server.peers.session.ANSWERED", b"")
     eu = network.add("eu", ["us"])
     network.run(2.0)
     send(us, eu, Forward(7, CONFIG, 0, 2, 1000, 1, b"vote"))

@@ -106,10 +106,10 @@ def test_a_full_or_closing_outbox_does_not_wait_for_receipts() -> None:
     wire = Wire()
     for number in range(OUTBOX_BYTES_MAX // MB + 4):
         wire.put(value(MB, number))
-    assert wire.outbox.full
+    assert wire.outbox.is_full()
     wire.read()
     assert wire.outbox.size
-    assert not wire.outbox.full
+    assert not wire.outbox.is_full()
     wire.outbox.close()
     wire.read()
     assert wire.outbox.size == 0
@@ -141,10 +141,10 @@ def saturate(rate: float, rtt: Callable[[float], float], seconds: float, turn: f
             if (position := window.probe(now)) is not None:
                 at = max(busy_until, now) + rtt(now)
                 heapq.heappush(receipts, (math.ceil(at / turn) * turn if turn else at, position))
-            if not window.open:
+            if not window.is_open():
                 break
-            busy_until = max(busy_until, now) + window.chunk_bytes / rate
-            window.sent += window.chunk_bytes
+            busy_until = max(busy_until, now) + window.chunk_bytes() / rate
+            window.sent += window.chunk_bytes()
         if now < seconds / 2:
             half = window.sent
         else:

@@ -19,11 +19,11 @@ from everwrite.server.peers.protocol import (
     Identity,
     Local,
     Role,
-    Session,
     State,
     check_hello,
     event_name,
 )
+from everwrite.server.peers.session import Session
 
 OWN = Identity("test", "us", "us-0")
 PEER = Identity("test", "eu", "eu-0")

@@ -14,7 +14,7 @@ import trio.testing
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import ReadTimeout, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
-from everwrite.server.peers.effects import RegionChanged, RingChanged
+from everwrite.server.peers.effects import Answered, RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, Assignment, Phase, Ring, RingNode
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.local_quorum import LocalReplicas
@@ -145,9 +145,9 @@ def test_the_replicas_of_each_key_are_asked(node: Node) -> None:
             ([ABC], 1, ("a", "b", "c")),
             ([ABE], 1, ("a", "b", "e")),
         ]
-        node.coordination.answered(1, 1)
+        node.coordination.answered(Answered(1, 1))
 
-    steps = answer, lambda: node.coordination.answered(0, 1)
+    steps = answer, lambda: node.coordination.answered(Answered(0, 1))
     assert during(node, lambda: node.local.read_quorum([ABC, ABE], 60.0), *steps) is None
 
 
@@ -155,8 +155,8 @@ def test_the_part_that_lacks_most_is_told(node: Node) -> None:
     error = during(
         node,
         lambda: node.local.read_quorum([ABC, ABE], 60.0),
-        lambda: node.coordination.answered(0, 1),
-        lambda: node.coordination.answered(1, 0),
+        lambda: node.coordination.answered(Answered(0, 1)),
+        lambda: node.coordination.answered(Answered(1, 0)),
     )
     assert isinstance(error, ReadTimeout)
     assert (error.received, error.required) == (1, 2)
@@ -169,11 +169,11 @@ def test_another_ring_is_asked_anew(node: Node) -> None:
 
     def change() -> None:
         node.ring(moved)
-        node.coordination.answered(0, 1)
+        node.coordination.answered(Answered(0, 1))
 
     def answer() -> None:
         assert [asked.replicas for asked in node.replicas.asked] == [("a", "b", "c"), ("a", "d", "e")]
-        node.coordination.answered(1, 1)
+        node.coordination.answered(Answered(1, 1))
 
     assert during(node, lambda: node.local.read_quorum([ABC], 60.0), change, answer) is None
 
@@ -181,7 +181,7 @@ def test_another_ring_is_asked_anew(node: Node) -> None:
 def test_another_ring_may_take_a_key_away(node: Node) -> None:
     def lose() -> None:
         node.ring(make_ring(1, spread), EVERYTHING - {0})
-        node.coordination.answered(0, 1)
+        node.coordination.answered(Answered(0, 1))
 
     assert isinstance(during(node, lambda: node.local.read_quorum([ABC], 60.0), lose), Recovering)
 
@@ -256,7 +256,7 @@ def test_whom_the_region_does_not_know_yet_counts_as_down(node: Node) -> None:
 def test_a_write_waits_for_the_replicas_of_its_key_and_follows_the_ring(node: Node) -> None:
     joining = Assignment(("a", "b", "c"), ("c", "d", "e"), Phase.JOINING)
     steps = (
-        lambda: node.coordination.answered(0, 1),
+        lambda: node.coordination.answered(Answered(0, 1)),
         lambda: node.region({"d": HELD, "e": HELD}),
         lambda: node.ring(make_ring(2, lambda p: joining if p == 0 else spread(p))),
         lambda: node.region({"b": HELD, "d": HELD}),

@@ -50,7 +50,7 @@ class Peer:
         self.signs = 0
         self.connection = PeerConnection(1, cast(TlsSocket, self.socket), self._note)
         self.send(b"hello")
-        self.connection.pump()
+        self.connection.pump(0.0)
 
     def _note(self) -> None:
         self.signs += 1
@@ -62,7 +62,7 @@ class Peer:
         """What leaves next, once the socket has taken what was written."""
         self.socket.untaken = 0
         before = len(self.socket.written)
-        self.connection.pump()
+        self.connection.pump(0.0)
         return b"".join(self.socket.written[before:])
 
 
@@ -109,7 +109,7 @@ async def test_nothing_gets_ahead_of_the_hello() -> None:
     connection = PeerConnection(1, cast(TlsSocket, socket), lambda: None)
     connection.outbox.put(SendFrame(1, b"hello"))
     connection.outbox.put(SendFrame(1, b"heartbeat", urgent=True))
-    connection.pump()
+    connection.pump(0.0)
     assert socket.written == [b"helloheartbeat"]
 
 
@@ -119,11 +119,11 @@ async def test_a_peer_is_heard_while_one_large_value_goes_to_it_and_not_while_tw
     peer = Peer()
     size = 2 * OUTBOX_BYTES_MAX
     peer.send(bytes(size), urgent=series is not None, series=series)
-    assert not peer.connection.outbox.full
+    assert not peer.connection.outbox.is_full()
     peer.next()
-    assert not peer.connection.outbox.full  # with a part of it begun
+    assert not peer.connection.outbox.is_full()  # with a part of it begun
     peer.send(bytes(size))
-    assert peer.connection.outbox.full
+    assert peer.connection.outbox.is_full()
 
 
 def lasts(rate: float) -> tuple[float, int]:

@@ -163,7 +163,7 @@ def test_who_caches_is_told_what_was_written_elsewhere_and_who_else_does(region:
     ("sender", "target", "message", "why"),
     [
         ("data-a", "api-a", Changed(b"1234567"), "no hashes"),
-        ("data-a", "data-b", Changed(b"12345678"), "unasked"),
+        ("data-a", "data-b", Changed(b"12345678"), "without a subscription"),
         ("api-a", "data-a", Watch(1 << 40), "wasn't sent"),
         ("api-a", "data-a", Watch(0), "wasn't sent"),
     ],

@@ -82,7 +82,7 @@ def test_that_answer_waits_behind_what_a_pull_holds_back() -> None:
         eu.set(b"%d" % number, b"behind the pull")
     want(ap, eu, SOME)
     link = receiver_of(ap, eu)
-    network.run_until(lambda: link.has_held or link.session.state is State.PULLING)
+    network.run_until(lambda: link.session.state is State.PULLING)
     network.run_until(lambda: link.carries(SOME))
     assert ap.store.get(b"199") == b"behind the pull"
 

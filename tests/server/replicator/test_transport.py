@@ -23,15 +23,15 @@ from everwrite import Database
 from everwrite.errors import StorageError
 from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.server.conf import certs
-from everwrite.server.peers.codec import HELLO_BYTES_MAX
-from everwrite.server.peers.effects import Effect, Resume
+from everwrite.server.peers.codec import HELLO_BYTES_MAX, encode
+from everwrite.server.peers.effects import SendFrame
 from everwrite.server.peers.membership import RingSetup
+from everwrite.server.peers.messages import Pull
 from everwrite.server.peers.peer import PeerAddress
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.send_window import WINDOW_BYTES_FIRST
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
-from everwrite.server.replicator import transport
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.transport import Transport
 from tests.support import eventually_async, free_port
@@ -319,8 +319,10 @@ def test_a_reset_connection_is_made_again(authority: Path) -> None:
                 for connection in list(us.transport._connections.values()):
                     # Linger 0: the close becomes a reset, as of a load balancer's probe.
                     tls = connection.tls
-                    tls._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    tls.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    us.transport.pump.stop_reading(connection)
                     tls.close()
+                    connection.end_input()
                 us.set(b"%d" % number, b"again")
                 await eventually_async(lambda number=number: eu.store.get(b"%d" % number) == b"again")  # type: ignore[misc]
 
@@ -360,7 +362,7 @@ def test_a_defect_met_on_a_connection_ends_only_that(authority: Path, caplog: py
     assert any("an internal error" in record.getMessage() or record.exc_info for record in caplog.records)
 
 
-def test_messages_that_have_come_do_not_wait_for_a_turn_each(authority: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_that_have_come_do_not_wait_for_a_turn_each(authority: Path) -> None:
     """Where turns are long, answers of other nodes would come too late that way."""
     messages, turns = 500, 0
 
@@ -373,31 +375,22 @@ def test_messages_that_have_come_do_not_wait_for_a_turn_each(authority: Path, mo
         us, eu = pair(authority)
         async with running(us, eu):
             await connected(us, eu)
-            left, over = messages, trio.Event()
-
-            def resume(_now: float, number: int) -> list[Effect]:
-                nonlocal left
-                left -= 1
-                if not left:
-                    over.set()
-                return [Resume(number)] if left > 0 else []
-
-            received = eu.replicator.received
-            monkeypatch.setattr(eu.replicator, "resume", resume)
-            monkeypatch.setattr(
-                eu.replicator, "received", lambda now, number, data: [*received(now, number, data), Resume(number)]
-            )
+            [ours], [theirs] = us.replicator.peers, eu.replicator.peers
+            over = trio.Event()
+            eu.transport.pump.turn_seconds = 3600.0
+            eu.transport.pump.on_received = lambda: theirs.totals()["sent_pulls_served"] == messages and over.set()
             trio.lowlevel.add_instrument(Turns())
-            us.set(b"key", b"value")
+            # After each pull the machine asks to be resumed.
+            pulls = encode(Pull(b"key", 1, 1)) * messages
+            us.transport.perform([SendFrame(ours.receiver.session.connection, pulls, urgent=True)])
             await over.wait()
 
     run(test)
     assert turns < messages // 5
 
 
-def test_a_turn_takes_more_than_one_read(authority: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_turn_takes_more_than_one_read(authority: Path) -> None:
     """Else heartbeats would wait for many turns behind a batch."""
-    monkeypatch.setattr(transport, "TURN_SECONDS", 3600.0)
     reads = [0]
 
     class Turns(trio.abc.Instrument):
@@ -408,13 +401,11 @@ def test_a_turn_takes_more_than_one_read(authority: Path, monkeypatch: pytest.Mo
         us, eu = pair(authority)
         async with running(us, eu):
             await connected(us, eu)
-            received = eu.replicator.received
 
-            def count(now: float, number: int, data: bytes | bytearray | None) -> list[Effect]:
+            def count() -> None:
                 reads[-1] += 1
-                return received(now, number, data)
 
-            monkeypatch.setattr(eu.replicator, "received", count)
+            eu.transport.pump.turn_seconds, eu.transport.pump.on_received = 3600.0, count
             trio.lowlevel.add_instrument(Turns())
             us.set(b"key", random.Random(1).randbytes(8 << 20))
             await eventually_async(lambda: eu.store.visible() == us.store.visible(), what="converged")

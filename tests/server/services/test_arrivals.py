@@ -109,7 +109,7 @@ def test_tasks_are_woken_when_the_log_has_brought_what_they_wait_for() -> None:
             nursery.start_soon(wait, "none")
             for origin, expected in ((9, ["now"]), (7, ["one"]), (8, ["any", "both"])):
                 store.claim({origin: 1})
-                arrivals.notice()
+                arrivals.log_grew()
                 await trio.testing.wait_all_tasks_blocked()
                 assert sorted(woken) == expected
                 woken.clear()

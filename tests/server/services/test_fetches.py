@@ -137,7 +137,7 @@ def test_a_read_goes_on_when_the_log_brings_it_first() -> None:
             for batch in world.there.changes(here.applied):
                 here.apply(batch)
             begun = trio.current_time()
-            world.arrivals.notice()
+            world.arrivals.log_grew()
         assert trio.current_time() == begun
 
     run(play)

@@ -152,7 +152,7 @@ def test_writes_that_wait_for_a_home_to_move_here_are_told_together() -> None:
             await trio.sleep(1.0)
             assert (done, looks < 100) == (0, True)
             node.store.claim({FAR: 5})
-            homes._arrivals.notice()
+            homes._arrivals.log_grew()
             await trio.testing.wait_all_tasks_blocked()
             assert done == 300
 

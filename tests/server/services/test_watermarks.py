@@ -46,7 +46,7 @@ class Regions:
     def arrive(self, positions: dict[int, int]) -> None:
         """The logs bring so much."""
         self.store.claim(positions)
-        self.arrivals.notice()
+        self.arrivals.log_grew()
 
     async def call(self, node: str, kind: int, payload: bytes, seconds: float) -> Outcome:
         assert (kind, payload.decode()) == (POSITIONS, node.partition("/")[0])

@@ -6,76 +6,59 @@ The peer's log may also come by way of a node of this region (see relays.py). Th
 acknowledged, where states of keys come from, and where the log comes from again as soon as a relayed batch is missing.
 """
 
-from __future__ import annotations
+cimport cython
+from libc.math cimport INFINITY
+from libc.stdint cimport int64_t, uint64_t
 
-import math
+from everwrite.server.peers.session cimport Session
+from everwrite.server.util.failure_detector cimport FailureDetector
+
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Final
 
-from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError
+from everwrite.server.peers import messages
 from everwrite.server.peers.codec import FRAME_BYTES_MAX
-from everwrite.server.peers.messages import (
-    Ack,
-    Batch,
-    Heartbeat,
-    KeyState,
-    Message,
-    Pull,
-    Relayed,
-    Reroute,
-    Resync,
-    ResyncEnd,
-    Route,
-    Want,
-)
-from everwrite.server.peers.protocol import Local, Session, State, check_clock
-from everwrite.server.peers.replicated_store import ReplicatedStore
-from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.peers.messages import Heartbeat, KeyState, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want
+from everwrite.server.peers.protocol import Local, State, check_clock
 from everwrite.server.placement.ring import includes
-from everwrite.server.util.failure_detector import FailureDetector
 
 __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 
-PULLS_MAX: Final = 64
+PULLS_MAX = 64
 # From the beginning of one portion of what ends a resync to the next: they take one to a few milliseconds.
-SETTLE_INTERVAL: Final = 0.005
+SETTLE_INTERVAL = 0.005
 # Why a store doesn't take a batch that is well-formed. Of a relayed one that is no fault of who has passed it on.
-REFUSALS: Final = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
+REFUSALS = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
+
+cdef object Ack = messages.Ack, Batch = messages.Batch, PULLING = State.PULLING, RESYNCING = State.RESYNCING
 
 
-def select_wanted(store: ReplicatedStore, data: bytes, wanted: bytes) -> bytes:
+def select_wanted(store, data, wanted):
     """The part of a batch that is about the partitions `wanted` (a bitmap; empty: all)."""
     return store.select_changes(data, wanted, (8 * len(wanted)).bit_length() - 1)[0] if wanted else data
 
 
-def wanted_part(store: ReplicatedStore, relayed: Relayed, wanted: bytes) -> bytes:
+def wanted_part(store, relayed, wanted):
     """The same of a relayed batch; empty when it may lack some of that."""
     if relayed.partitions == wanted:
         return relayed.data
     return select_wanted(store, relayed.data, wanted) if includes(relayed.partitions, wanted) else b""
 
 
-class Receiver:
+@cython.final
+cdef class Receiver:
     """Applies one peer's stream.
 
     Invariants: `acked_sequence <= applied_sequence`; a batch counts as applied only as a whole. While
     `_asked` holds something the session is PULLING; answers come in the order of the questions, and
     each is used or dropped at once, so that no more than one state is held. A relayed batch is applied only if it has
-    all changes of what is wanted at that moment. Each batch passes through `screen` just before it is applied.
+    all changes of what is wanted at that moment. While `horizon`, a `FillHorizon`, is ahead of the store, it screens
+    each batch just before that is applied.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        store: ReplicatedStore,
-        settings: ReplicationSettings,
-        level: int = 0,
-        screen: Callable[[bytes], bytes] = lambda batch: batch,
-    ) -> None:
+    def __init__(self, Session session not None, store, settings, level=0, horizon=None):
         self.session = session
-        self._screen = screen
+        self._horizon = horizon
         self.applied_sequence = 0
         self.acked_sequence = 0
         self.batches = 0
@@ -103,37 +86,40 @@ class Receiver:
         self.relays = 0
         self.relays_missed = 0
         self._acked_relays = 0
-        self.delay_ms: int | None = None  # age of the newest change of the last batch when it was applied
+        # What the commit under way covers.
+        self._committing = False
+        self._committing_sequence = self._committing_relays = 0
+        self.delay_ms = None  # age of the newest change of the last batch when it was applied
         self._store = store
         self.settings = settings
-        self._told: dict[int, int] = {}
-        self._held: deque[Message] = deque()
+        self._told = {}
+        self._held = deque()
         self._held_bytes = 0
         # The batch that is partly applied, the change in it that lacks its key's state, and what was asked for.
-        self._paused: Batch | Relayed | None = None
-        self._need: Need | None = None
+        self._paused = None
+        self._need = None
         # When to go on with `_paused`, the end of a resync.
-        self.settle_at = math.inf
-        self._asked: deque[Need] = deque()
+        self.settle_at = INFINITY
+        self._asked = deque()
         # What the sender has, from its hello and heartbeats: its newest timestamp, changes it hasn't sent, and the
         # timestamp after which something is known to exist there that isn't applied here. `level`: the one up to which
         # nothing was missing when this was last known, also over earlier connections; 0: never.
         self._newest = 0
         self._pending = 0
-        self._behind: int | None = None
+        self._behind = None
         self._followed = False  # whether nothing was missing at a moment since this connection began
         self.level = level
 
     # -- what the replicator drives ---------------------------------------------------------------
 
-    def begin(self, told: Mapping[int, int], partitions: bytes = b"", route: Route = Route.DIRECT) -> None:
+    def begin(self, told, partitions=b"", route=Route.DIRECT):
         """Remember what this node's hello has told: its vector, the partitions that it wants, and by which route."""
         self._told = dict(told)
         self.wanted = partitions
         self.route = self.arriving = route
         self.relayed, self._divides = route is Route.RELAYED, route is Route.RELAYING
 
-    def want(self, partitions: bytes) -> list[bytes]:
+    def want(self, partitions):
         """Ask for the changes of these partitions (a bitmap; empty: all) from now on; the frames to send.
 
         From when on they come is told by `carries`.
@@ -144,11 +130,11 @@ class Receiver:
         self._wants += 1
         return [self.session.encode(Want(self._wants, partitions))]
 
-    def carries(self, partitions: bytes) -> bool:
+    def carries(self, partitions):
         """Whether the stream has all changes of these partitions, of whatever comes from now on."""
         return self.wanted == partitions and self._wants_confirmed == self._wants
 
-    def reroute(self, route: Route) -> list[bytes]:
+    def reroute(self, route):
         """Get the log by this route from now on; the frames to send."""
         if route is self.route:
             return []
@@ -157,22 +143,22 @@ class Receiver:
         self._reroutes += 1
         return [self.session.encode(Reroute(self._reroutes, route))]
 
-    def relay(self, message: Relayed) -> list[bytes]:
+    def relay(self, message):
         """Take a batch of the sender's log that another node has passed on; the frames to answer the sender with."""
         if (
-            self.session.state is State.PULLING or self._held or self._settles
+            self.session.state is State.PULLING or self._held or self._settles()
         ) and self._held_bytes <= self.settings.window_bytes:
             self._hold(message)
             return []
         return self._take(message)
 
-    def handle(self, message: Message) -> list[bytes]:
+    cpdef list handle(self, message):
         """Take a message that the session let through; the frames to answer with.
 
         Raises what `apply_batch` raises.
         """
-        if isinstance(message, Batch) and self.session.state is not State.PULLING:
-            return self._take(message)
+        if type(message) is Batch and self.session.state is not PULLING:
+            return self._take_batch(message)
         if isinstance(message, Heartbeat):
             check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
             self.failure.heard(self.session.heard_at)
@@ -195,73 +181,70 @@ class Receiver:
             return []
         return self._take(message)
 
-    def next_held(self) -> list[bytes]:
+    def next_held(self):
         """Take one message that a pull held back; the frames to answer with."""
         message = self._held.popleft()
-        if isinstance(message, Batch | Relayed):
+        if isinstance(message, (Batch, Relayed)):
             self._held_bytes -= len(message.data)
         self.session.step(type(message))
         return self._take(message)
 
-    @property
-    def has_held(self) -> bool:
+    cdef bint has_held(self) except -1:
         """Whether `next_held` has something to take."""
-        return bool(self._held) and self.session.state is not State.PULLING and not self._settles
+        return bool(self._held) and self.session.state is not PULLING and not self._settles()
 
-    def settle(self, now: float) -> list[bytes]:
+    def settle(self, double now):
         """Do another portion of what ends a resync; the frames to answer with. Raises what `apply_batch` raises."""
         batch = self._paused
         assert batch is not None, "nothing to settle"
         if self._store.settle(batch.data):
             self.settle_at = now + SETTLE_INTERVAL
             return []
-        self.settle_at = math.inf
+        self.settle_at = INFINITY
         return self._apply(batch)
 
-    def acknowledge(self, progress: tuple[int, int], committed: Mapping[int, int]) -> bytes | None:
-        """The frame that acknowledges what is committed; None when there is nothing new.
+    cdef bint begin_commit(self) noexcept:
+        """A commit may begin. Returns whether batches are applied that no acknowledgement covers yet."""
+        self._committing_sequence, self._committing_relays = self.applied_sequence, self.relays
+        self._committing = self.applied_sequence != self.acked_sequence or self.relays != self._acked_relays
+        return self._committing
 
-        `progress` was the property, and `committed` the applied vector, when the commit began.
+    cdef acknowledge(self, dict committed):
+        """The frame that acknowledges what the commit has covered; None when there is nothing new.
+
+        `committed` was the applied vector when the commit began.
         """
-        sequence, self._acked_relays = progress
-        if sequence <= self.acked_sequence:
+        if not self._committing:
+            return None
+        self._committing, self._acked_relays = False, self._committing_relays
+        if self._committing_sequence <= self.acked_sequence:
             return self.remind(committed)
-        self.acked_sequence = sequence
-        return self.session.encode(Ack(sequence, self._news(committed)))
+        self.acked_sequence = self._committing_sequence
+        return self.session.encode(Ack(self.acked_sequence, self._news(committed)))
 
-    def owes_position(self, committed: Mapping[int, int]) -> bool:
+    def owes_position(self, committed):
         """Whether this node has more of the sender's own updates than the sender was told."""
         hello = self.session.hello
         return hello is not None and committed.get(hello.origin, 0) > self._told.get(hello.origin, 0)
 
-    def remind(self, committed: Mapping[int, int]) -> bytes | None:
+    cpdef remind(self, dict committed):
         """The frame that tells how far this node has come over other links; None when there is nothing new."""
         news = self._news(committed)
         return self.session.encode(Ack(self.acked_sequence, news)) if news else None
 
-    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = (), system_ms: int = 0) -> bytes:
+    def heartbeat(self, bint complete, reaches=(), system_ms=0):
         """The frame of a heartbeat; see `Heartbeat`."""
         return self.session.heartbeat(self._store, 0, complete, reaches, system_ms)
 
     # -- figures ----------------------------------------------------------------------------------
 
     @property
-    def progress(self) -> tuple[int, int]:
-        """The last batch that is applied, and how many relayed ones are."""
-        return self.applied_sequence, self.relays
-
-    @property
-    def uncommitted(self) -> bool:
-        """Whether batches are applied that no acknowledgement covers yet."""
-        return self.applied_sequence != self.acked_sequence or self.relays != self._acked_relays
-
-    @property
-    def pending(self) -> int:
+    def pending(self):
         """Changes that the sender has and this node lacks, as far as it can tell."""
-        held = sum(message.changes for message in self._held if isinstance(message, Batch | Relayed))
+        held = sum([message.changes for message in self._held if isinstance(message, (Batch, Relayed))])
         return self._pending + held + (self._paused.changes if self._paused is not None else 0)
 
-    def lag_seconds(self) -> float:
+    def lag_seconds(self):
         """How old the oldest change may be that the sender is known to have and this node lacks; 0: it lacks none."""
         if not self._newest:
             self._note_position()  # by the hello: heartbeats are yet to come
@@ -271,30 +254,34 @@ class Receiver:
 
     # -- within -----------------------------------------------------------------------------------
 
-    @property
-    def _settles(self) -> bool:
+    cdef bint _settles(self) noexcept:
         """Whether the last batch of a resync has come and isn't applied yet."""
-        return self.settle_at < math.inf
+        return self.settle_at < INFINITY
 
-    def _news(self, committed: Mapping[int, int]) -> dict[int, int]:
-        news = {origin: ts for origin, ts in committed.items() if ts > self._told.get(origin, 0)}
-        self._told.update(news)
+    cdef dict _news(self, dict committed):
+        cdef dict news = {}
+        for origin, timestamp in committed.items():
+            if timestamp > self._told.get(origin, 0):
+                news[origin] = self._told[origin] = timestamp
         return news
 
-    def _take(self, message: Message) -> list[bytes]:
+    cdef list _take_batch(self, batch):
+        if <uint64_t>batch.sequence != self.applied_sequence + 1:
+            raise PeerError(
+                f"{self.session.who} sent batch {batch.sequence}, but {self.applied_sequence + 1} is next",
+                cause="illegal_message",
+            )
+        self._paused = batch
+        if self.session.state is RESYNCING and self._store.settle(batch.data):
+            self.settle_at = self.session.heard_at  # at once, after whoever waits for a turn
+            return []
+        return self._apply(batch)
+
+    def _take(self, message):
         if isinstance(message, Batch):
-            if message.sequence != self.applied_sequence + 1:
-                raise PeerError(
-                    f"{self.session.who} sent batch {message.sequence}, but {self.applied_sequence + 1} is next",
-                    cause="illegal_message",
-                )
-            self._paused = message
-            if self.session.state is State.RESYNCING and self._store.settle(message.data):
-                self.settle_at = self.session.heard_at  # at once, after whoever waits for a turn
-                return []
-            return self._apply(message)
+            return self._take_batch(message)
         if isinstance(message, Relayed):
-            if self.session.state is not State.STREAMING or self._settles:
+            if self.session.state is not State.STREAMING or self._settles():
                 return self._miss()
             self._paused = message
             return self._apply(message)
@@ -302,25 +289,27 @@ class Receiver:
             self.resyncs += 1
         elif isinstance(message, Want):
             self._wants_confirmed = message.number
-        elif isinstance(message, ResyncEnd) and message.sequence != (last := self.applied_sequence + self._settles):
+        elif isinstance(message, ResyncEnd) and message.sequence != (last := self.applied_sequence + self._settles()):
             raise PeerError(
                 f"{self.session.who} ended a resync at batch {message.sequence}, but {last} was the last that it sent",
                 cause="illegal_message",
             )
         return []
 
-    def _apply(self, batch: Batch | Relayed) -> list[bytes]:
+    cdef list _apply(self, batch):
         """Apply the batch as far as it goes; when states of keys are missing, ask for these."""
+        cdef bint relayed = type(batch) is not Batch
         data = batch.data
-        if isinstance(batch, Relayed):
+        if relayed:
             data = wanted_part(self._store, batch, self.wanted)
         elif self._divides:
             data = select_wanted(self._store, data, self.wanted)
         try:
-            data = data and self._screen(data)
+            if data and self._horizon is not None and self._horizon.ahead:
+                data = self._horizon.screen(data)
             self._need = self._store.apply_batch(data) if data else None
         except REFUSALS:
-            if isinstance(batch, Batch):
+            if not relayed:
                 raise
             data = b""
         if not data:
@@ -328,7 +317,7 @@ class Receiver:
             return self._miss() + self._wait([])
         if self._need is None:
             self._count(batch)
-            frames = self.reroute(Route.RELAYED) if self.relayed and isinstance(batch, Relayed) else []
+            frames = self.reroute(Route.RELAYED) if self.relayed and relayed else []
             return frames + self._wait([]) if self._asked else frames
         if self._need in self._asked:
             return self._wait([])
@@ -339,18 +328,18 @@ class Receiver:
         self.pulls += len(wanted)
         return self._wait(wanted)
 
-    def _miss(self) -> list[bytes]:
+    def _miss(self):
         """A relayed batch isn't applied, so that the next ones won't fit: let the log come from the sender itself."""
         self.relays_missed += 1
         return self.reroute(Route.DIRECT) if self.route is Route.RELAYED else []
 
-    def _wait(self, wanted: list[Need]) -> list[bytes]:
+    def _wait(self, wanted):
         self._asked += wanted
         if self._asked:
             self.session.step(Local.PULL_SENT)
         return [self.session.encode(Pull(need.namespace_key, need.origin, need.timestamp)) for need in wanted]
 
-    def _supply(self, message: KeyState) -> list[bytes]:
+    def _supply(self, message):
         asked = self._asked[0]
         if message.key != asked.namespace_key:
             raise PeerError(
@@ -367,22 +356,23 @@ class Receiver:
         assert batch is not None, "a need without its batch"
         return self._apply(batch)
 
-    def _count(self, batch: Batch | Relayed) -> None:
+    cdef _count(self, batch):
+        cdef uint64_t changes = batch.changes, last_timestamp = batch.last_timestamp
         self._paused = None
-        if isinstance(batch, Batch):
+        if type(batch) is Batch:
             self.applied_sequence = batch.sequence
             self.batches += 1
         else:
             self.relays += 1
-        self.changes += batch.changes
-        self._pending = max(0, self._pending - batch.changes)
-        if batch.changes and batch.last_timestamp:
-            self.delay_ms = self._store.now_ms() - (batch.last_timestamp >> 16)
+        self.changes += changes
+        self._pending -= min(self._pending, changes)
+        if changes and last_timestamp:
+            self.delay_ms = <int64_t>self._store.now_ms() - <int64_t>(last_timestamp >> 16)
         if self._behind is not None or not self._followed:
             self._note_position()
 
-    def _hold(self, message: Message) -> None:
-        if isinstance(message, Batch | Relayed):
+    def _hold(self, message):
+        if isinstance(message, (Batch, Relayed)):
             self._held_bytes += len(message.data)
         self._held.append(message)
         # The sender's window is its own setting, hence the generous margin: what matters is a bound.
@@ -393,7 +383,7 @@ class Receiver:
                 cause="flow_control",
             )
 
-    def _note_position(self) -> None:
+    def _note_position(self):
         hello = self.session.hello
         if hello is None:
             return

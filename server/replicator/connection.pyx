@@ -3,66 +3,80 @@
 Invariant: a connection ends by slowness only when the peer takes nothing at all for SEND_SECONDS.
 """
 
-from __future__ import annotations
+cimport cython
 
-import ssl
-from collections.abc import Callable
-from typing import Final
+from everwrite.server.peers.outbox cimport Outbox
 
 import trio
 
-from everwrite.server.peers.outbox import Outbox
-from everwrite.server.util.tls_socket import TlsSocket
-
 __all__ = ["CLOSE_SECONDS", "CONNECTION_ERRORS", "PeerConnection"]
 
-SEND_SECONDS: Final = 10.0
-LOOK_SECONDS: Final = 0.25  # how often to look whether a slow peer takes anything
-CLOSE_SECONDS: Final = 2.0
+SEND_SECONDS = 10.0
+LOOK_SECONDS = 0.25  # how often to look whether a slow peer takes anything
+CLOSE_SECONDS = 2.0
 
 # What reading from or writing to a connection may raise because of the other side or the network.
-CONNECTION_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, ssl.SSLError, OSError)
+CONNECTION_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)  # `ssl.SSLError` is one
 
 
-class PeerConnection:
-    """See the module. `on_taken` is called now and then while the peer takes what had to wait for it."""
+@cython.final
+cdef class PeerConnection:
+    """See the module.
 
-    def __init__(self, number: int, tls: TlsSocket, on_taken: Callable[[], object]) -> None:
+    `on_taken` is called now and then while the peer takes what had to wait for it, and `on_room` when the outbox is no
+    longer full after the connection was `suspended` for that.
+    """
+
+    def __init__(self, number, tls, on_taken, on_room=None):
         self.number = number
         self.tls = tls
         self.outbox = Outbox()
-        self.resume = False
-        self.waits = False  # for the peer to send something
         self.scope = trio.CancelScope()
-        self._on_taken = on_taken
-        self._closing = False
+        self._on_taken, self._on_room = on_taken, on_room
         self._changed = trio.Event()
-        self._drained = trio.Event()
-        self._failure: Exception | None = None  # of sending
+        self._input_ended = trio.Event()
 
-    def pump(self, now: float | None = None) -> None:
+    cdef bint send(self, frame) except -1:
+        """Write a `SendFrame` at once if nothing is ahead of it. Returns False if it is queued instead, for `pump`."""
+        data = frame.data
+        if self.tls.waiting or not self.outbox.bypass(len(data), frame.urgent):
+            self.outbox.put(frame)
+            return False
+        self._write(data)
+        return True
+
+    cpdef pump(self, double now):
         """Send what the outbox releases and the socket takes now; `write` is woken for the rest."""
-        now = trio.current_time() if now is None else now
+        while self.outbox.size and self._failure is None and not self.tls.waiting and (piece := self.outbox.take(now)):
+            self._write(piece)
+
+    cdef _write(self, data):
         try:
-            while self.outbox.size and not self.tls.waiting and (piece := self.outbox.take(now)):
-                self.tls.write(piece)
+            self.tls.write(data)
         except CONNECTION_ERRORS as error:
             self._failure = error
         if self._failure is not None or self.tls.waiting:
             self._changed.set()
 
-    async def room(self) -> None:
-        """Wait while the outbox is full."""
-        while self.outbox.full:
-            self._drained = trio.Event()
-            await self._drained.wait()
+    def end_input(self, error=None):
+        """Nothing more is read: the peer has closed the connection, or reading has raised `error`."""
+        self._input_error = error
+        self._input_ended.set()
 
-    async def write(self) -> str:
+    async def wait_input_end(self):
+        """Return why nothing more is read, or raise what `end_input` was given."""
+        await self._input_ended.wait()
+        if self._input_error is not None:
+            raise self._input_error
+        return "the peer has closed it"
+
+    async def write(self):
         """Send what the socket doesn't take at once, until `close`; why it has ended."""
         while True:
             await self._flush()
-            self.pump()
-            self._drained.set()
+            self.pump(trio.current_time())
+            if self.suspended and not self.outbox.is_full():
+                self._on_room(self)
             if self._failure is not None:
                 raise self._failure
             if self.tls.waiting:
@@ -74,7 +88,7 @@ class PeerConnection:
             self._changed = trio.Event()
             await self._changed.wait()
 
-    async def _flush(self) -> None:
+    async def _flush(self):
         if not self.tls.waiting:
             return
         left, taken_at = self.tls.untaken, trio.current_time()
@@ -88,7 +102,7 @@ class PeerConnection:
             elif trio.current_time() - taken_at >= SEND_SECONDS:
                 raise trio.TooSlowError
 
-    def close(self) -> None:
+    def close(self):
         """Close once all that waits is sent, or after CLOSE_SECONDS."""
         self._closing = True
         self.outbox.close()

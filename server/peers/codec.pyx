@@ -3,10 +3,14 @@
 A length is checked against the limit before anything of the frame is stored.
 """
 
-from __future__ import annotations
+cimport cython
+from cpython.buffer cimport PyBUF_READ, PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.memoryview cimport PyMemoryView_FromMemory
+from libc.stdint cimport uint8_t, uint32_t
+from libc.string cimport memcpy, memmove
 
-import struct
-from typing import Final
+from everwrite.util.coding cimport buffer_free, buffer_init, load_u32, put_bytes, store_u32
 
 import msgspec
 
@@ -16,45 +20,50 @@ from everwrite.server.peers.messages import Fragment, Message
 __all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "Reassembler", "encode"]
 
 # A batch of the greatest size (160 MiB) that can't be compressed, and what surrounds it.
-FRAME_BYTES_MAX: Final = 161 << 20
+FRAME_BYTES_MAX = 161 << 20
 # With the ring of a region: 4096 partitions that all move take some 100 KiB.
-HELLO_BYTES_MAX: Final = 512 << 10
+HELLO_BYTES_MAX = 512 << 10
 
-# To copy so much costs less than to make a view of it.
-_COPIED_BYTES_MAX: Final = 4096
-_LENGTH: Final = struct.Struct("<I")
-_LENGTH_BYTES: Final = 4
-_encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
+cdef enum:
+    LENGTH_BYTES = 4
+    KEPT_BYTES_MAX = 256 << 10      # a larger buffer is given back when it is empty
+
+cdef size_t _frame_bytes_max = FRAME_BYTES_MAX
+cdef object _encode = msgspec.msgpack.Encoder().encode
+cdef object _decode = msgspec.msgpack.Decoder(Message).decode
 
 
 class OversizedError(ProtocolError):
     """A frame announces a length over the limit."""
 
 
-def encode(message: Message) -> bytes:
+cpdef bytes encode(message):
     """Return the frame of `message`.
 
     Raises `OversizedError` when it would be over `FRAME_BYTES_MAX`.
     """
-    body = _encoder.encode(message)
-    length = len(body)
-    if length > FRAME_BYTES_MAX:
+    cdef bytes body = _encode(message), frame
+    cdef size_t length = len(body)
+    if length > _frame_bytes_max:
         raise OversizedError(
             f"a {type(message).__name__} message of {length} bytes is over the limit of {FRAME_BYTES_MAX} bytes"
         )
-    return _LENGTH.pack(length) + body
+    frame = PyBytes_FromStringAndSize(NULL, LENGTH_BYTES + length)
+    store_u32(<uint8_t*>PyBytes_AS_STRING(frame), <uint32_t>length)
+    memcpy(PyBytes_AS_STRING(frame) + LENGTH_BYTES, PyBytes_AS_STRING(body), length)
+    return frame
 
 
-def decode(body: bytes | bytearray | memoryview) -> Message:
+cpdef decode(body):
     """Return the message in the body of a frame (without the length). Raises `ProtocolError`."""
     try:
-        return _decoder.decode(body)
+        return _decode(body)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolError(f"a frame of {len(body)} bytes holds no valid message: {error}") from None
 
 
-class FrameDecoder:
+@cython.final
+cdef class FrameDecoder:
     """Collects received bytes and hands out the messages in them.
 
     Invariants: what is buffered is at most one incomplete frame within `limit` plus what one
@@ -62,77 +71,84 @@ class FrameDecoder:
     error every further call raises the same error: the stream has lost its framing.
     """
 
-    def __init__(self, limit: int = HELLO_BYTES_MAX) -> None:
+    def __cinit__(self, size_t limit=HELLO_BYTES_MAX):
         self.limit = limit
-        self._buffer = bytearray()
-        self.buffered = 0  # bytes that are held and not yet handed out as a message
-        self._start = 0
-        self._error: ProtocolError | None = None
+        buffer_init(&self._buffer)
 
-    @property
-    def ready(self) -> bool:
+    def __dealloc__(self):
+        buffer_free(&self._buffer)
+
+    cdef bint is_ready(self) noexcept:
         """Whether `next_message` has a message to give, or an error."""
-        body = self.buffered - _LENGTH_BYTES
-        if self._error is not None or body < 0:
+        if self._error is not None or self.buffered < LENGTH_BYTES:
             return self._error is not None
-        return not body < _LENGTH.unpack_from(self._buffer, self._start)[0] <= self.limit
+        return not self.buffered - LENGTH_BYTES < load_u32(self._start()) <= self.limit
 
-    def feed(self, data: bytes | bytearray | memoryview) -> None:
+    cpdef feed(self, data):
         """Add received bytes."""
-        if self._start:
+        cdef Py_buffer view
+        cdef int status
+        if self.buffered < self._buffer.size:
             # Only here, so that taking many small messages out of one read doesn't move the rest each time.
-            del self._buffer[: self._start]
-            self._start = 0
-        self._buffer += data
-        self.buffered += len(data)
+            memmove(self._buffer.data, self._start(), self.buffered)
+            self._buffer.size = self.buffered
+        PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
+        status = put_bytes(&self._buffer, view.buf, view.len)
+        PyBuffer_Release(&view)
+        if status < 0:
+            raise MemoryError("out of memory for a peer's message")
+        self.buffered = self._buffer.size
 
-    def next_message(self) -> Message | None:
+    cpdef next_message(self):
         """Take out the next whole message; None when there is none yet.
 
         Raises `OversizedError` as soon as a length over the limit is seen, `ProtocolError` for
         a body that isn't a message.
         """
+        cdef size_t length
         if self._error is not None:
             raise self._error
-        if self.buffered < _LENGTH_BYTES:
+        if self.buffered < LENGTH_BYTES:
             return None
-        (length,) = _LENGTH.unpack_from(self._buffer, self._start)
+        length = load_u32(self._start())
         if length > self.limit:
             self._fail(
                 OversizedError(f"a frame announces {length} bytes, over the limit of {self.limit} bytes at this point")
             )
-        end = self._start + _LENGTH_BYTES + length
-        if len(self._buffer) < end:
+        if self.buffered < LENGTH_BYTES + length:
             return None
         try:
-            if length <= _COPIED_BYTES_MAX:
-                message = decode(self._buffer[end - length : end])
-            else:
-                with memoryview(self._buffer) as view, view[end - length : end] as body:
-                    message = decode(body)
+            # The message copies what it keeps, so the view does not outlive this call.
+            message = decode(PyMemoryView_FromMemory(<char*>self._start() + LENGTH_BYTES, length, PyBUF_READ))
         except ProtocolError as error:
             self._fail(error)
-        self._start = end
-        self.buffered -= _LENGTH_BYTES + length
+        self.buffered -= LENGTH_BYTES + length
         if not self.buffered:
-            self._buffer.clear()
-            self._start = 0
+            self._buffer.size = 0
+            if self._buffer.capacity > KEPT_BYTES_MAX:
+                buffer_free(&self._buffer)
         return message
 
-    def _fail(self, error: ProtocolError) -> None:
+    cdef inline const uint8_t* _start(self) noexcept:
+        return self._buffer.data + self._buffer.size - self.buffered
+
+    cdef _fail(self, error):
         self._error = error
-        self._buffer.clear()
-        self._start = self.buffered = 0
+        buffer_free(&self._buffer)
+        self.buffered = 0
         raise error
 
 
-class Reassembler:
+@cython.final
+cdef class Reassembler:
     """Joins the fragments of one direction of a connection into messages; it holds at most one frame per lane."""
 
-    def __init__(self) -> None:
-        self._lanes: dict[int, FrameDecoder] = {}
+    cdef dict _lanes
 
-    def add(self, fragment: Fragment) -> Message | None:
+    def __init__(self):
+        self._lanes = {}
+
+    def add(self, fragment):
         """Return the message that `fragment` completes, if any. Raises what `FrameDecoder.next_message` raises."""
         if (lane := self._lanes.get(fragment.lane)) is None:
             lane = self._lanes[fragment.lane] = FrameDecoder(FRAME_BYTES_MAX)

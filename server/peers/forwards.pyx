@@ -8,47 +8,43 @@ Invariants:
 - A request's timeout includes its time in the network, and one that arrives after it is refused.
 """
 
-from __future__ import annotations
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.server.peers.session cimport Session
 
 import logging
-from collections.abc import Callable, Iterable
-from typing import Final
 
-from msgspec.structs import replace
+import msgspec.structs
 
 from everwrite.errors import PeerError
-from everwrite.server.peers.effects import (
-    Close,
-    Effect,
-    ForwardAnswered,
-    ForwardLost,
-    ForwardReceived,
-    Log,
-    SendFrame,
-)
-from everwrite.server.peers.messages import Forward, Forwarded, Goodbye, Message
-from everwrite.server.peers.peer import Peer, PeerTable, called
-from everwrite.server.peers.protocol import Session
-from everwrite.server.peers.receiver import Receiver
-from everwrite.server.peers.request_kinds import ACROSS, COMMANDS, KINDS, answers
-from everwrite.server.peers.sender import Sender
-from everwrite.server.util.request_flags import BLOCKING
+from everwrite.server.peers import effects, messages, request_kinds
+from everwrite.server.peers.effects import Close, ForwardLost, Log
+from everwrite.server.peers.messages import Goodbye
+from everwrite.server.peers.peer import called
+from everwrite.server.peers.request_kinds import ACROSS, KINDS, answers
+from everwrite.server.util import request_flags
 
 __all__ = ["Forwards"]
 
 # A piece of an answer; a frame may have far more, but heartbeats wait behind it.
-PIECE_BYTES: Final = 256 << 10
+PIECE_BYTES = 256 << 10
 # The series of forwarded commands, which keep their order. Every other request has a series of its own below this one,
 # and an answer's is the number of its request.
-REQUESTS: Final = -1
+cdef object REQUESTS = -1
 
-Link = Receiver | Sender
+cdef Py_ssize_t _piece_bytes = PIECE_BYTES
+cdef int BLOCKING = request_flags.BLOCKING
+cdef object COMMANDS = request_kinds.COMMANDS, Forwarded = messages.Forwarded, SendFrame = effects.SendFrame
+cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects.ForwardReceived
+cdef object replace = msgspec.structs.replace
 
 
-class Forwards:
+@cython.final
+cdef class Forwards:
     """See the module. `links` are the node's connections by number, `region` is its own."""
 
-    def __init__(self, region: str, peers: PeerTable, links: dict[int, Link], emit: Callable[[Effect], None]) -> None:
+    def __init__(self, region, peers, links, emit):
         self.sent = 0
         self.lost = 0
         self._region = region
@@ -56,45 +52,58 @@ class Forwards:
         self._links = links
         self._emit = emit
         # By connection, the numbers of the requests that were sent there and not answered as a whole.
-        self._under_way: dict[int, set[int]] = {}
+        self._under_way = {}
         # The blocking commands of other nodes that are not answered yet, by connection and number.
-        self._blocked: dict[tuple[int, int], Forward] = {}
+        self._blocked = {}
+        # The sessions on which commands go, by node, as long as no link is lost.
+        self._sessions = {}
 
     # -- requests of this node --------------------------------------------------------------------
 
-    def send(self, now: float, node: str, forward: Forward) -> list[Effect]:
+    cpdef list send(self, double now, node, forward):
         """Send a request to a node, by what it is `called`; the effects.
 
         Without a connection it is lost, unsent; and so is one of a kind that the node's release doesn't know.
         """
-        region, _, name = node.rpartition("/")
-        place = region or self._region, name
-        peer = next((peer for peer in self._peers if (peer.region, peer.node) == place), None)
-        link = self._link_to(peer) if peer is not None else None
-        if link is None or link.session.hello is None or not answers(link.session.hello, forward.kind):
+        cdef bint commands = forward.kind == COMMANDS
+        cdef Session session = self._sessions.get(node) if commands else None
+        if session is None and (session := self._session_to(node, forward.kind)) is None:
             return [ForwardLost(forward.number, sent=False)]
-        session = link.session
+        if commands:
+            self._sessions[node] = session
         self.sent += 1
-        self._under_way.setdefault(session.connection, set()).add(forward.number)
+        if session.connection not in self._under_way:
+            self._under_way[session.connection] = set()
+        (<set>self._under_way[session.connection]).add(forward.number)
         # A blocking command waits for as long as its client does, and is cancelled by a message.
-        if not forward.flags & BLOCKING:
+        if not <int>forward.flags & BLOCKING:
             forward = replace(forward, sent_us=session.clock.peer_age_us(now))
-        series = REQUESTS if forward.kind == COMMANDS else REQUESTS - 1 - forward.number
-        return [SendFrame(session.connection, session.encode(forward), urgent=True, series=series)]
+        series = REQUESTS if commands else REQUESTS - 1 - forward.number
+        return [SendFrame(session.connection, session.encode(forward), True, series)]
 
-    def _link_to(self, peer: Peer) -> Link | None:
+    def _session_to(self, node, kind):
+        region, _, name = node.rpartition("/")
+        for peer in self._peers:
+            if peer.region == (region or self._region) and peer.node == name:
+                link = self._link_to(peer)
+                return link.session if link is not None and answers(link.session.hello, kind) else None
+        return None
+
+    def _link_to(self, peer):
         """The connection for requests to a peer; of another region, perhaps the one that the peer has dialled."""
         links = (peer.receiver,) if peer.region == self._region else (peer.receiver, peer.sender)
-        there = (link for link in links if link is not None and link.session.hello is not None)
-        return next((link for link in there if link.session.connection in self._links), None)
+        for link in links:
+            if link is not None and link.session.hello is not None and link.session.connection in self._links:
+                return link
+        return None
 
-    def reachable(self, known: Iterable[str] = (), kind: int | None = None) -> dict[str, list[str]]:
+    def reachable(self, known=(), kind=None):
         """The other regions, those `known` besides, each with its nodes that requests can be sent to, sorted.
 
         `kind`: only those whose release answers requests of it.
         """
-        regions = {*known, *(peer.region for peer in self._peers)} - {self._region}
-        found: dict[str, list[str]] = {region: [] for region in sorted(regions)}
+        regions = {*known, *[peer.region for peer in self._peers]} - {self._region}
+        found = {region: [] for region in sorted(regions)}
         for peer in self._peers:
             if peer.region == self._region or peer.node is None:
                 continue
@@ -104,8 +113,9 @@ class Forwards:
                 found[peer.region].append(called(self._region, peer))
         return {region: sorted(nodes) for region, nodes in found.items()}
 
-    def link_lost(self, connection: int) -> None:
+    def link_lost(self, connection):
         """A connection is over: nothing more is answered there, and its blocking commands are cancelled."""
+        self._sessions.clear()
         for number in sorted(self._under_way.pop(connection, ())):
             self.lost += 1
             self._emit(ForwardLost(number, sent=True))
@@ -114,49 +124,42 @@ class Forwards:
 
     # -- both ways --------------------------------------------------------------------------------
 
-    def handle(self, now: float, link: Link, message: Message) -> bool:
-        """Take a message of a link if it is one of these; whether it is. Raises `PeerError`."""
-        if isinstance(message, Forwarded):
-            self._answered(link, message)
-        elif isinstance(message, Forward):
-            self._received(now, link.session, message)
-        else:
-            return False
-        return True
-
-    def _received(self, now: float, session: Session, forward: Forward) -> None:
-        if forward.kind not in KINDS:
-            reason = f"this node's release doesn't know requests of kind {forward.kind}: upgrade it"
-            self._decline(session, forward, reason)
+    cdef received(self, double now, Session session, forward):
+        """Take another node's `Forward`. Raises `PeerError`."""
+        cdef int64_t left_ms, late_us
+        kind = forward.kind
+        if kind != COMMANDS and kind not in KINDS:
+            self._decline(session, forward, f"this node's release doesn't know requests of kind {kind}: upgrade it")
             return
-        if session.identity is None or (session.identity.region != self._region and forward.kind not in ACROSS):
+        if session.identity is None or (session.identity.region != self._region and kind not in ACROSS):
             raise PeerError(f"{session.who} has forwarded requests, but is of another region", cause="illegal_message")
-        if forward.sent_us:
-            left_ms = forward.timeout_ms - max(0, session.clock.age_us(now) - forward.sent_us) // 1000
+        if sent_us := forward.sent_us:
+            late_us = max(0, session.clock.age_us(now) - sent_us)
+            left_ms = <int64_t>forward.timeout_ms - late_us // 1000
             if left_ms <= 0:
                 self._decline(session, forward, "the request arrived after its deadline")
                 return
             forward = replace(forward, timeout_ms=left_ms, sent_us=0)
-        if forward.flags & BLOCKING and forward.count:
+        if <int>forward.flags & BLOCKING and forward.count:
             self._blocked[session.connection, forward.number] = forward
         self._emit(ForwardReceived(session.connection, forward))
 
-    def _decline(self, session: Session, forward: Forward, reason: str) -> None:
-        for effect in self.answer(session.connection, forward.number, b"", more=False, refused=reason):
+    def _decline(self, session, forward, reason):
+        for effect in self.answer(session.connection, forward.number, b"", False, reason):
             self._emit(effect)
 
-    def _answered(self, link: Link, message: Forwarded) -> None:
-        waiting = self._under_way.get(link.session.connection, set())
-        if message.number not in waiting:
+    cdef answered(self, Session session, message):
+        """Take a `Forwarded`. Raises `PeerError`."""
+        cdef set waiting = self._under_way.get(session.connection)
+        if waiting is None or message.number not in waiting:
             raise PeerError(
-                f"{link.session.who} has answered request {message.number}, which it wasn't sent",
-                cause="illegal_message",
+                f"{session.who} has answered request {message.number}, which it wasn't sent", cause="illegal_message"
             )
         if not message.more:
             waiting.remove(message.number)
-        self._emit(ForwardAnswered(link.session.connection, message))
+        self._emit(ForwardAnswered(session.connection, message))
 
-    def refuse(self, connection: int, reason: str) -> list[Effect]:
+    def refuse(self, connection, reason):
         """End a connection whose node has answered with what is no answer; the effects."""
         link = self._links.get(connection)
         if link is None:
@@ -171,21 +174,21 @@ class Forwards:
 
     # -- requests of other nodes ------------------------------------------------------------------
 
-    def answer(self, connection: int, number: int, replies: bytes, *, more: bool, refused: str) -> list[Effect]:
+    cpdef list answer(self, connection, number, bytes replies, bint more=False, refused=""):
         """Answer a request, or a part of it; the effects. A connection that is gone is owed nothing."""
+        cdef Py_ssize_t start = 0, size = len(replies)
+        cdef Session session
+        cdef list frames = []
         link = self._links.get(connection)
         if self._blocked and not more:
             self._blocked.pop((connection, number), None)
         if link is None:
             return []
-        pieces = [replies[start : start + PIECE_BYTES] for start in range(0, len(replies), PIECE_BYTES)] or [b""]
-        last = len(pieces) - 1
-        return [
-            SendFrame(
-                connection,
-                link.session.encode(Forwarded(number, piece, more or index < last, refused if index == last else "")),
-                urgent=True,
-                series=number,
-            )
-            for index, piece in enumerate(pieces)
-        ]
+        session = link.session
+        while size - start > _piece_bytes:
+            frame = session.encode(Forwarded(number, replies[start : start + _piece_bytes], True, ""))
+            frames.append(SendFrame(connection, frame, True, number))
+            start += _piece_bytes
+        frame = session.encode(Forwarded(number, replies[start:] if start else replies, more, refused))
+        frames.append(SendFrame(connection, frame, True, number))
+        return frames

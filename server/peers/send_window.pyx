@@ -5,60 +5,61 @@ slow link. The sender therefore keeps only the bandwidth-delay product plus `QUE
 measures the delay with `Probe` messages, which the peer answers with `Receipt` messages.
 """
 
-from __future__ import annotations
+cimport cython
+from libc.stdint cimport int64_t
 
 import math
 from collections import deque
-from typing import Final
 
 __all__ = ["SendWindow"]
 
-QUEUE_SECONDS: Final = 0.1
-WINDOW_BYTES_MIN: Final = 64 << 10
-WINDOW_BYTES_FIRST: Final = 256 << 10
-WINDOW_BYTES_MAX: Final = 16 << 20
-CHUNK_BYTES_MAX: Final = 256 << 10
-CHUNKS_PER_WINDOW: Final = 4
-BASE_RTT_SECONDS: Final = 10.0  # how long a measurement of the base RTT is trusted
+QUEUE_SECONDS = 0.1
+WINDOW_BYTES_MIN = 64 << 10
+WINDOW_BYTES_FIRST = 256 << 10
+WINDOW_BYTES_MAX = 16 << 20
+BASE_RTT_SECONDS = 10.0  # how long a measurement of the base RTT is trusted
+
+cdef enum:
+    CHUNK_BYTES_MAX = 256 << 10
+    CHUNKS_PER_WINDOW = 4
 
 
-class SendWindow:
+@cython.final
+cdef class SendWindow:
     """Limits the bulk bytes in flight. Positions count bulk bytes since the connection began; times are seconds.
 
-    Invariant: after `probe`, a window that is not `open` has an unanswered probe, so a receipt will reopen it.
+    Invariant: after `probe`, a window that is not open has an unanswered probe, so a receipt will reopen it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.size = WINDOW_BYTES_FIRST
         self.sent = 0
         self._probed = 0
         self._received = 0
         self._received_at = -math.inf
         # Position, send time, and whether no earlier probe was in flight.
-        self._probes: deque[tuple[int, float, bool]] = deque()
+        self._probes = deque()
         self._base_rtt = math.inf
         self._base_rtt_at = -math.inf
         self._draining = False
 
-    @property
-    def open(self) -> bool:
+    cpdef bint is_open(self) noexcept:
         """Whether more bulk data may be sent."""
         return self.sent - self._received < self.size and not self._draining
 
-    @property
-    def chunk_bytes(self) -> int:
+    cpdef int64_t chunk_bytes(self) noexcept:
         """The size of a fragment, and the distance between probes."""
-        return min(CHUNK_BYTES_MAX, self.size // CHUNKS_PER_WINDOW)
+        return min(<int64_t>CHUNK_BYTES_MAX, self.size // CHUNKS_PER_WINDOW)
 
-    def probe(self, now: float) -> int | None:
+    cpdef probe(self, double now):
         """Return the position to send in a `Probe` now, or None if none is due."""
-        if self.sent - self._probed < self.chunk_bytes:
+        if self.sent - self._probed < self.chunk_bytes():
             return None
         self._probed = self.sent
         self._probes.append((self.sent, now, not self._probes))
         return self.sent
 
-    def receipt(self, now: float, position: int) -> None:
+    def receipt(self, double now, position):
         """Handle a `Receipt`. One that does not answer the oldest probe is ignored."""
         if not self._probes or self._probes[0][0] != position:
             return

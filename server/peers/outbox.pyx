@@ -8,41 +8,56 @@ Invariants:
 - With a window, a control frame waits for at most one write and the bulk data in flight.
 """
 
-from __future__ import annotations
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.server.peers.send_window cimport SendWindow
 
 from collections import deque
-from typing import Final
 
 from everwrite.server.peers.codec import encode
-from everwrite.server.peers.effects import SendFrame
 from everwrite.server.peers.messages import LANES, Fragment, Probe
-from everwrite.server.peers.send_window import SendWindow
 
 __all__ = ["OUTBOX_BYTES_MAX", "WRITE_BYTES", "Outbox"]
 
-WRITE_BYTES: Final = 256 << 10
-OUTBOX_BYTES_MAX: Final = 8 << 20
-SHORT_BYTES: Final = 16 << 10
+WRITE_BYTES = 256 << 10
+OUTBOX_BYTES_MAX = 8 << 20
 
-Bytes = bytes | memoryview
+cdef int64_t _write_bytes = WRITE_BYTES, _outbox_bytes_max = OUTBOX_BYTES_MAX
+
+cdef enum:
+    SHORT_BYTES = 16 << 10
 
 
-class Outbox:
+@cython.final
+cdef class Outbox:
     """Schedules the frames of one connection. `size` is the number of queued bytes."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.size = 0
-        self._control: deque[Bytes] = deque()
+        self._control = deque()
         # By series, with the log stream under None. No queue is empty.
-        self._queues: dict[int | None, deque[Bytes]] = {}
-        self._lanes: dict[int | None, int] = {}  # of the queues whose first frame is partly sent in fragments
-        self._rest: Bytes = b""  # of an unfragmented frame that is longer than one write
-        self._window: SendWindow | None = None
+        self._queues = {}
+        self._lanes = {}  # of the queues whose first frame is partly sent in fragments
+        self._rest = b""  # of an unfragmented frame that is longer than one write
+        self._window = None
         self._greeted = False
         self._closing = False
 
-    def put(self, frame: SendFrame) -> None:
-        """Queue a frame."""
+    cdef bint bypass(self, int64_t size, bint urgent) noexcept:
+        """Whether a frame may be written now instead of queued, as `take` would return it next; it is counted then."""
+        cdef SendWindow window = self._window
+        if self.size or not self._greeted or size > (SHORT_BYTES if urgent else _write_bytes):
+            return False
+        if urgent or window is None:
+            return True
+        if not window.is_open() or window.sent + size - window._probed >= window.chunk_bytes():
+            return False
+        window.sent += size
+        return True
+
+    cpdef put(self, frame):
+        """Queue a `SendFrame`."""
         data, series = frame.data, frame.series
         if not self._greeted:
             self._greeted = True
@@ -55,42 +70,41 @@ class Outbox:
             self._control.append(data)
         self.size += len(data)
 
-    def delivered(self, now: float, position: int) -> None:
+    def delivered(self, double now, position):
         """Handle a `Delivered` effect; the first one turns on fragments and flow control."""
         if self._window is None:
             self._window = SendWindow()
         self._window.receipt(now, position)
 
-    def close(self) -> None:
+    def close(self):
         """Send the rest without flow control, and the log stream last, since it ends with the goodbye."""
         self._closing = True
         if (stream := self._queues.pop(None, None)) is not None:
             self._queues[None] = stream
 
-    @property
-    def full(self) -> bool:
+    cpdef bint is_full(self) except -1:
         """Whether more than OUTBOX_BYTES_MAX waits besides the longest frame or series.
 
         That one does not count, so that the peer is still read while a large value goes to it.
         """
-        if self.size <= OUTBOX_BYTES_MAX:
+        if self.size <= _outbox_bytes_max:
             return False
         sizes = [len(self._rest), *map(len, self._queues.get(None, ()))]
         sizes += [sum(map(len, frames)) for series, frames in self._queues.items() if series is not None]
         return self.size - max(sizes) > OUTBOX_BYTES_MAX
 
-    def take(self, now: float) -> Bytes:
+    cpdef take(self, double now):
         """Return the bytes to write next, about WRITE_BYTES at most; empty when nothing may be sent now."""
         if self.size <= SHORT_BYTES and not (self._queues or self._rest):
             short, self.size = b"".join(self._control), 0
             self._control.clear()
             return short
         if not self._rest:
-            pieces: list[Bytes] = []
+            pieces = []
             room = WRITE_BYTES
             while self._control and (not pieces or len(self._control[0]) <= room):
                 pieces.append(self._control.popleft())
-                room -= len(pieces[-1])
+                room -= len(pieces[len(pieces) - 1])
             self.size -= WRITE_BYTES - room
             if self._queues and not self._control:
                 self._take_bulk(now, pieces, room)
@@ -104,13 +118,13 @@ class Outbox:
         self.size -= len(piece)
         return piece
 
-    def _take_bulk(self, now: float, pieces: list[Bytes], room: int) -> None:
-        window = self._window
+    cdef _take_bulk(self, double now, list pieces, int64_t room):
+        cdef SendWindow window = self._window
         while True:
             if window is not None and (position := window.probe(now)) is not None:
                 pieces.append(encode(Probe(position)))
             # The connection is not read while the outbox is full, so no receipt could reopen the window.
-            if not self._queues or not (window is None or window.open or self._closing or self.full):
+            if not self._queues or not (window is None or window.is_open() or self._closing or self.is_full()):
                 return
             series, size = self._next_turn()
             if pieces and size > room:
@@ -120,17 +134,17 @@ class Outbox:
             if window is not None:
                 window.sent += size
 
-    def _next_turn(self) -> tuple[int | None, int]:
+    cdef tuple _next_turn(self):
         """Return the queue that sends next, and how many bytes of its first frame."""
         for series, frames in self._queues.items():
             size = len(frames[0])
-            if self._window is None or size <= self._window.chunk_bytes:
+            if self._window is None or size <= self._window.chunk_bytes():
                 return series, size
             if series in self._lanes or len(self._lanes) < LANES:
-                return series, self._window.chunk_bytes
+                return series, self._window.chunk_bytes()
         raise AssertionError("a lane is held by a queue that does not exist")
 
-    def _pop(self, series: int | None, size: int) -> Bytes:
+    cdef _pop(self, series, int64_t size):
         frames = self._queues[series]
         piece = frames.popleft()
         self.size -= size

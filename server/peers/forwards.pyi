@@ -1,0 +1,27 @@
+from collections.abc import Callable, Iterable
+from typing import Final, final
+
+from everwrite.server.peers.effects import Effect
+from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.peer import PeerTable
+from everwrite.server.peers.receiver import Receiver
+from everwrite.server.peers.sender import Sender
+
+__all__ = ["Forwards"]
+
+PIECE_BYTES: Final[int]
+
+@final
+class Forwards:
+    sent: int
+    lost: int
+    def __init__(
+        self, region: str, peers: PeerTable, links: dict[int, Receiver | Sender], emit: Callable[[Effect], None]
+    ) -> None: ...
+    def send(self, now: float, node: str, forward: Forward) -> list[Effect]: ...
+    def reachable(self, known: Iterable[str] = (), kind: int | None = None) -> dict[str, list[str]]: ...
+    def link_lost(self, connection: int) -> None: ...
+    def refuse(self, connection: int, reason: str) -> list[Effect]: ...
+    def answer(
+        self, connection: int, number: int, replies: bytes, more: bool = False, refused: str = ""
+    ) -> list[Effect]: ...

@@ -1,0 +1,17 @@
+from collections.abc import Callable
+from typing import final
+
+from everwrite.server.reactor.frontend import Frontend
+from everwrite.server.util.native_loop import Service
+
+__all__ = ["Ticker"]
+
+@final
+class Ticker(Service):
+    def __init__(
+        self,
+        frontend: Frontend,
+        on_write: Callable[[], object],
+        on_wait: Callable[[], object],
+        crowded: Callable[[], bool],
+    ) -> None: ...

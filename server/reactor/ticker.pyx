@@ -1,0 +1,50 @@
+"""The frontend as a service of the native loop."""
+
+cimport cython
+
+from everwrite.server.util.native_loop cimport Served, Service
+
+from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
+
+__all__ = ["Ticker"]
+
+cdef int _more = TICK_MORE, _wrote = TICK_WROTE
+
+
+@cython.final
+cdef class Ticker(Service):
+    """Ticks a frontend; see `serve_frontend` for the callbacks."""
+
+    cdef object _frontend, _on_write, _on_wait, _crowded
+    cdef bint _ticked
+    cdef object _timer_ns               # for which its task waits
+
+    def __init__(self, frontend, on_write, on_wait, crowded):
+        self._frontend, self._on_write, self._on_wait, self._crowded = frontend, on_write, on_wait, crowded
+        self.descriptor = frontend.fileno()
+
+    def seconds_to_timer(self):
+        self._timer_ns = self._frontend.timer_ns
+        return self._frontend.timer_seconds
+
+    cdef int serve(self) except -1:
+        cdef int state
+        if self._crowded():
+            return Served.SERVED_PAUSED
+        state = self._frontend.tick()
+        self._ticked = True
+        if state & _wrote:
+            self._on_write()
+        self.descriptor = self._frontend.fileno()
+        if state & _more:
+            self._frontend.wake_up()
+        return Served.SERVED_REQUESTS
+
+    cdef int leave(self) except -1:
+        if self._ticked:
+            self._ticked = False
+            if self._frontend.waiting:
+                self._on_wait()
+            if self._frontend.timer_ns != self._timer_ns and self.descriptor >= 0:
+                self._frontend.wake_up()
+        return 0

@@ -1,0 +1,31 @@
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, final
+
+from everwrite.server.peers.effects import Effect
+from everwrite.server.peers.messages import Forward
+from everwrite.server.replicator.connection import PeerConnection
+from everwrite.server.replicator.replication import Replicator
+from everwrite.server.replicator.transport import LogWatcher
+from everwrite.server.util.native_loop import Service
+from everwrite.server.util.syncer import Syncer
+
+__all__ = ["Pump"]
+
+@final
+class Pump(Service):
+    connections: dict[int, PeerConnection]
+    subscribers: dict[type, Callable[[Any], object]]
+    log_watchers: list[LogWatcher]
+    turn_seconds: float
+    on_received: Callable[[], object] | None
+    def __init__(
+        self, replicator: Replicator, commit: Callable[[], object], do: Callable[[Effect], object]
+    ) -> None: ...
+    def open(self, clock: Callable[[], float], syncer: Syncer | None) -> None: ...
+    def close(self) -> None: ...
+    def local_write(self, awaited: Sequence[str] | None = None) -> None: ...
+    def forward(self, node: str, forward: Forward) -> None: ...
+    def answer(self, connection: int, number: int, replies: bytes, more: bool = False, refused: str = "") -> None: ...
+    def start_reading(self, connection: PeerConnection) -> None: ...
+    def stop_reading(self, connection: PeerConnection) -> None: ...
+    def perform(self, effects: Iterable[Effect]) -> None: ...

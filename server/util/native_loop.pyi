@@ -1,0 +1,17 @@
+from collections.abc import Callable
+from typing import final
+
+from typing_extensions import disjoint_base
+
+__all__ = ["NativeLoop"]
+
+@disjoint_base
+class Service:
+    descriptor: int
+    def seconds_to_timer(self) -> float | None: ...
+
+@final
+class NativeLoop:
+    trio_poller: int
+    def __init__(self, apart: Callable[[Callable[[], bool]], Callable[[], bool]] | None = None) -> None: ...
+    async def run(self, service: Service) -> None: ...

@@ -1,0 +1,162 @@
+"""Runs native services from trio, and lets them wait for their next events without returning to it.
+
+A turn of trio's loop costs as much as several requests, and a replicated write needs four wake-ups. So after a service
+has had work, the loop waits for all services itself, until trio has a runnable task or I/O, or STAY_NS have passed.
+That is also how late a trio deadline may fire under load.
+"""
+
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.util.threads cimport ew_monotonic_ns
+
+import trio
+
+__all__ = ["NativeLoop"]
+
+
+cdef extern from "<poll.h>" nogil:
+    cdef struct pollfd:
+        int fd
+        short events
+        short revents
+    struct timespec:
+        long tv_sec
+        long tv_nsec
+    int ppoll(pollfd* descriptors, unsigned long count, const timespec* timeout, const void* signals)
+    short POLLIN
+
+cdef enum:
+    SERVICES_MAX = 4
+    STAY_NS = 10_000_000
+    # How long trio may be kept waiting while it cannot be told whether it has I/O.
+    DOUBT_NS = 2_000_000
+
+# How often a service that is paused is tried again.
+PAUSE_SECONDS = 0.005
+
+
+cdef class Service:
+    """Native work that a descriptor announces; see native_loop.pxd."""
+
+    cdef int serve(self) except -1:
+        return Served.SERVED_LITTLE
+
+    cdef int leave(self) except -1:
+        return 0
+
+    def seconds_to_timer(self):
+        """Seconds until it has to be served although its descriptor is not readable; None: it does not."""
+        return None
+
+
+@cython.final
+cdef class _Runnable:
+    """A trio instrument that counts the tasks that wait for their step, those of the current turn included."""
+
+    cdef Py_ssize_t count
+
+    def task_scheduled(self, _task):
+        self.count += 1
+
+    def before_task_step(self, _task):
+        self.count -= self.count > 0
+
+
+cdef int _trio_poller():
+    """The descriptor that is readable while trio has I/O to dispatch; -1 if this release of trio hides it elsewhere."""
+    try:
+        return trio.lowlevel.current_task()._runner.io_manager._epoll.fileno()
+    except AttributeError:
+        return -1
+
+
+@cython.final
+cdef class NativeLoop:
+    """The services of one node. `apart(function)` wraps what runs them, as `Gate.apart` does."""
+
+    cdef list _services                 # those that are not paused
+    cdef Py_ssize_t _running
+    cdef _Runnable _runnable
+    cdef object _apart
+    cdef readonly int trio_poller
+
+    def __init__(self, apart=None):
+        self._services, self._runnable, self._apart, self.trio_poller = [], _Runnable(), apart, -1
+
+    async def run(self, Service service not None):
+        """Serve until the service's descriptor is closed, or cancellation. Raises what the service raises."""
+        def stay():
+            return self._stay(service)
+
+        if self._running == SERVICES_MAX:
+            raise ValueError(f"a loop runs at most {<int>SERVICES_MAX} services")
+        if self._running == 0:
+            self.trio_poller = _trio_poller()
+            self._runnable.count = 0
+            trio.lowlevel.add_instrument(self._runnable)
+        turn = stay if self._apart is None else self._apart(stay)
+        self._running += 1
+        self._services.append(service)
+        try:
+            while service.descriptor >= 0:
+                if (seconds := service.seconds_to_timer()) is None:
+                    await trio.lowlevel.wait_readable(service.descriptor)
+                else:
+                    with trio.move_on_after(seconds):
+                        await trio.lowlevel.wait_readable(service.descriptor)
+                while service.descriptor >= 0 and not turn():
+                    service.paused = True
+                    await trio.sleep(PAUSE_SECONDS)
+        except trio.ClosedResourceError:
+            return
+        finally:
+            self._services.remove(service)
+            self._running -= 1
+            if self._running == 0:
+                trio.lowlevel.remove_instrument(self._runnable)
+
+    cdef bint _stay(self, Service first) except -1:
+        """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
+        cdef int64_t began = ew_monotonic_ns()
+        cdef Service service
+        first.paused = False
+        cdef int served = first.serve()
+        if served == Served.SERVED_REQUESTS and self.trio_poller >= 0:
+            self._serve_all(first, began)
+        for service in self._services:
+            service.leave()
+        return served != Served.SERVED_PAUSED
+
+    cdef int _serve_all(self, Service first, int64_t began) except -1:
+        cdef pollfd watched[SERVICES_MAX + 1]
+        cdef timespec timeout
+        cdef Py_ssize_t i, count = len(self._services)
+        cdef int64_t now, doubt_ns = 0
+        cdef int ready
+        cdef bint armed
+        cdef Service service
+        while self._runnable.count == 0 and (now := <int64_t>ew_monotonic_ns()) < began + STAY_NS:
+            for i in range(count):
+                service = self._services[i]
+                watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
+            watched[count] = pollfd(self.trio_poller, POLLIN, 0)
+            timeout = timespec(0, began + STAY_NS - now)
+            with nogil:
+                ready = ppoll(watched, count + 1, &timeout, NULL)
+            if ready <= 0:
+                return 0
+            # The other services' tasks wait in trio, so that their descriptors make its poller readable too.
+            armed = False
+            for i in range(count):
+                armed |= watched[i].revents and self._services[i] is not first
+            if not watched[count].revents:
+                doubt_ns = 0
+            elif not armed or 0 < doubt_ns < now - DOUBT_NS:
+                return 0
+            elif doubt_ns == 0:
+                doubt_ns = now
+            for i in range(count):
+                if watched[i].revents and (<Service>self._services[i]).serve() == Served.SERVED_PAUSED:
+                    return 0
+        return 0

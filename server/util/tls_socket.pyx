@@ -1,0 +1,227 @@
+"""A TLS connection that sends without waiting: what the socket takes at once goes out within the call.
+
+A quorum is a matter of a few short messages back and forth. A stream whose every send is a task's turn costs a turn of
+the loop for each of them; here the bytes have left before the caller goes on, and only what the socket doesn't take
+is waited for.
+"""
+
+cimport cython
+from cpython.buffer cimport PyBUF_READ
+from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.memoryview cimport PyMemoryView_FromMemory
+from libc.errno cimport EAGAIN, EINTR, errno
+
+import fcntl
+import os
+import socket
+import ssl
+import struct
+import termios
+
+import trio
+
+__all__ = ["TlsSocket"]
+
+
+cdef extern from "<sys/socket.h>" nogil:
+    ssize_t send(int descriptor, const void* data, size_t size, int flags)
+    ssize_t recv(int descriptor, void* data, size_t size, int flags)
+    int MSG_NOSIGNAL, MSG_DONTWAIT
+
+cdef enum:
+    RECEIVE_BYTES = 64 << 10
+    RECORD_BYTES = 16 << 10             # the most that one read decrypts
+
+cdef object _COUNT = struct.Struct("i")
+# Shared by all connections, and only used under the GIL.
+cdef char _ciphertext[RECEIVE_BYTES]
+
+
+cdef _raise_unless_busy(int error):
+    if error != EAGAIN and error != EINTR:
+        raise OSError(error, os.strerror(error))
+
+
+@cython.final
+cdef class TlsSocket:
+    """TLS over a connected TCP stream, which it takes over; every method that isn't async returns at once.
+
+    One task may wait to read and another to send. What fails raises `OSError` or `ssl.SSLError`; and
+    `trio.ClosedResourceError` where the socket was closed, before or meanwhile.
+    """
+
+    cdef readonly int descriptor        # -1 once closed
+    cdef readonly bint waiting          # bytes that were written wait for the socket
+    cdef readonly object socket
+    cdef object _received, _encrypted, _tls, _tls_read, _tls_write
+    cdef bytes _unsent
+    cdef Py_ssize_t _sent               # of `_unsent`
+    cdef bint _undecrypted              # the TLS library may have bytes for the next read
+    cdef bint _ended
+    cdef bint _more                     # the socket had as much as was asked for: there may be more in it
+
+    def __init__(self, stream, context, *, bint server_side=False):
+        self.socket = socket.socket(fileno=stream.socket.detach())
+        self.descriptor = self.socket.fileno()
+        self._received = ssl.MemoryBIO()
+        self._encrypted = ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
+        # The object behind it has the same methods, without a Python frame around each.
+        native = getattr(self._tls, "_sslobj", self._tls)
+        self._tls_read, self._tls_write = native.read, native.write
+        self._unsent = b""
+
+    def getpeercert(self):
+        """The other side's verified certificate; see `ssl.SSLObject.getpeercert`."""
+        return self._tls.getpeercert()
+
+    def getpeername(self):
+        """The other side's address."""
+        return self.socket.getpeername()
+
+    async def handshake(self):
+        """Agree on keys, and verify the other side's certificate."""
+        while True:
+            try:
+                self._tls.do_handshake()
+            except ssl.SSLWantReadError:
+                await self.flush()
+                await self.readable()
+                self._receive()
+                if self._ended:
+                    raise ConnectionResetError("the peer has closed the connection within the TLS handshake") from None
+            except ssl.SSLError:
+                self._send()  # what tells the other side why
+                raise
+            else:
+                return await self.flush()
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    @property
+    def untaken(self):
+        """How many bytes wait for the socket, or in it until the other side confirms them, where the system tells."""
+        waiting = len(self._unsent) - self._sent + self._encrypted.pending
+        self._check_open()
+        try:
+            return waiting + int(_COUNT.unpack(fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(_COUNT.size)))[0])
+        except OSError:
+            return waiting
+
+    def write(self, data):
+        """Send as much as the socket takes now, and keep the rest for `flush`."""
+        self._tls_write(data)
+        self._send()
+
+    async def flush(self):
+        """Send all that waits."""
+        self._send()
+        while self.waiting:
+            await trio.lowlevel.wait_writable(self.socket)
+            self._send()
+
+    cdef _check_open(self):
+        # Who was woken by bytes finds the socket closed when another task closes it before its turn comes.
+        if self.descriptor < 0:
+            raise trio.ClosedResourceError("this side has closed the connection")
+
+    cdef _send(self):
+        cdef ssize_t count
+        if not self.waiting:
+            self._unsent, self._sent = self._encrypted.read(), 0
+        while self._sent < len(self._unsent):
+            self._check_open()
+            count = send(
+                self.descriptor, PyBytes_AS_STRING(self._unsent) + self._sent, len(self._unsent) - self._sent,
+                MSG_NOSIGNAL | MSG_DONTWAIT,
+            )
+            if count < 0:
+                self.waiting = True
+                return _raise_unless_busy(errno)
+            self._sent += count
+            if self.waiting and self._sent == len(self._unsent):
+                self._unsent, self._sent = self._encrypted.read(), 0
+        self._unsent, self._sent, self.waiting = b"", 0, False
+
+    # -- receiving --------------------------------------------------------------------------------
+
+    @property
+    def buffered(self):
+        """Whether `read_now` may have something at once."""
+        return self._more or self._ended or self._undecrypted
+
+    async def readable(self):
+        """Wait until the socket has something to read."""
+        self._check_open()
+        await trio.lowlevel.wait_readable(self.socket)
+
+    def read_now(self, Py_ssize_t size):
+        """Up to `size` bytes; None while there are none, and b"" after the end."""
+        while True:
+            # A read without input costs an exception.
+            if (self._undecrypted or self._ended) and (data := self._decrypt(size)) is not None:
+                return data
+            if not self._receive():
+                return None
+
+    cdef _decrypt(self, Py_ssize_t size):
+        cdef list pieces = []
+        cdef bytes piece
+        while True:
+            try:
+                piece = self._tls_read(min(size, <Py_ssize_t>RECORD_BYTES))
+            except ssl.SSLWantReadError:
+                self._undecrypted = False
+                break
+            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+                piece = b""
+            if not piece:
+                self._ended = True
+                break
+            pieces.append(piece)
+            size -= len(piece)
+            self._undecrypted = self._received.pending or (size == 0 and self._tls.pending())
+            if size == 0 or not self._undecrypted:
+                break
+        if pieces:
+            return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        return b"" if self._ended else None
+
+    cdef bint _receive(self) except -1:
+        """Take bytes from the socket; whether there were any, or the end."""
+        self._check_open()
+        cdef ssize_t count = recv(self.descriptor, _ciphertext, RECEIVE_BYTES, MSG_DONTWAIT)
+        self._more = count == RECEIVE_BYTES
+        if count < 0:
+            _raise_unless_busy(errno)
+            return False
+        if count:
+            self._undecrypted = True
+            self._received.write(PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ))
+        else:
+            self._ended = True
+            self._received.write_eof()
+        return True
+
+    # -- ending -----------------------------------------------------------------------------------
+
+    async def aclose(self):
+        """Send what waits and the end of the stream, then close. Closes, too, when that fails or is cancelled."""
+        try:
+            try:
+                self._tls.unwrap()
+            except ssl.SSLError:
+                pass  # it waits for the other side's end, which this side needn't
+            await self.flush()
+            # What is unread at the close makes it a reset, and the other side may lose what was sent last.
+            while not self._ended and self._receive():
+                self._received.read()
+        finally:
+            self.close()
+
+    def close(self):
+        """Close at once. Idempotent."""
+        if self.descriptor >= 0:
+            self.descriptor = -1
+            trio.lowlevel.notify_closing(self.socket)
+            self.socket.close()
