@@ -374,10 +374,10 @@ class Node:
                 for region, nodes in {**reachable(), config.region: self.coordination.living_neighbours()}.items()
                 if region not in membership.left_out
             },
-            call=self.remote.ask,
+            call=self.remote.call,
             alerts=Alerts(config.alert_command, config.alert_webhook),
         )
-        self.remote.servers[HEALTH] = self.health.serve
+        self.remote.instant_servers[HEALTH] = self.health.serve
         sync = InitialSync(
             store,
             membership,

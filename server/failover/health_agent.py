@@ -9,10 +9,12 @@ from __future__ import annotations
 import logging
 import math
 import os
+import threading
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -133,10 +135,20 @@ class DiskProbe:
 
     async def run(self) -> None:
         """Try it now and then, until cancelled."""
-        while True:
-            # One that hangs must not keep the node from ending.
-            await trio.to_thread.run_sync(self._try, abandon_on_cancel=True)
-            await next_beat(PROBE_SECONDS)
+        stopped = threading.Event()
+        try:
+            # A sync that hangs must not keep the node from ending.
+            await trio.to_thread.run_sync(
+                self._repeat, stopped, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+            )
+        finally:
+            stopped.set()
+
+    def _repeat(self, stopped: threading.Event) -> None:
+        # The thread keeps its own time: returning to the event loop after each probe would cost more than the probe.
+        while not stopped.is_set():
+            self._try()
+            stopped.wait(PROBE_SECONDS)
 
     def _try(self) -> None:
         longest = 0.0
@@ -168,8 +180,11 @@ class DiskProbe:
             return Finding.DOWN, f"the disk hangs: a sync has taken {busy:.0f} s so far"
         if self._error:
             return Finding.PARTIAL, f"the disk rejects writes: {self._error}"
-        if max(took, default=0.0) > HANGING_SECONDS:
-            return Finding.DOWN, f"the disk stalls intermittently: a sync took {max(took):.0f} s"
+        longest = max(took, default=0.0)
+        if longest > HANGING_SECONDS:
+            return Finding.DOWN, f"the disk stalls intermittently: a sync took {longest:.0f} s"
+        if longest <= SLOW_SECONDS and busy <= SLOW_SECONDS:
+            return Finding.WELL, ""
         took += [busy] if busy > SLOW_SECONDS else []
         usual = median(took) if len(took) > 2 else 0.0
         if usual > SLOW_SECONDS:
@@ -181,7 +196,7 @@ class DiskProbe:
 class HealthAgent:
     """See the module.
 
-    `regions`: the nodes that can be asked, by region, those of this one besides; `call` asks one.
+    `regions`: the nodes that can be asked, by region, those of this one besides; `call` asks one, as `Remote.call`.
     """
 
     def __init__(
@@ -193,7 +208,7 @@ class HealthAgent:
         data: Path,
         evidence: Evidence,
         regions: Callable[[], Mapping[str, Sequence[str]]],
-        call: Callable[[str, int, bytes, float], Awaitable[Outcome]],
+        call: Callable[[str, int, bytes, float, Callable[[Outcome], object]], object],
         alerts: Alerts,
     ) -> None:
         self._cluster, self._region, self._node = cluster, region, node
@@ -253,8 +268,13 @@ class HealthAgent:
         self.health.heard(now, report)
         known = {self._region, *regions}
         failed = counting(self.declared(), known)
-        for change in self.health.look(now, known, {name: failure.why for name, failure in failed.items()}):
+        changes = self.health.look(now, known, {name: failure.why for name, failure in failed.items()})
+        for change in changes:
             self._changed(now, change)
+        self._answers.clear()
+        if not changes and report.recovering == self.health.recovering():
+            # The other nodes ask on the same beat.
+            self._answers[True] = now, msgspec.msgpack.encode(report)
         state = self.health.states().get(self._region, State.HEALTHY)
         if self.shedding is not None:
             self.shedding.hurried = state is State.DEGRADED
@@ -265,7 +285,7 @@ class HealthAgent:
         for region, nodes in regions.items():
             for node in nodes:
                 if self._nursery is not None and node != self._node:
-                    self._nursery.start_soon(self._ask, region, node, announcement)
+                    self._ask(region, node, announcement)
 
     def _elsewhere(self, now: float) -> dict[str, dict[str, str]]:
         others = [region for region in self.health.regions() if region != self._region]
@@ -316,23 +336,26 @@ class HealthAgent:
                 reasons.append(f"writes made in {region} in the last {seconds:.0f} s{known}, may be missing")
         return reasons
 
-    async def _ask(self, region: str, node: str, announcement: bytes) -> None:
-        """Ask a node how it is: what it says of another one doesn't count."""
-        asked = trio.current_time()
-        outcome = await self._call(node, HEALTH, announcement, ANSWER_SECONDS)
+    def _ask(self, region: str, node: str, announcement: bytes) -> None:
+        answered = partial(self._answered, region, node, trio.current_time())
+        self._call(node, HEALTH, announcement, ANSWER_SECONDS, answered)
+
+    def _answered(self, region: str, node: str, asked_at: float, outcome: Outcome) -> None:
+        """Take a node's report. One that names another node is ignored."""
         if outcome.data is None:
             return
-        self._round_trips.add(region, trio.current_time() - asked)
+        now = trio.current_time()
+        self._round_trips.add(region, now - asked_at)
         try:
             report = msgspec.msgpack.decode(outcome.data, type=Report)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             logger.warning("%s sent a malformed health report: %s [event=bad_report]", node, error)
             return
         if (report.region, report.node) == (region, node.rpartition("/")[2]):
-            self.health.heard(trio.current_time(), report)
+            self.health.heard(now, report)
             self.addresses.note((region, report.node), report.listeners)
 
-    async def serve(self, payload: bytes, _seconds: float) -> bytes:
+    def serve(self, payload: bytes) -> bytes:
         """Tell another node how this one is; it says where it takes clients itself."""
         stores = True
         try:

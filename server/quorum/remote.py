@@ -50,6 +50,32 @@ class _Carrier(Protocol):
     def refuse(self, connection: int, reason: str) -> None: ...
 
 
+class _Reply:
+    """A context that answers a call when it ends: with `data`, or as the error that ended it demands."""
+
+    def __init__(self, answer: Callable[[bytes, bool, str], object]) -> None:
+        self.data = b""
+        self._answer = answer
+
+    def __enter__(self) -> _Reply:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        refused = ""
+        if isinstance(error, WriteTimeout):
+            # It may have been done. No answer says so; what is refused is done by another node.
+            logger.debug("a request of another node has an unknown outcome")
+        elif isinstance(error, EverwriteError):
+            refused = str(error)[:1000]
+        elif isinstance(error, Exception):
+            # A defect, reached by what another node has sent: it must not be a way to end this one.
+            logger.error("a request of another node failed [event=internal]", exc_info=error)
+        elif error is not None:
+            return False
+        self._answer(self.data, False, refused)
+        return True
+
+
 class Remote:
     """See the module. `name_of` gives the name of a member by the number that the tick knows it by.
 
@@ -72,6 +98,8 @@ class Remote:
         self._on_wait = on_wait
         self.choice = choice
         self.servers: dict[int, Server] = {}
+        # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
+        self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}
         self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call)
         self.handle, self.forwarded, self._serving = commands.handle, commands.forwarded, commands.serving
         self._frontend = frontend
@@ -245,6 +273,9 @@ class Remote:
     def _serve(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         if forward.kind == COMMANDS:
             self._serve_commands(self._commands.next_token(), forward, answer)
+        elif self._nursery is not None and forward.kind in self.instant_servers:
+            with _Reply(answer) as reply:
+                reply.data = self.instant_servers[forward.kind](forward.requests)
         elif self._nursery is not None and forward.kind in self.servers:
             self._nursery.start_soon(self._serve_call, forward, answer)
         else:
@@ -269,19 +300,8 @@ class Remote:
 
     async def _serve_call(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         seconds = forward.timeout_ms / 1000
-        refused, data = "", b""
-        try:
-            with trio.move_on_after(seconds):
-                data = await self.servers[forward.kind](forward.requests, seconds)
-        except WriteTimeout:
-            # It may have been done. No answer says so; what is refused is done by another node.
-            logger.debug("a request of another node has an unknown outcome")
-        except EverwriteError as error:
-            refused = str(error)[:1000]
-        except Exception:
-            # A defect, reached by what another node has sent: it must not be a way to end this one.
-            logger.exception("a request of another node failed [event=internal]")
-        answer(data, False, refused)
+        with _Reply(answer) as reply, trio.move_on_after(seconds):
+            reply.data = await self.servers[forward.kind](forward.requests, seconds)
 
 
 async def ask_for_key(

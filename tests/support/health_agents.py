@@ -68,8 +68,8 @@ def agent(
     alerts: Alerts,
     regions: Mapping[str, Sequence[str]] | None = None,
 ) -> HealthAgent:
-    async def call(node: str, _kind: int, _payload: bytes, _seconds: float) -> Outcome:
-        return Outcome(answers.get(node))
+    def call(node: str, _kind: int, _payload: bytes, _seconds: float, done) -> None:
+        done(Outcome(answers.get(node)))
 
     made = HealthAgent(
         cluster="shop", region="us", node="us-0", data=folder, evidence=evidence,

@@ -308,7 +308,7 @@ def test_a_node_tells_what_is_wrong_with_it(tmp_path: Path) -> None:
             assert own["finding"] == finding.name.lower()
             assert node.found == (finding, tuple(own["reasons"]))
             assert len(own["reasons"]) == (finding is not Finding.WELL)
-        assert msgspec.msgpack.decode(await node.serve(b"", 1.0), type=Report).finding is Finding.DOWN
+        assert msgspec.msgpack.decode(node.serve(b""), type=Report).finding is Finding.DOWN
 
     trio.run(run)
 
@@ -320,12 +320,12 @@ def test_nodes_that_ask_at_once_are_told_the_same(tmp_path: Path) -> None:
         evidence = FakeEvidence()
         node = agent(tmp_path, evidence, {}, Alerts("", ""))
         node.look()
-        first = await node.serve(b"", 1.0)
+        first = node.serve(b"")
         evidence.alive = 1
         await trio.sleep(0.05)
-        assert await node.serve(b"", 1.0) is first
+        assert node.serve(b"") is first
         await trio.sleep(0.1)
-        assert msgspec.msgpack.decode(await node.serve(b"", 1.0), type=Report).finding is Finding.DOWN
+        assert msgspec.msgpack.decode(node.serve(b""), type=Report).finding is Finding.DOWN
 
     trio.run(run, clock=MockClock(autojump_threshold=0))
 
@@ -385,7 +385,7 @@ def test_a_node_without_data_hears_of_other_regions_from_its_neighbours(tmp_path
         )
         near.look()
         asks = near.addresses.announcement(stores=False)
-        short, long = [msgspec.msgpack.decode(await near.serve(each, 1.0), type=Report) for each in (b"", asks)]
+        short, long = [msgspec.msgpack.decode(near.serve(each), type=Report) for each in (b"", asks)]
         assert (short.elsewhere, long.elsewhere) == ({}, {"eu": {"eu-0": "db2:7379"}})
         far = Health("us", "us-1", trio.current_time())
         far.heard(trio.current_time(), long)

@@ -55,13 +55,22 @@ def test_an_operation_at_serial_that_was_passed_on_is_passed_on_once() -> None:
         (no_answer(writes=True), (b"", "")),
     ],
 )
-def test_a_write_with_an_unknown_outcome_isnt_refused(error: EverwriteError, answer: tuple[bytes, str]) -> None:
+@pytest.mark.parametrize("instant", [False, True])
+def test_a_write_with_an_unknown_outcome_isnt_refused(
+    error: EverwriteError, answer: tuple[bytes, str], instant: bool
+) -> None:
+    def serve_instantly(_payload: bytes) -> bytes:
+        raise error
+
     async def serve(_payload: bytes, _seconds: float) -> bytes:
         raise error
 
     async def run() -> None:
         links = links_that_break()
-        links.remote.servers[HOME] = serve
+        if instant:
+            links.remote.instant_servers[HOME] = serve_instantly
+        else:
+            links.remote.servers[HOME] = serve
         async with trio.open_nursery() as nursery:
             nursery.start_soon(links.remote.run)
             await trio.testing.wait_all_tasks_blocked()
