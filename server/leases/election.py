@@ -44,8 +44,10 @@ class Election:
     def heard(self, now: float, node: str, eligible: int) -> None:
         """`node` is able and willing to lead these partitions."""
         before = self._eligible.get(node)
-        steady = before is not None and before.partitions == eligible and now - before.heard_at < self._duration
-        self._eligible[node] = _Eligible(eligible, before.since if before is not None and steady else now, now)
+        if before is not None and before.partitions == eligible and now - before.heard_at < self._duration:
+            before.heard_at = now
+        else:
+            self._eligible[node] = _Eligible(eligible, now, now)
 
     def released(self, partitions: int) -> None:
         """Their leader has handed these partitions over, so the preferred candidate is known to be alive."""
@@ -72,7 +74,10 @@ class Election:
             vacant = majority(sets.reads, dict.fromkeys((self._node, *alive), sets.all), vacant)
         self.standing &= vacant
         self._released &= vacant
-        groups = [group for group in sets.groups if group.partitions & vacant] if vacant else []
+        if not vacant:
+            self._vacant_since, self._give_up_at = {}, {}
+            return
+        groups = [group for group in sets.groups if group.partitions & vacant]
         self._vacant_since = {group: self._vacant_since.get(group, now) for group in groups}
         self._give_up_at = {
             group: self._give_up_at.get(group, now + PATIENCE * self._duration)

@@ -7,8 +7,8 @@ grantors have promised the partition to nobody else meanwhile.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from everwrite.server.leases.replica_sets import Members, ReplicaSets, majority, unanimous
@@ -127,12 +127,13 @@ class Holder:
 
     def evaluate(self, now: float) -> int:
         """Bring the attributes up to date. Returns the partitions whose tenure has just begun."""
-        self._dropped = [each for each in self._dropped if each[0] > now]
-        for node in [node for node in self._standby if self._votes[node].until <= now]:
+        if self._dropped:
+            self._dropped = [each for each in self._dropped if each[0] > now]
+        for node in [node for node in self._standby if self._votes[node].until <= now] if self._standby else ():
             self._votes[node] = self._standby.pop(node)
         live = {node: vote for node, vote in self._votes.items() if vote.until > now}
         granted = self._leased(live) if now >= self._quarantined_until else 0
-        begun = granted and granted & ~(self.tenure & self._quorum(live, lambda vote: vote.steady))
+        begun = granted and granted & ~(self.tenure & self._quorum(live, steady=True))
         if begun:
             self.floor = max(self.floor, self._lowest_floor(live, begun))
             for vote in (*self._votes.values(), *self._standby.values()):
@@ -152,11 +153,12 @@ class Holder:
     def _lowest_floor(self, live: dict[str, Vote], partitions: int) -> int:
         """Any quorum meets that of each earlier leader, so the one with the lowest floors will do."""
         floors = []
-        if self._unanimous({node: vote.granted for node, vote in live.items()}, partitions) == partitions:
+        assert self._sets is not None, "follow comes first"
+        if _unanimous(self._sets, {node: vote.granted for node, vote in live.items()}, partitions) == partitions:
             floors.append(max(vote.floor for vote in live.values()))
         for bound in {vote.bound for vote in live.values()}:
             below = {node: vote for node, vote in live.items() if vote.bound <= bound}
-            if not partitions & ~self._quorum(below, lambda vote: vote.granted):
+            if not partitions & ~self._quorum(below):
                 floors.append(bound)
         return min(floors)
 
@@ -171,21 +173,32 @@ class Holder:
     def _leased(self, votes: dict[str, Vote]) -> int:
         """What a quorum has granted, this node included: `_unanimous` relies on each leader's promise to itself."""
         own = votes.get(self._node)
-        return own.granted & self._quorum(votes, lambda vote: vote.granted) if own is not None and own.granted else 0
+        return own.granted & self._quorum(votes) if own is not None and own.granted else 0
 
-    def _quorum(self, votes: dict[str, Vote], mask: Callable[[Vote], int]) -> int:
+    def _quorum(self, votes: dict[str, Vote], *, steady: bool = False) -> int:
+        """What a quorum of `votes` has granted, or with `steady` has promised without a break."""
         assert self._sets is not None, "follow comes first"
-        masks = {node: mask(vote) for node, vote in votes.items()}
-        trusted = {node: masks[node] for node, vote in votes.items() if not vote.probation}
-        asked = 0
-        for each in masks.values():
-            asked |= each
-        found = majority(self._sets.writes, trusted, asked)
-        for _, members, partitions in self._dropped:
-            found = majority({members: partitions}, trusted, found)
-        return found | self._unanimous(masks, asked & ~found)
+        ballots = [(node, vote.steady if steady else vote.granted, vote.probation) for node, vote in votes.items()]
+        return _tally(self._sets, tuple(self._dropped), tuple(ballots))
 
-    def _unanimous(self, masks: dict[str, int], partitions: int) -> int:
-        """Under the first ring any earlier leader is a replica, so forgotten promises are harmless if all agree."""
-        assert self._sets is not None, "follow comes first"
-        return unanimous(self._sets.writes, masks, partitions) if self._sets.ring.epoch == 1 else 0
+
+# Every renewal counts the same few votes again.
+@lru_cache(maxsize=128)
+def _tally(
+    sets: ReplicaSets, dropped: tuple[tuple[float, Members, int], ...], ballots: tuple[tuple[str, int, bool], ...]
+) -> int:
+    """The partitions with a quorum. `ballots`: each grantor, its partitions, and whether it is on probation."""
+    masks = {node: mask for node, mask, _ in ballots}
+    trusted = {node: mask for node, mask, probation in ballots if not probation}
+    asked = 0
+    for each in masks.values():
+        asked |= each
+    found = majority(sets.writes, trusted, asked)
+    for _, members, partitions in dropped:
+        found = majority({members: partitions}, trusted, found)
+    return found | _unanimous(sets, masks, asked & ~found)
+
+
+def _unanimous(sets: ReplicaSets, masks: dict[str, int], partitions: int) -> int:
+    """Under the first ring any earlier leader is a replica, so forgotten promises are harmless if all agree."""
+    return unanimous(sets.writes, masks, partitions) if sets.ring.epoch == 1 else 0

@@ -39,6 +39,7 @@ RECENT: Final = 2.5  # a leader that was heard so recently is taken to be alive
 PACE: Final = 0.0075
 PACE_MAX: Final = 0.25
 OWN_CONNECTION: Final = -1
+_LEASES: Final = Feature.LEASES.value  # arithmetic on the enum is slow
 
 
 class Leases:
@@ -119,7 +120,7 @@ class Leases:
 
     def handle(self, now: float, link: Link, message: Message) -> bool:
         """Take a lease message; returns False for any other."""
-        if not isinstance(message, LeaseRequest | LeaseGrant):
+        if not isinstance(message, (LeaseRequest, LeaseGrant)):
             return False
         hello = link.session.hello
         self._follow(now)
@@ -132,7 +133,7 @@ class Leases:
             self._send(link, grant)
             dropped = self._claims.claim(now, hello.node, decode_mask(message.leading), decode_mask(grant.granted))
             self._election.released(dropped)
-            if message.willing:
+            if message.willing and standing:
                 self._election.rival(now, self._sets, hello.node, decode_mask(message.wanted), willing=self._willing())
             content: tuple[object, ...] = (message.wanted, message.leading, grant.granted, grant.fresh)
         else:
@@ -207,13 +208,15 @@ class Leases:
         else:
             granted, fresh = self._grantor.request(now, origin, wanted, request.ceiling, request.issued)
         leaders, alive = self._claims.direct(now, RECENT * self._interval), self._living
-        relays = sum(partitions for leader, partitions in leaders.items() if leader != node and leader in alive)
-        settled = self._features.active_for(now, Feature.LEASES) >= self._settings.request_timeout + self._interval
+        relays = sum([partitions for leader, partitions in leaders.items() if leader != node and leader in alive])
+        settled = request.positions and (
+            self._features.active_for(now, Feature.LEASES) >= self._settings.request_timeout + self._interval
+        )
         return LeaseGrant(
             request.round, self._sets.ring.epoch, encode_mask(granted), encode_mask(fresh), now < self._probation_until,
             self._grantor.floor, self._forgotten, encode_mask(self._able()), self._willing(), encode_mask(relays),
             self._positions.committed() if request.positions else None,
-            self._positions.known() if request.positions and settled else None,
+            self._positions.known() if settled else None,
         )  # fmt: skip
 
     def _highest_ceiling(self) -> int:
@@ -245,12 +248,13 @@ class Leases:
         self._notice_pause(now)
         self._living = alive = self._alive(now)
         renewed = self._advance(now, sets, alive)
-        direct, relayed = self._routes(now, sets, alive)
-        holder = self._holder
+        holder, claims = self._holder, self._claims.direct(now)
+        direct, relayed = self._routes(now, sets, alive, claims)
+        claimed = sum(claims.values())
         taken = holder.tenure | self._grantor.promised(now, besides=self._store.origin)
-        taken |= sum(self._claims.direct(now).values()) | sum(relayed.values())
+        taken |= claimed | sum(relayed.values())
         self._election.stand(now, sets, self._able() & ~taken, alive, willing=self._willing())
-        unrouted = sum(self._claims.direct(now).values()) & ~sum(direct.values())
+        unrouted = claimed & ~sum(direct.values())
         wanted = holder.tenure | self._election.standing
         needed = bool(wanted or relayed or unrouted)
         if (wanted, holder.valid) != self._sent or renewed or (needed and self._renews(now)):
@@ -269,7 +273,7 @@ class Leases:
             self._counters["elections_won"] += 1
             self._log(logging.INFO, "leading", f"elected leader of {begun.bit_count()} partitions")
         lapsed = holder.tenure & ~holder.valid
-        rivals = sum(self._claims.direct(now, RECENT * self._interval).values())
+        rivals = sum(self._claims.direct(now, RECENT * self._interval).values()) if lapsed else 0
         if lost := (lapsed & rivals) | self._election.abandoned(now, lapsed):
             self._counters["leases_lost"] += 1
             self._log(logging.WARNING, "lease_lost", f"the lease on {lost.bit_count()} partitions has expired")
@@ -284,8 +288,11 @@ class Leases:
 
     def _begin_handover(self, now: float, sets: ReplicaSets, alive: set[str]) -> None:
         """Stop running commands on the partitions that another node should lead."""
-        holder, able = self._holder, self._able()
+        holder = self._holder
         self._resigning &= holder.tenure
+        if not holder.tenure:
+            return
+        able = self._able()
         staying = holder.valid & able & ~self._resigning
         leaving = self._election.to_hand_over(now, sets, staying, alive, willing=self._willing())
         if leaving := leaving | (holder.tenure & ~able & ~self._resigning):
@@ -362,7 +369,7 @@ class Leases:
             times.append(now + POLL * self._interval)
         if (self._holder.tenure | self._election.standing, self._holder.valid) != self._sent:
             times.append(now)
-        self._due_at = max(self._paced_until, min(at for at in times if at is not None))
+        self._due_at = max(self._paced_until, min([at for at in times if at is not None]))
         if self._resigning:
             self._due_at = min(self._due_at, max(now, self._resign_at))
 
@@ -373,12 +380,14 @@ class Leases:
 
     # -- what the shell is told --------------------------------------------------------------------
 
-    def _routes(self, now: float, sets: ReplicaSets, alive: set[str]) -> tuple[dict[str, int], dict[str, int]]:
+    def _routes(
+        self, now: float, sets: ReplicaSets, alive: set[str], claims: dict[str, int]
+    ) -> tuple[dict[str, int], dict[str, int]]:
         """The partitions of each leader that this node can reach, and the others by a node that can reach theirs."""
         others = sets.all & ~self._holder.valid
-        claims = self._claims.direct(now).items()
-        direct = {node: partitions & others for node, partitions in claims if node in alive and partitions & others}
-        unrouted = others & ~sum(direct.values())
+        direct = {node: mask & others for node, mask in claims.items() if node in alive and mask & others}
+        if not (unrouted := others & ~sum(direct.values())):
+            return direct, {}
         # This node would have heard a leader that it can reach: what a relay says of that one is out of date.
         unrouted &= ~unanimous(sets.reads, dict.fromkeys((self._node, *alive), sets.all), unrouted)
         return direct, self._claims.relayed(now, alive, unrouted)
@@ -404,7 +413,7 @@ class Leases:
 
     def _follow(self, now: float) -> None:
         ring = self._membership.ring
-        if ring is None or not self._features.is_active(Feature.LEASES):
+        if ring is None or not self._features.usable & _LEASES:
             self._sets = None
             self._holder.keep(0)
         elif self._sets is None or self._sets.ring is not ring:
@@ -438,7 +447,7 @@ class Leases:
 
     def _send(self, link: Link, message: Message) -> None:
         hello = link.session.hello
-        if hello is not None and hello.features & Feature.LEASES:
+        if hello is not None and hello.features & _LEASES:
             self._emit(SendFrame(link.session.connection, link.session.encode(message), urgent=True))
 
     def _log(self, level: int, event: str, message: str) -> None:

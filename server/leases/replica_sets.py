@@ -67,7 +67,7 @@ def majority(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
 
 def unanimous(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
     """Those of `partitions` for which every member of each of their sets has voted."""
-    for members, affected in sets.items():
+    for members, affected in sets.items() if partitions else ():
         if affected & partitions:
             for name in members:
                 partitions &= ~affected | votes.get(name, 0)

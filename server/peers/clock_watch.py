@@ -28,7 +28,7 @@ EVIDENCE_MS: Final = 15_000
 TRANSIT_MS: Final = 2000
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Reading:
     """A peer's system clock minus this node's monotonic clock, and the monotonic time at which it arrived."""
 
@@ -64,12 +64,15 @@ class ClockWatch:
 
     def heard(self, peer: Identity, message: Message) -> None:
         """Take what a message says about clocks. Call it before the message is checked for clock drift."""
-        if isinstance(message, Hello | Heartbeat):
-            monotonic_ms = self._clock.read()[2]
-            system_ms = message.system_ms or message.now_ms
+        if isinstance(message, (Hello, Heartbeat)):
+            now_ms, system_ms, monotonic_ms = self._clock.read()
+            self._readings[peer] = _Reading((message.system_ms or message.now_ms) - monotonic_ms, monotonic_ms)
             if isinstance(message, Heartbeat):
                 self._verdicts[peer] = False, monotonic_ms
-            self._readings[peer] = _Reading(system_ms - monotonic_ms, monotonic_ms)
+                # A heartbeat can only end a clock fault.
+                faulty = self.step_ms or self.ahead_ms or self._outvoted or self._clock.ahead_ms
+                if now_ms == system_ms and not faulty:
+                    return
         elif isinstance(message, Goodbye) and message.cause == "clock_drift":
             self._verdicts[peer] = True, self._clock.read()[2]
         else:

@@ -151,17 +151,15 @@ class Collection:
     def _members(self) -> dict[tuple[str, str], int | None]:
         """The nodes that store keys, by region and name, and the store id of each; None: nobody has told it."""
         own = self._membership.identity
-        applied = self._store.applied
-        stores: dict[tuple[str, str], int] = {}
-        # A node whose folder was lost has another store since.
-        for origin, place in sorted(origin_names(self._store).items(), key=lambda named: applied.get(named[0], 0)):
-            stores[place] = origin >> 16
-        stores |= {(peer.region, str(peer.node)): peer.origin >> 16 for peer in self._peers if peer.origin is not None}
+        stores = {(peer.region, str(peer.node)): peer.origin >> 16 for peer in self._peers if peer.origin is not None}
         stores[own.region, own.node] = self._store.store_id
-        rings = self._membership.rings()
-        return {
-            (region, name): stores.get((region, name)) for region, ring in rings.items() for name in ring.data_nodes()
-        }
+        places = [(region, name) for region, ring in self._membership.rings().items() for name in ring.data_nodes()]
+        if not stores.keys() >= {*places}:
+            # A node whose folder was lost has another store since.
+            applied = self._store.applied
+            named = sorted(origin_names(self._store).items(), key=lambda each: applied.get(each[0], 0))
+            stores = {place: origin >> 16 for origin, place in named} | stores
+        return {place: stores.get(place) for place in places}
 
     def _counts(self, store_id: int, epochs: Mapping[str, int]) -> bool:
         """Whether a store's newest report was written by the rings of `epochs`; this node's own needs none."""

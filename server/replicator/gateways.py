@@ -89,6 +89,8 @@ class Gateways:
         self._linked: set[str] = set()
         self._news = False  # a heartbeat has told something new, or the log may have
         self._shares: dict[Place, tuple[int, frozenset[int], frozenset[int]]] = {}
+        # The results of `_partitions` under the current `_kept_by`, by region, node and wanted partitions.
+        self._sent_partitions: dict[tuple[str, str, bytes], bytes] = {}
 
     @property
     def anywhere(self) -> bool:
@@ -146,6 +148,7 @@ class Gateways:
         if self._kept_by[0] is not ring or self._kept_by[1] != leaving:
             anew = True
             kept = self._membership.holdings() | leaving
+            self._sent_partitions.clear()
             self._kept_by = ring, leaving, None if ring is None or len(kept) == ring.partitions else kept
         # A node that has caught up may relay from then on.
         stirred |= anew or self._news or self._region.complete is not self._was_complete
@@ -360,6 +363,16 @@ class Gateways:
         for acknowledged. What was handed off and purged here is passed over: what such changes build on is gone, and
         who holds the partition has got them.
         """
+        if self._kept_by[0] is not self._membership.ring:
+            return self._find_partitions(link, hello)
+        key = hello.region, hello.node, link.wanted
+        if (found := self._sent_partitions.get(key)) is None:
+            if len(self._sent_partitions) > 2 * len(self._peers):
+                self._sent_partitions.clear()
+            found = self._sent_partitions[key] = self._find_partitions(link, hello)
+        return found
+
+    def _find_partitions(self, link: Sender, hello: Hello) -> bytes:
         kept = self._kept_by[2]
         wanted = self.wanted(link, hello)
         if kept is None or self._membership.ring is None:

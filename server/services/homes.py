@@ -26,6 +26,7 @@ from everwrite.replica.store import take_timestamp
 from everwrite.server.peers.request_kinds import HOME, MOVE_HOME
 from everwrite.server.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
 from everwrite.server.services.home_table import HomeTable, Move
+from everwrite.server.util.cadence import beat_after
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ class Homes:
         """Follow moves, until cancelled."""
         while True:
             self._refresh()
-            with trio.move_on_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS) as self._pause:
+            with trio.move_on_at(beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)) as self._pause:
                 await self._arrivals.reach(*self._table.awaited())
 
     def _refresh(self) -> None:

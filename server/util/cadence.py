@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-__all__ = ["BeatClock", "next_beat", "poll_interval"]
+__all__ = ["BeatClock", "beat_after", "next_beat", "poll_interval"]
 
 BUSY_SECONDS: Final = 0.1
 IDLE_SECONDS: Final = 0.5
@@ -33,10 +33,15 @@ class BeatClock(trio.abc.Clock):
         return deadline - self._offset - time.monotonic()
 
 
-async def next_beat(period: float) -> None:
-    """Sleep until the next multiple of `period` seconds on the loop's clock, at most a little over one period."""
+def beat_after(period: float) -> float:
+    """The next multiple of `period` seconds on the loop's clock, at most a little over one period from now."""
     # The margin keeps rounding from naming the beat that has just passed.
-    await trio.sleep_until((math.floor(trio.current_time() / period + 0.001) + 1) * period)
+    return (math.floor(trio.current_time() / period + 0.001) + 1) * period
+
+
+async def next_beat(period: float) -> None:
+    """Sleep until `beat_after(period)`."""
+    await trio.sleep_until(beat_after(period))
 
 
 def poll_interval(*, busy: bool) -> float:
