@@ -47,6 +47,8 @@ cdef enum:
     LARGE_FRAME_BYTES = 1 << 16  # these aren't copied, but into the mapping
     # Zeros are written so far ahead of buffered frames.
     ZEROED_STEP_BYTES = 1 << 18
+    # Syncs of so much gain less from zeros than it costs to write everything twice.
+    LARGE_SYNC_BYTES = 1 << 14
     # Full segments that wait to be synced, before a writer helps: they bound what a restart reads.
     UNSEALED_MAX = 16
 
@@ -239,15 +241,15 @@ cdef class WalAppender:
         if not self.buffered or self._current.data == NULL:
             return Status.OK
         if reach > self._current.zeroed:
-            if reach - start < LARGE_FRAME_BYTES:
+            if reach - start >= LARGE_FRAME_BYTES:
+                # A large frame changes the metadata once.
+                end = reach
+            elif self.end - ew_position(&self.durable) < LARGE_SYNC_BYTES:
                 status = self._files.write_zeros(self._current.handle, start, end)
                 # The space is reserved, and zeros only make it faster: without them the frames still find room.
                 if status < 0 and not (status == Status.ERR_IO and out_of_space()):
                     self._limit = 0
                     return self._judge(status)
-            else:
-                # A large frame changes the metadata once.
-                end = reach
             self._current.zeroed = end
         self._limit = min(self._limit, self._current.zeroed)
         return Status.OK
