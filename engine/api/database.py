@@ -515,9 +515,7 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         """Make all that was applied or written reach the log, as durably as this store was opened for."""
         self.commit_log()
 
-    def now_ms(self) -> int:
-        """The wall clock that this store goes by, Unix milliseconds."""
-        return self.wall_ms()
+    now_ms = StoreMapping.wall_ms  # without a Python frame: replication calls it for every batch
 
     @property
     def last_timestamp(self) -> int:

@@ -23,6 +23,7 @@ cdef class Stream:
     cdef size_t skipped                 # changes of other partitions, since the last batch
     cdef dict told                      # what the receiver holds after all batches so far
     cdef Buffer body
+    cdef Buffer group                   # of the log frame that is being read
     cdef readonly uint64_t changes      # handed out so far
     cdef readonly uint64_t body_bytes   # of their bodies before compression
     cdef readonly uint64_t last_timestamp

@@ -47,6 +47,7 @@ cdef enum Tuning:
     SKIPPED_MAX = 4096
     # Log that an idle stream leaves unread: far less than a segment, so that it is not cut meanwhile.
     UNREAD_BYTES_MAX = 256 << 10
+    GROUP_KEPT_BYTES = 64 << 10
 
 
 cdef list _guards(const Change* change):
@@ -64,6 +65,15 @@ cdef list _guards(const Change* change):
     return dots
 
 
+cdef void _skip(Stream stream, uint64_t limit) noexcept nogil:
+    """Move a stream whose receiver lacks nothing to `limit` without reading, where that is in the same segment."""
+    stream.store.lock()
+    # Only a gap could matter, which may name updates that are not applied yet.
+    if not stream.store.keyspace.selective and stream.reader._start == stream.store.log.wal._current.start:
+        stream.reader.position = limit
+    stream.store.unlock()
+
+
 cdef class Stream:
     """A cursor over a store's log for a receiver whose applied vector is `since`.
 
@@ -77,6 +87,7 @@ cdef class Stream:
         vector_init(&self.since)
         vector_init(&self.handed_out)
         buffer_init(&self.body)
+        buffer_init(&self.group)
         self.wanted = NULL
         self.shown = {}
         self.waiting = []
@@ -102,6 +113,7 @@ cdef class Stream:
         vector_free(&self.since)
         vector_free(&self.handed_out)
         buffer_free(&self.body)
+        buffer_free(&self.group)
         free(self.wanted)
 
     cdef bint _wants(self, uint64_t origin) noexcept nogil:
@@ -128,7 +140,7 @@ cdef class Stream:
         cdef Reader r = reader_of(payload)
         cdef Change change
         cdef Slice body
-        cdef Buffer group
+        cdef Buffer* group = &self.group
         cdef uint64_t count
         cdef uint64_t _i
         cdef uint64_t origin
@@ -154,7 +166,7 @@ cdef class Stream:
             get_varint(&r)
         elif kind != FRAME_CHANGES:
             return Status.OK
-        buffer_init(&group)
+        group.size = 0
         while reader_left(&r) and status == Status.OK:
             body = get_slice(&r)
             status = change_parse(body, &change)
@@ -173,21 +185,22 @@ cdef class Stream:
                     self.frame_origin = change.dot.origin
                     self.frame_after = vector_get(&self.handed_out, change.dot.origin)
                 if self.everything and self._builds_on_more(&change):
-                    status = self._push_late(&change, &group, taken)
+                    status = self._push_late(&change, group, taken)
                     if status < 0:
                         break
                 taken[0] += 1
                 self.last_timestamp = change.dot.timestamp
-                if put_slice(&group, body) != 0 or vector_raise(
+                if put_slice(group, body) != 0 or vector_raise(
                     &self.handed_out, change.dot.origin, change.dot.timestamp
                 ) < 0:
                     status = Status.ERR_MEMORY
         if status == Status.OK and group.size:
             if self.holding:
-                status = self._hold_back(&group, taken)
+                status = self._hold_back(group, taken)
             elif put_slice(&self.body, slice_of(group.data, group.size)) != 0:
                 status = Status.ERR_MEMORY
-        buffer_free(&group)
+        if group.capacity > GROUP_KEPT_BYTES:
+            buffer_free(group)
         return status
 
     # Of their own, because a native function that has a Python variable takes the GIL whichever way it goes.
@@ -396,7 +409,10 @@ cdef class Stream:
             return False
         with nogil:
             limit = self._limit()
-            idle = self.reader.position >= limit or (limit - self.reader.position <= unread_max and self._has_all())
+            idle = self.reader.position >= limit
+            if not idle and self._has_all():
+                _skip(self, limit)
+                idle = limit - self.reader.position <= unread_max
         return idle
 
     cdef bint _has_all(self) noexcept nogil:

@@ -33,7 +33,8 @@ def test_only_a_batch_below_raw_bytes_is_not_compressed(tmp_path: Path) -> None:
             assert (b"x" * size in batch) == raw
 
 
-def test_a_stream_is_idle_while_a_little_log_of_other_stores_is_unread(tmp_path: Path) -> None:
+@pytest.mark.parametrize("gaps", [False, True])
+def test_a_stream_is_idle_while_it_can_skip_or_postpone_the_log_of_other_stores(tmp_path: Path, gaps: bool) -> None:
     with Database(tmp_path / "own", "os") as store, Database(tmp_path / "other", "os") as other:
         own, both = (store.open_stream({}, ids) for ids in ([store.store_id], [store.store_id, other.store_id]))
 
@@ -42,16 +43,21 @@ def test_a_stream_is_idle_while_a_little_log_of_other_stores_is_unread(tmp_path:
             for batch in other.changes(store.applied):
                 store.apply(batch)
 
+        if gaps:
+            store.note_gap({other.origin + (1 << 16): 1})
         receive(10)
-        assert (own.idle(), own.caught_up(), both.idle()) == (True, False, False)
+        assert (own.idle(), own.caught_up(), both.idle()) == (True, not gaps, False)
         store[b"ours"] = b""
         assert not own.idle()
         assert own.next_batch() is not None
         receive(10)
         assert own.idle()
         receive(300_000)
-        assert not own.idle()
+        # A log with gaps has to be read, since one of them may concern the receiver.
+        assert own.idle() == own.caught_up() == (not gaps)
         assert (own.next_batch(), own.idle()) == (None, True)
+        store[b"last"] = b"value"
+        assert decode_batch(own.next_batch()).count == 1
 
 
 def test_only_an_eager_stream_hands_out_what_is_not_durable(tmp_path: Path) -> None:
