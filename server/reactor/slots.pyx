@@ -1,8 +1,8 @@
 """Replies that come in any order, handed out in that of the commands; slots.pxd says how."""
 
 from libc.stdint cimport int64_t, uint8_t
-from libc.stdlib cimport calloc
-from libc.string cimport strlen
+from libc.stdlib cimport malloc
+from libc.string cimport memset, strlen
 
 from everwrite.server.reactor.connection cimport (
     KEPT_BUFFER_BYTES,
@@ -17,12 +17,22 @@ from everwrite.server.reactor.connection cimport (
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.redis.commands cimport Command, Family
 from everwrite.server.redis.once_commands cimport run_once
-from everwrite.util.coding cimport buffer_init, put_bytes
+from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:
     RUN_COMMANDS_MIN = 16               # of one connection that may be under way
     RUN_COMMANDS_FIRST = 256
     RUN_COMMANDS_MAX = 1024
+    SPARE_SLOTS_MAX = 4096
+
+cdef extern from *:
+    """
+    static __thread void* ew_spare_slots;
+    static __thread size_t ew_spare_slot_count;
+    """
+    # Slots for reuse, linked by `next`: malloc is slow for hundreds at a time. By thread, as frontends are.
+    void* _spares "ew_spare_slots"
+    size_t _spare_count "ew_spare_slot_count"
 
 cdef const char* REPLY_NO_MEMORY = b"-OOM out of memory for the reply of another node; the command was run\r\n"
 
@@ -37,8 +47,15 @@ cdef int run_begins(Connection* c) noexcept nogil:
 cdef Slot* new_slot(
     Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
 ) noexcept nogil:
-    cdef Slot* slot = <Slot*>calloc(1, sizeof(Slot))
+    global _spares, _spare_count
+    cdef Slot* slot = <Slot*>_spares
     if slot != NULL:
+        _spares = slot.next
+        _spare_count -= 1
+    else:
+        slot = <Slot*>malloc(sizeof(Slot))
+    if slot != NULL:
+        memset(slot, 0, sizeof(Slot))
         slot.connection = c
         slot.deadline_ns = deadline_ns
         slot.level = level
@@ -49,6 +66,17 @@ cdef Slot* new_slot(
         slot.once = command.run == run_once
         buffer_init(&slot.reply)
     return slot
+
+
+cdef void _recycle(Slot* slot) noexcept nogil:
+    global _spares, _spare_count
+    if _spare_count == SPARE_SLOTS_MAX:
+        slot_free(slot)
+        return
+    buffer_free(&slot.reply)
+    slot.next = <Slot*>_spares
+    _spares = slot
+    _spare_count += 1
 
 
 cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil:
@@ -84,7 +112,7 @@ cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size
     while True:
         c.first_slot = slot.next
         c.slot_bytes -= slot.reply.capacity
-        slot_free(slot)
+        _recycle(slot)
         slot = c.first_slot
         if slot == NULL or not slot.done:
             break
