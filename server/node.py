@@ -615,7 +615,7 @@ class Node:
                 self.ports["dns"] = names.port
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                loop = NativeLoop(self.coordination.gate.apart)
+                loop = NativeLoop()
                 await nursery.start(self.transport.run, trio_listeners(peers), loop)
                 for sock in redis:
                     self.frontend.add_listener(sock, self.tls.redis_context if self.tls is not None else None)
@@ -627,8 +627,9 @@ class Node:
                     self.frontend,
                     self.coordination.members.replicate,
                     self.coordination.notice_waits,
-                    loop,
+                    self.coordination.gate.apart,
                     partial(getattr, self.store, "crowded"),
+                    loop,
                 )
                 nursery.start_soon(self._run_upkeep)
                 for part in (

@@ -1,7 +1,7 @@
 """What the replication machine asks its shell to do.
 
 The machine never performs I/O, reads a clock or draws from a global random source: each of its
-methods takes `now` and returns a list of these. A shell (trio in transport.py, the simulator in
+methods takes `now` and returns a list of these. A shell (transport.py with pump.pyx, the simulator in
 tests) performs them in order.
 """
 

@@ -132,7 +132,7 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=4):
     changes it has yet to send on this connection (0 from a receiver). `complete`: the speaker holds all that it
     has ever acknowledged, so that its answers count for a quorum. `reaches`: the regions of which it can pass changes
     on; within the region those whose logs it receives itself, with "!" before it if it is behind. `system_ms`: the
-    speaker's system clock while it holds back a step of it, else 0. `age_us`: see link_clock.py."""
+    speaker's system clock while it holds back a step of it, else 0. `age_us`: see link_clock.pyx."""
 
     now_ms: Unsigned
     newest: Unsigned
@@ -253,7 +253,7 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     `protocol`; 1: an HTTP request; 2: a wait for other regions; 3: a command of a session; 4: what a region has of
     a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
     `timeout_ms`. `number` is the asking node's name for them. `flags`: see util/request_flags.py. `sent_us`: when the
-    timeout began, as the connection's age at the target (link_clock.py); 0: on arrival."""
+    timeout began, as the connection's age at the target (link_clock.pyx); 0: on arrival."""
 
     number: Unsigned
     kind: Unsigned
@@ -325,7 +325,7 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, tag=25):
 
 
 class Probe(msgspec.Struct, array_like=True, frozen=True, tag=26):
-    """Asks for a `Receipt` with the same `position`, at once; see send_window.py."""
+    """Asks for a `Receipt` with the same `position`, at once; see send_window.pyx."""
 
     position: Unsigned
 

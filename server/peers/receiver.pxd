@@ -27,7 +27,7 @@ cdef class Receiver:
     cdef bint has_held(self) except -1
     cdef bint begin_commit(self) noexcept
     cdef acknowledge(self, dict committed)
-    cpdef remind(self, dict committed)
+    cpdef remind(self, committed)
     cdef bint _settles(self) noexcept
     cdef dict _news(self, dict committed)
     cdef list _take_batch(self, batch)

@@ -227,9 +227,9 @@ cdef class Receiver:
         hello = self.session.hello
         return hello is not None and committed.get(hello.origin, 0) > self._told.get(hello.origin, 0)
 
-    cpdef remind(self, dict committed):
+    cpdef remind(self, committed):
         """The frame that tells how far this node has come over other links; None when there is nothing new."""
-        news = self._news(committed)
+        news = self._news(dict(committed))
         return self.session.encode(Ack(self.acked_sequence, news)) if news else None
 
     def heartbeat(self, bint complete, reaches=(), system_ms=0):

@@ -2,7 +2,7 @@
 
 cimport cython
 
-from everwrite.server.peers.codec cimport FrameDecoder, encode
+from everwrite.server.peers cimport codec
 from everwrite.server.peers.link_clock cimport LinkClock
 
 from everwrite.errors import LocalProtocolError, PeerError, ProtocolError
@@ -40,7 +40,7 @@ cdef class Session:
         self.bytes_sent = 0
         # The regions to which the other end can pass changes on, by its heartbeats.
         self.reaches = frozenset()
-        self._decoder = FrameDecoder()
+        self._decoder = codec.FrameDecoder()
         self._reassembler = Reassembler()
 
     @property
@@ -111,7 +111,10 @@ cdef class Session:
         dead_at = self.heard_at + settings.dead_after
         return dead_at if self.hello is None else min(dead_at, self.heartbeat_at + settings.heartbeat_interval)
 
-    def greeting(self, own, store, applied, software, ring, route=messages.Route.DIRECT, system_ms=0, features=0, placement=(b"", False)):
+    def greeting(
+        self, own, store, applied, software, ring, route=messages.Route.DIRECT, system_ms=0, features=0,
+        placement=(b"", False),
+    ):
         """The frame of this node's hello, which tells the vector `applied`; `ring`: see `Membership.greeting`."""
         hello = messages.Hello(
             messages.PROTOCOL_VERSION, own.cluster, own.region, own.node, store.store_id, store.origin, store.now_ms(),
@@ -128,6 +131,6 @@ cdef class Session:
 
     cpdef bytes encode(self, message):
         """The frame of a message, counted as sent."""
-        cdef bytes frame = encode(message)
+        cdef bytes frame = codec.encode(message)
         self.bytes_sent += len(frame)
         return frame

@@ -22,8 +22,15 @@ class CommandLinks:
     serving: dict[int, _Target]
     forwarded: dict[str, int]
     def __init__(
-        self, frontend: Frontend, carrier: _Carrier, name_of: Callable[[int], str], other: Callable[[_Effect], object]
+        self,
+        frontend: Frontend,
+        carrier: _Carrier,
+        name_of: Callable[[int], str],
+        other: Callable[[_Effect], object],
+        on_write: Callable[[], object],
+        on_wait: Callable[[], object],
     ) -> None: ...
     def next_token(self) -> int: ...
     def handle(self, effect: _Effect) -> None: ...
+    def flush(self) -> None: ...
     def serve(self, token: int, forward: Forward, target: _Target) -> None: ...

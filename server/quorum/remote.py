@@ -21,7 +21,6 @@ from everwrite.server.quorum.command_links import CommandLinks
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
-from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
 from everwrite.server.redis.resp import encode
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.request_flags import BLOCKING, CONTEXT
@@ -95,17 +94,16 @@ class Remote:
         choice: NodeChoice,
         on_wait: Callable[[], object] = lambda: None,
     ) -> None:
-        self._on_wait = on_wait
         self.choice = choice
         self.servers: dict[int, Server] = {}
         # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
         self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}
-        self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call)
+        self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call, on_write, on_wait)
+        self.flush = commands.flush
         self.handle, self.forwarded, self._serving = commands.handle, commands.forwarded, commands.serving
         self._frontend = frontend
         self._carrier = carrier
         self._node = node
-        self._on_write = on_write
         self._pending = PendingCalls(choice)
         self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
         self._nursery: trio.Nursery | None = None
@@ -237,18 +235,6 @@ class Remote:
         ):
             del self._serving[token]
             done(_NO_MEMORY, False, 0)
-
-    def flush(self) -> None:
-        """Let the tick serve what it was given at once: another turn of the loop would cost more than it."""
-        if self._frontend.ticking:
-            return
-        state = self._frontend.tick()
-        if state & TICK_WROTE:
-            self._on_write()
-        if state & TICK_MORE:
-            self._frontend.wake_up()
-        if self._frontend.waiting:
-            self._on_wait()
 
     # -- what comes from links --------------------------------------------------------------------
 

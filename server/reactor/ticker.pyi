@@ -13,5 +13,6 @@ class Ticker(Service):
         frontend: Frontend,
         on_write: Callable[[], object],
         on_wait: Callable[[], object],
+        apart: Callable[[Callable[[], int]], Callable[[], int]],
         crowded: Callable[[], bool],
     ) -> None: ...

@@ -15,12 +15,13 @@ cdef int _more = TICK_MORE, _wrote = TICK_WROTE
 cdef class Ticker(Service):
     """Ticks a frontend; see `serve_frontend` for the callbacks."""
 
-    cdef object _frontend, _on_write, _on_wait, _crowded
+    cdef object _frontend, _tick, _on_write, _on_wait, _crowded
     cdef bint _ticked
     cdef object _timer_ns               # for which its task waits
 
-    def __init__(self, frontend, on_write, on_wait, crowded):
+    def __init__(self, frontend, on_write, on_wait, apart, crowded):
         self._frontend, self._on_write, self._on_wait, self._crowded = frontend, on_write, on_wait, crowded
+        self._tick = apart(frontend.tick)
         self.descriptor = frontend.fileno()
 
     def seconds_to_timer(self):
@@ -31,7 +32,7 @@ cdef class Ticker(Service):
         cdef int state
         if self._crowded():
             return Served.SERVED_PAUSED
-        state = self._frontend.tick()
+        state = self._tick()
         self._ticked = True
         if state & _wrote:
             self._on_write()

@@ -4,6 +4,7 @@ from typing import Final, final
 import trio
 
 from everwrite.server.peers.outbox import Outbox
+from everwrite.server.replicator.pump import Pump
 from everwrite.server.util.tls_socket import TlsSocket
 
 __all__ = ["CLOSE_SECONDS", "CONNECTION_ERRORS", "PeerConnection"]
@@ -23,7 +24,7 @@ class PeerConnection:
         number: int,
         tls: TlsSocket,
         on_taken: Callable[[], object],
-        on_room: Callable[[PeerConnection], object] | None = None,
+        reader: Pump,
     ) -> None: ...
     def pump(self, now: float) -> None: ...
     def end_input(self, error: Exception | None = None) -> None: ...

@@ -23,16 +23,15 @@ CONNECTION_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, OSError
 cdef class PeerConnection:
     """See the module.
 
-    `on_taken` is called now and then while the peer takes what had to wait for it, and `on_room` when the outbox is no
-    longer full after the connection was `suspended` for that.
+    `on_taken` is called now and then while the peer takes what had to wait for it. `reader` is the `Pump`.
     """
 
-    def __init__(self, number, tls, on_taken, on_room=None):
+    def __init__(self, number, tls, on_taken, reader):
         self.number = number
         self.tls = tls
         self.outbox = Outbox()
         self.scope = trio.CancelScope()
-        self._on_taken, self._on_room = on_taken, on_room
+        self._on_taken, self._reader = on_taken, reader
         self._changed = trio.Event()
         self._input_ended = trio.Event()
 
@@ -76,12 +75,13 @@ cdef class PeerConnection:
             await self._flush()
             self.pump(trio.current_time())
             if self.suspended and not self.outbox.is_full():
-                self._on_room(self)
+                self._reader.start_reading(self)
             if self._failure is not None:
                 raise self._failure
             if self.tls.waiting:
                 continue
             if self._closing:
+                self._reader.stop_reading(self)
                 with trio.fail_after(CLOSE_SECONDS):
                     await self.tls.aclose()
                 return "closed"

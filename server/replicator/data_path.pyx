@@ -10,7 +10,6 @@ Invariant: a batch is acknowledged only after a commit that began when it was ap
 cimport cython
 from libc.math cimport INFINITY
 
-from everwrite.server.peers.forwards cimport Forwards
 from everwrite.server.peers.receiver cimport Receiver
 from everwrite.server.peers.sender cimport Sender
 from everwrite.server.peers.session cimport Session

@@ -203,7 +203,7 @@ cdef class Pump(Service):
             connection.end_input(error)
 
     cdef _read(self, PeerConnection connection):
-        cdef double now = self._now(), until = now + self.turn_seconds
+        cdef double until = self._now() + self.turn_seconds
         while connection.watched:
             if connection.outbox.is_full():
                 self.stop_reading(connection)
@@ -217,12 +217,12 @@ cdef class Pump(Service):
                 self.stop_reading(connection)
                 connection.end_input()
                 return
-            self.perform(self._path.received(now, connection.number, data))
+            self.perform(self._path.received(self._now(), connection.number, data))
             if self.on_received is not None:
                 self.on_received()
             if not (connection.resume or connection.tls.buffered):
                 return
-            if (now := self._now()) >= until:
+            if self._now() >= until:
                 return self._defer(connection)
 
     # -- effects

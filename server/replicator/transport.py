@@ -373,9 +373,7 @@ class Transport:
         self, number: int, tls: TlsSocket, begin: Callable[[], list[Effect]], tunnelled: TunnelConnection | None
     ) -> None:
         """Move bytes both ways until either side ends it."""
-        connection = PeerConnection(
-            number, tls, lambda: self.replicator.taken(trio.current_time(), number), self.pump.start_reading
-        )
+        connection = PeerConnection(number, tls, lambda: self.replicator.taken(trio.current_time(), number), self.pump)
         self._connections[number] = connection
         reasons: list[str] = []
         try:

@@ -1,4 +1,3 @@
-from collections.abc import Callable
 from typing import final
 
 from typing_extensions import disjoint_base
@@ -13,5 +12,5 @@ class Service:
 @final
 class NativeLoop:
     trio_poller: int
-    def __init__(self, apart: Callable[[Callable[[], bool]], Callable[[], bool]] | None = None) -> None: ...
+    def __init__(self) -> None: ...
     async def run(self, service: Service) -> None: ...

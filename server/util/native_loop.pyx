@@ -73,47 +73,41 @@ cdef int _trio_poller():
 
 @cython.final
 cdef class NativeLoop:
-    """The services of one node. `apart(function)` wraps what runs them, as `Gate.apart` does."""
+    """The services of one node. `trio_poller` is -1 while none runs, and where the loop cannot wait by itself."""
 
-    cdef list _services                 # those that are not paused
-    cdef Py_ssize_t _running
+    cdef list _services
     cdef _Runnable _runnable
-    cdef object _apart
     cdef readonly int trio_poller
 
-    def __init__(self, apart=None):
-        self._services, self._runnable, self._apart, self.trio_poller = [], _Runnable(), apart, -1
+    def __init__(self):
+        self._services, self._runnable, self.trio_poller = [], _Runnable(), -1
 
     async def run(self, Service service not None):
         """Serve until the service's descriptor is closed, or cancellation. Raises what the service raises."""
-        def stay():
-            return self._stay(service)
-
-        if self._running == SERVICES_MAX:
+        if len(self._services) == SERVICES_MAX:
             raise ValueError(f"a loop runs at most {<int>SERVICES_MAX} services")
-        if self._running == 0:
+        if not self._services:
             self.trio_poller = _trio_poller()
             self._runnable.count = 0
             trio.lowlevel.add_instrument(self._runnable)
-        turn = stay if self._apart is None else self._apart(stay)
-        self._running += 1
         self._services.append(service)
         try:
             while service.descriptor >= 0:
-                if (seconds := service.seconds_to_timer()) is None:
-                    await trio.lowlevel.wait_readable(service.descriptor)
-                else:
-                    with trio.move_on_after(seconds):
+                try:
+                    if (seconds := service.seconds_to_timer()) is None:
                         await trio.lowlevel.wait_readable(service.descriptor)
-                while service.descriptor >= 0 and not turn():
+                    else:
+                        with trio.move_on_after(seconds):
+                            await trio.lowlevel.wait_readable(service.descriptor)
+                except trio.ClosedResourceError:
+                    return
+                while service.descriptor >= 0 and not self._stay(service):
                     service.paused = True
                     await trio.sleep(PAUSE_SECONDS)
-        except trio.ClosedResourceError:
-            return
         finally:
             self._services.remove(service)
-            self._running -= 1
-            if self._running == 0:
+            if not self._services:
+                self.trio_poller = -1
                 trio.lowlevel.remove_instrument(self._runnable)
 
     cdef bint _stay(self, Service first) except -1:

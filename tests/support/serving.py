@@ -42,7 +42,6 @@ from everwrite.server.services.resolvers import Resolvers
 from everwrite.server.services.sweeps import Sweeps
 from everwrite.server.services.watermarks import Watermarks
 from everwrite.server.util.consistency import Level
-from everwrite.server.util.native_loop import NativeLoop
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.fake_ring import FakeRing
@@ -199,9 +198,7 @@ async def serving(path: Path, durability: str = "os", **limits: int) -> AsyncIte
         host.session_host, serial = sessions_of(host)
         async with trio.open_nursery() as nursery:
             gate = host.session_host._coordination.gate
-            nursery.start_soon(
-                partial(serve_frontend, host.frontend, host.pubsub.log_grew, loop=NativeLoop(gate.apart))
-            )
+            nursery.start_soon(partial(serve_frontend, host.frontend, host.pubsub.log_grew, apart=gate.apart))
             nursery.start_soon(host.session_host.run)
             nursery.start_soon(serial.run)
             nursery.start_soon(host.access.run)

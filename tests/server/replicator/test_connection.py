@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -48,7 +49,7 @@ class Peer:
     def __init__(self, rate: float = 0.0) -> None:
         self.socket = Socket(rate)
         self.signs = 0
-        self.connection = PeerConnection(1, cast(TlsSocket, self.socket), self._note)
+        self.connection = PeerConnection(1, cast(TlsSocket, self.socket), self._note, Mock())
         self.send(b"hello")
         self.connection.pump(0.0)
 
@@ -106,7 +107,7 @@ def test_the_goodbye_comes_last() -> None:
 @pytest.mark.trio
 async def test_nothing_gets_ahead_of_the_hello() -> None:
     socket = Socket()
-    connection = PeerConnection(1, cast(TlsSocket, socket), lambda: None)
+    connection = PeerConnection(1, cast(TlsSocket, socket), lambda: None, Mock())
     connection.outbox.put(SendFrame(1, b"hello"))
     connection.outbox.put(SendFrame(1, b"heartbeat", urgent=True))
     connection.pump(0.0)
