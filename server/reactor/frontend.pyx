@@ -186,13 +186,8 @@ cdef class Frontend:
 
     @property
     def timer_ns(self):
-        """The time of `time.monotonic_ns` at which `timer_seconds` end; 0: there is none."""
+        """When blocked clients need a tick although `fileno` is not readable, by `time.monotonic_ns`; 0: never."""
         return self.blocking.next_ns
-
-    @property
-    def timer_seconds(self):
-        """Seconds until blocked clients need a tick although `fileno` is not readable; None: they do not."""
-        return max(self.blocking.next_ns - monotonic_ns(), 0) / 1e9 if self.blocking.next_ns else None
 
     @property
     def watches_log(self):

@@ -16,36 +16,30 @@ cdef class Ticker(Service):
     """Ticks a frontend; see `serve_frontend` for the callbacks."""
 
     cdef object _frontend, _tick, _on_write, _on_wait, _crowded
-    cdef bint _ticked
-    cdef object _timer_ns               # for which its task waits
+    cdef bint _told_wait                # since the loop last returned to trio
 
     def __init__(self, frontend, on_write, on_wait, apart, crowded):
         self._frontend, self._on_write, self._on_wait, self._crowded = frontend, on_write, on_wait, crowded
         self._tick = apart(frontend.tick)
         self.descriptor = frontend.fileno()
 
-    def seconds_to_timer(self):
-        self._timer_ns = self._frontend.timer_ns
-        return self._frontend.timer_seconds
-
     cdef int serve(self) except -1:
         cdef int state
         if self._crowded():
             return Served.SERVED_PAUSED
         state = self._tick()
-        self._ticked = True
         if state & _wrote:
             self._on_write()
-        self.descriptor = self._frontend.fileno()
+        if not self._told_wait and self._frontend.waiting:
+            self._told_wait = True
+            self._on_wait()
+        self.descriptor, self.timer_ns = self._frontend.fileno(), self._frontend.timer_ns
         if state & _more:
             self._frontend.wake_up()
         return Served.SERVED_REQUESTS
 
     cdef int leave(self) except -1:
-        if self._ticked:
-            self._ticked = False
-            if self._frontend.waiting:
-                self._on_wait()
-            if self._frontend.timer_ns != self._timer_ns and self.descriptor >= 0:
-                self._frontend.wake_up()
+        self._told_wait = False
+        if self.timer_ns != self.awaited_ns and self.descriptor >= 0:
+            self._frontend.wake_up()
         return 0

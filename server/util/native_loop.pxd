@@ -1,5 +1,7 @@
 """Native services under trio; see native_loop.pyx."""
 
+from libc.stdint cimport int64_t
+
 
 cdef enum Served:
     SERVED_LITTLE = 0                   # housekeeping, after which nothing is expected soon
@@ -9,6 +11,8 @@ cdef enum Served:
 
 cdef class Service:
     cdef readonly int descriptor        # readable while there is work; -1 once closed
+    cdef int64_t timer_ns               # monotonic: when it has to be served in any case; 0: never
+    cdef int64_t awaited_ns             # the timer with which its task waits
     cdef bint paused
 
     # Do a bounded amount of work; the descriptor stays readable if more is left. Returns a `Served`.

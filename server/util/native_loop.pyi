@@ -7,7 +7,6 @@ __all__ = ["NativeLoop"]
 @disjoint_base
 class Service:
     descriptor: int
-    def seconds_to_timer(self) -> float | None: ...
 
 @final
 class NativeLoop:

@@ -1,8 +1,7 @@
 """Runs native services from trio, and lets them wait for their next events without returning to it.
 
 A turn of trio's loop costs as much as several requests, and a replicated write needs four wake-ups. So after a service
-has had work, the loop waits for all services itself, until trio has a runnable task or I/O, or STAY_NS have passed.
-That is also how late a trio deadline may fire under load.
+has had work, the loop waits for all services itself, until trio has a runnable task, I/O or a deadline.
 """
 
 cimport cython
@@ -28,7 +27,8 @@ cdef extern from "<poll.h>" nogil:
 
 cdef enum:
     SERVICES_MAX = 4
-    STAY_NS = 10_000_000
+    # How late a deadline may fire that a callback sets without waking a task.
+    STAY_NS = 50_000_000
     # How long trio may be kept waiting while it cannot be told whether it has I/O.
     DOUBT_NS = 2_000_000
 
@@ -44,10 +44,6 @@ cdef class Service:
 
     cdef int leave(self) except -1:
         return 0
-
-    def seconds_to_timer(self):
-        """Seconds until it has to be served although its descriptor is not readable; None: it does not."""
-        return None
 
 
 @cython.final
@@ -94,10 +90,11 @@ cdef class NativeLoop:
         try:
             while service.descriptor >= 0:
                 try:
-                    if (seconds := service.seconds_to_timer()) is None:
+                    service.awaited_ns = service.timer_ns
+                    if service.timer_ns == 0:
                         await trio.lowlevel.wait_readable(service.descriptor)
                     else:
-                        with trio.move_on_after(seconds):
+                        with trio.move_on_after(max(service.timer_ns - <int64_t>ew_monotonic_ns(), 0) / 1e9):
                             await trio.lowlevel.wait_readable(service.descriptor)
                 except trio.ClosedResourceError:
                     return
@@ -112,17 +109,17 @@ cdef class NativeLoop:
 
     cdef bint _stay(self, Service first) except -1:
         """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
-        cdef int64_t began = ew_monotonic_ns()
         cdef Service service
         first.paused = False
         cdef int served = first.serve()
-        if served == Served.SERVED_REQUESTS and self.trio_poller >= 0:
-            self._serve_all(first, began)
+        if served == Served.SERVED_REQUESTS and self.trio_poller >= 0 and self._runnable.count == 0:
+            seconds = trio.lowlevel.current_statistics().seconds_to_next_deadline
+            self._serve_all(first, ew_monotonic_ns() + <int64_t>(min(max(seconds, 0.0), STAY_NS / 1e9) * 1e9))
         for service in self._services:
             service.leave()
         return served != Served.SERVED_PAUSED
 
-    cdef int _serve_all(self, Service first, int64_t began) except -1:
+    cdef int _serve_all(self, Service first, int64_t until) except -1:
         cdef pollfd watched[SERVICES_MAX + 1]
         cdef timespec timeout
         cdef Py_ssize_t i, count = len(self._services)
@@ -130,12 +127,16 @@ cdef class NativeLoop:
         cdef int ready
         cdef bint armed
         cdef Service service
-        while self._runnable.count == 0 and (now := <int64_t>ew_monotonic_ns()) < began + STAY_NS:
+        while self._runnable.count == 0:
             for i in range(count):
                 service = self._services[i]
                 watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
+                if 0 < service.timer_ns < until:
+                    until = service.timer_ns
             watched[count] = pollfd(self.trio_poller, POLLIN, 0)
-            timeout = timespec(0, began + STAY_NS - now)
+            if (now := <int64_t>ew_monotonic_ns()) >= until:
+                return 0
+            timeout = timespec(0, until - now)
             with nogil:
                 ready = ppoll(watched, count + 1, &timeout, NULL)
             if ready <= 0:
@@ -149,7 +150,7 @@ cdef class NativeLoop:
             elif not armed or 0 < doubt_ns < now - DOUBT_NS:
                 return 0
             elif doubt_ns == 0:
-                doubt_ns = now
+                doubt_ns = ew_monotonic_ns()
             for i in range(count):
                 if watched[i].revents and (<Service>self._services[i]).serve() == Served.SERVED_PAUSED:
                     return 0

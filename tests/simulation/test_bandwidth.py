@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from everwrite.server.failover.health import Health, State
+from everwrite.server.peers import send_window
 from everwrite.server.peers.outbox import Outbox
-from everwrite.server.peers.send_window import SendWindow
+from tests.simulation import bandwidth
 from tests.simulation.health_world import Cluster
 from tests.simulation.runner import SeedFailed, run_seeds
 from tests.support.sampling import sized
@@ -19,18 +22,24 @@ def test_large_values_delay_no_control_traffic() -> None:
         assert counts[what], f"no run had any {what}"
 
 
+def outbox_of_whole_frames():
+    outbox = Outbox()
+    return SimpleNamespace(put=outbox.put, take=outbox.take, delivered=lambda *_: None)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("owner", "name", "broken", "finding"),
+    ("owner", "broken", "finding"),
     [
-        (Outbox, "delivered", lambda *_: None, "waits behind data"),
-        (SendWindow, "open", True, "waits behind data"),
-        (Health, "traffic", lambda *_: None, "finds a region (unhealthy|silent)"),
+        (bandwidth, {"Outbox": outbox_of_whole_frames}, "waits behind data"),
+        (send_window, {f"WINDOW_BYTES_{each}": 1 << 40 for each in ("MIN", "FIRST", "MAX")}, "waits behind data"),
+        (Health, {"traffic": lambda *_: None}, "finds a region (unhealthy|silent)"),
     ],
     ids=["whole frames", "no window", "only reports count"],
 )
-def test_canary(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, broken: object, finding: str) -> None:
-    monkeypatch.setattr(owner, name, broken)
+def test_canary(monkeypatch: pytest.MonkeyPatch, owner: object, broken: dict[str, object], finding: str) -> None:
+    for name, value in broken.items():
+        monkeypatch.setattr(owner, name, value)
     with pytest.raises(SeedFailed, match=finding):
         run_seeds("bandwidth", "engine", range(30))
 

@@ -41,7 +41,7 @@ def test_a_wait_sends_nothing_and_holds_up_nobody(region: Wired) -> None:
     assert region.run(region.connect(), "get n / rpush other x") == [b"1", 1]
     assert [batch.flags for batch in region.carried] == [0, 0, BLOCKING, 0]
     for node in region.nodes:
-        assert (node.frontend.waiting, node.frontend.timer_seconds) == (0, None)
+        assert (node.frontend.waiting, node.frontend.timer_ns) == (0, 0)
     region.run(region.connect(), "rpush q x")
     assert region.replies(peer, 2) == [[b"q", b"x"], 2]
 
