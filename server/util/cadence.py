@@ -13,6 +13,9 @@ __all__ = ["BeatClock", "beat_after", "next_beat", "poll_interval"]
 BUSY_SECONDS: Final = 0.1
 IDLE_SECONDS: Final = 0.5
 
+# By beat, the tasks that wait for the one that has set a timer for it.
+_sleepers: Final = trio.lowlevel.RunVar[dict[float, trio.lowlevel.ParkingLot]]("sleepers")
+
 
 class BeatClock(trio.abc.Clock):
     """A monotonic clock whose seconds begin with those of the wall clock, so that the beats of all nodes coincide."""
@@ -36,12 +39,25 @@ class BeatClock(trio.abc.Clock):
 def beat_after(period: float) -> float:
     """The next multiple of `period` seconds on the loop's clock, at most a little over one period from now."""
     # The margin keeps rounding from naming the beat that has just passed.
-    return (math.floor(trio.current_time() / period + 0.001) + 1) * period
+    return round((math.floor(trio.current_time() / period + 0.001) + 1) * period, 6)
 
 
 async def next_beat(period: float) -> None:
-    """Sleep until `beat_after(period)`."""
-    await trio.sleep_until(beat_after(period))
+    """Sleep until `beat_after(period)`. Tasks share one timer for a beat, as a timer costs more than most polls."""
+    at = beat_after(period)
+    if (sleepers := _sleepers.get(None)) is None:
+        _sleepers.set(sleepers := {})
+    while (lot := sleepers.get(at)) is not None:
+        await lot.park()
+        # If not, the task with the timer was cancelled.
+        if trio.current_time() >= at:
+            return
+    sleepers[at] = lot = trio.lowlevel.ParkingLot()
+    try:
+        await trio.sleep_until(at)
+    finally:
+        del sleepers[at]
+        lot.unpark_all()
 
 
 def poll_interval(*, busy: bool) -> float:

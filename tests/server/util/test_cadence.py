@@ -37,3 +37,18 @@ def test_tasks_that_start_apart_wake_together_once_a_period() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     for period, times in woken.items():
         assert times == pytest.approx([period * beat for beat in range(1, round(30 / period) + 1)])
+
+
+def test_a_beat_comes_although_the_task_that_set_its_timer_is_cancelled() -> None:
+    async def impatient() -> None:
+        with trio.move_on_after(0.25):
+            await next_beat(1.0)
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(impatient)
+            await trio.sleep(0.1)
+            await next_beat(1.0)
+            assert trio.current_time() == 1.0
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
