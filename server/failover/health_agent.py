@@ -245,6 +245,7 @@ class HealthAgent:
         self._nursery: trio.Nursery | None = None
         # What others were told last, and when; by whether they hold data.
         self._answers: dict[bool, tuple[float, bytes]] = {}
+        self._served: tuple[float, Report | None] = -math.inf, None  # the last report made for them since `look`
 
     async def run(self) -> None:
         """Tell and hear, until cancelled."""
@@ -260,10 +261,14 @@ class HealthAgent:
         now, regions = trio.current_time(), self._regions()
         for (region, node), at in self._evidence.traffic().items():
             self.health.traffic(now, region, node, at)
+        before = self._lacks, self._comparing
         self._lacks = self._evidence.lacks()
         level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
         self._comparing = self._evidence.comparing(awaited=self.health.is_awaited(now), level=level)
-        report = self._report(now)
+        # A node whose beat came first has had the same report made.
+        (made, report), self._served = self._served, (-math.inf, None)
+        if report is None or now - made >= SAME_SECONDS or before != (self._lacks, self._comparing):
+            report = self._report(now)
         self.found = report.finding, report.reasons
         self.health.heard(now, report)
         known = {self._region, *regions}
@@ -365,7 +370,10 @@ class HealthAgent:
         now = trio.current_time()
         made, answer = self._answers.get(stores, (-math.inf, b""))
         if now - made >= SAME_SECONDS:
-            answer = msgspec.msgpack.encode(self._report(now, elsewhere=not stores))
+            report = self._report(now, elsewhere=not stores)
+            if stores:
+                self._served = now, report
+            answer = msgspec.msgpack.encode(report)
             self._answers[stores] = now, answer
         return answer
 
