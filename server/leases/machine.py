@@ -258,8 +258,11 @@ class Leases:
         wanted = holder.tenure | self._election.standing
         needed = bool(wanted or relayed or unrouted)
         if (wanted, holder.valid) != self._sent or renewed or (needed and self._renews(now)):
-            self._request(now, wanted)
-            renewed |= self._advance(now, sets, alive)
+            settled = (wanted, wanted) == self._sent and holder.valid == wanted and not self._takeover.behind
+            unbroken = self._request(now, wanted)
+            # This node's own renewal moves nothing on where it needs others for a majority.
+            if renewed or not (settled and unbroken and sets.all_replicated):
+                renewed |= self._advance(now, sets, alive)
         self._show_leaders(renewed, direct, relayed)
         self._schedule(now, requests=needed)
 
@@ -327,7 +330,8 @@ class Leases:
             self._election.released(self._resigning)
             self._resigning = 0
 
-    def _request(self, now: float, wanted: int) -> None:
+    def _request(self, now: float, wanted: int) -> bool:
+        """Ask every voter for `wanted`. Returns whether this node's own promise of it goes on without a break."""
         self._round += 1
         ceiling = self._holder.begin_round(now, self._round, wanted, self._timestamp())
         if wanted & ~self._sent[0]:
@@ -344,7 +348,9 @@ class Leases:
             link = peer.receiver if peer.node in voters else peer.receiver or peer.sender
             if peer.region == self._membership.identity.region and link is not None:
                 self._send(link, request)
-        self._count(now, self._node, OWN_CONNECTION, self._grant(now, self._node, self._store.origin, request))
+        grant = self._grant(now, self._node, self._store.origin, request)
+        self._count(now, self._node, OWN_CONNECTION, grant)
+        return grant.granted == request.wanted and not (grant.fresh or grant.probation)
 
     def _renews(self, now: float) -> bool:
         """From half of the interval on, so that requests fall in step with heartbeats and share their wake-ups."""

@@ -40,6 +40,7 @@ class ReplicaSets:
         self.reads: Sets = dict(reads)
         self.writes: Sets = dict(writes)
         self.groups = _spread(reads)
+        self.all_replicated = all(len(members) > 1 for members in writes)
 
     def coordinated_by(self, node: str) -> int:
         """The partitions that `node` may lead."""

@@ -64,7 +64,7 @@ class ClockWatch:
 
     def heard(self, peer: Identity, message: Message) -> None:
         """Take what a message says about clocks. Call it before the message is checked for clock drift."""
-        if isinstance(message, (Hello, Heartbeat)):
+        if isinstance(message, (Heartbeat, Hello)):
             now_ms, system_ms, monotonic_ms = self._clock.read()
             self._readings[peer] = _Reading((message.system_ms or message.now_ms) - monotonic_ms, monotonic_ms)
             if isinstance(message, Heartbeat):

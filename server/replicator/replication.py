@@ -9,6 +9,7 @@ Invariants:
 
 An event ends in `finish`, which lets every part react. Batches, acknowledgements, commits and forwarded requests are
 frequent and concern no part that is `steady`: `DataPath` handles them natively, and housekeeping waits for its timer.
+On an idle node most of these timers only exchange heartbeats and renew leases; see `Idleness`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from everwrite.errors import EverwriteError, PeerError, StorageError
 from everwrite.server.leases.machine import Leases
@@ -73,9 +74,13 @@ from everwrite.server.replicator.invalidation import Watching
 from everwrite.server.replicator.reconciliations import Reconciliations
 from everwrite.server.replicator.region import Region
 from everwrite.server.replicator.relays import Relays
-from everwrite.server.replicator.timers import Timers
+from everwrite.server.replicator.timers import Idleness, Timers
 
 __all__ = ["Replicator"]
+
+PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, SubscriptionsAck))
+# How far apart two beats may be, in heartbeat intervals.
+BEAT_JITTER: Final = 1.25
 
 # Returns whether it has consumed the message.
 Handler = Callable[[float, Receiver | Sender, Message], bool]
@@ -159,9 +164,10 @@ class Replicator:
             self._expiry,
         )
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
-        sources = [part.next_time for part in (self.filling, self.membership, self._relays, self.leases)]
+        sources = [part.next_time for part in (self.filling, self.membership, self._relays)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
-        self._timers = Timers(self._links, self._dialler, self.region, sources)
+        self._timers = Timers(self._links, self._dialler, self.region, self.leases, sources)
+        self._idleness = Idleness(store)
         self._stirred = True  # anything may have changed but positions since `finish` has looked
         # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
         self._beat_at = -math.inf
@@ -251,15 +257,23 @@ class Replicator:
             effects += self.finish(now, stirred=False)
         return done, effects
 
+    def part_changed(self, now: float) -> list[Effect]:
+        """A part was changed from outside: do whatever that has made due."""
+        self._idleness.note_activity(now)
+        return self.review(now)
+
     def review(self, now: float) -> list[Effect]:
-        """Do whatever is due, also because a part was changed from outside."""
+        """Do whatever is due."""
         if self.path.failed:
             return []
-        self._check_dials(now)
-        self._gateways.read_names(now)
         beat, self.path.review_wanted = self._is_beat_near(now), False
         if beat:
             self._beat_at = now
+        if self._idleness.skips_review(now) and self._is_undisturbed() and self._timers.only_beat_due(now):
+            return self._idle_beat(now, beat=beat)
+        self._idleness.note_review(now)
+        self._check_dials(now)
+        self._gateways.read_names(now)
         for link in list(self._links.values()):
             self._check_link(now, link, beat=beat and link.settings is self._near_settings)
         self.waits.expire(now)
@@ -275,6 +289,25 @@ class Replicator:
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)
         return self.finish(now, stirred=False, timed=beat or self._timers.stirs(now))
+
+    def _is_undisturbed(self) -> bool:
+        return self.path.steady and not self._stirred
+
+    def _idle_beat(self, now: float, *, beat: bool) -> list[Effect]:
+        """The part of `review` that keeps links, leases and failure detection going."""
+        for link in list(self._links.values()):
+            self._check_link(now, link, beat=beat and link.settings is self._near_settings, idle=True)
+        self.region.note_changes(now)
+        if (at := self.leases.next_time()) is not None and at <= now:
+            self.leases.tick(now)
+        elif beat and at is not None and at < now + BEAT_JITTER * self._near_settings.heartbeat_interval:
+            self.leases.wake(now)  # rather than on a timer of their own before the next beat
+        if not (self._is_undisturbed() and self.region.steady):
+            return self.finish(now)
+        if not self.path.is_committing:
+            self.path.persist(False)
+        self.path.housekeeping_at = self._timers.plan_beat(now, stirred=True)
+        return self.path.take_effects()
 
     def stop(self, now: float) -> list[Effect]:
         """Say goodbye to every peer; no effects but those follow."""
@@ -364,22 +397,26 @@ class Replicator:
 
     def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         """Take a message that the data path leaves to the parts. Returns False if the link has ended."""
-        if isinstance(message, (Published, PublishedAck, Subscriptions, SubscriptionsAck)):
+        # By type: a failing `isinstance` is slow for messages, whose class has a metaclass.
+        kind = type(message)
+        if kind in PUBSUB:
             self._effects += self.pubsub.handle(link, message) if self.pubsub is not None else ()
             return True
-        if isinstance(message, (Heartbeat, LeaseRequest)) and link.settings is self._near_settings:
+        if (kind is Heartbeat or kind is LeaseRequest) and link.settings is self._near_settings:
             self.path.review_wanted |= self._is_beat_near(now)
-        if isinstance(message, (LeaseRequest, LeaseGrant)):
+        if kind is LeaseRequest or kind is LeaseGrant:
             self.leases.handle(now, link, message)
             if (at := self.leases.next_time()) is not None:
                 self.path.housekeeping_at = min(self.path.housekeeping_at, at)
             return True
         if not self._is_routine(link, message):
             self.path.steady = False
-        self._stirred |= not isinstance(message, CALM)
+        self._stirred |= kind not in CALM
         if self._clock is not None and link.session.identity is not None:
             self._clock.heard(link.session.identity, message)
-        if isinstance(message, Hello):
+        if kind is Heartbeat and self.path.steady:
+            self._handle_on_link(now, link, message)
+        elif isinstance(message, Hello):
             self._greet(now, link, message)
         elif isinstance(message, Goodbye):
             peer = self._peer_of.get(link.session.connection)
@@ -397,19 +434,25 @@ class Replicator:
             pass
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
-        elif isinstance(link, Receiver):
-            if isinstance(message, Resync):
+        else:
+            return self._handle_on_link(now, link, message)
+        return True
+
+    def _handle_on_link(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Let a link take a message. Returns False if the link has ended."""
+        if isinstance(link, Receiver):
+            if type(message) is Resync:
                 self.log_resync(link, f"starts a full resync: {message.reason}")
             self.path.send(link, link.handle(message))
+            return True
+        if type(message) is Ask:
+            self._send_answer(link, message.number, link.handle(now, message))
         else:
-            if isinstance(message, Ask):
-                self._send_answer(link, message.number, link.handle(now, message))
-            else:
-                self.path.send(link, link.handle(now, message))
-            if isinstance(message, (Want, Reroute)) and not self._arrange_link(now, link):
-                return False
-            if link.flush_at <= now:
-                self.path.flush(now, link)
+            self.path.send(link, link.handle(now, message))
+        if type(message) in (Want, Reroute) and not self._arrange_link(now, link):
+            return False
+        if link.flush_at <= now:
+            self.path.flush(now, link)
         return True
 
     def _is_routine(self, link: Receiver | Sender, message: Message) -> bool:
@@ -567,7 +610,7 @@ class Replicator:
         self._note(now, peer, "unreachable", f"can't connect to peer {peer} at {peer.address}: {reason}")
         self._dialler.schedule(now, peer)
 
-    def _check_link(self, now: float, link: Receiver | Sender, *, beat: bool) -> None:
+    def _check_link(self, now: float, link: Receiver | Sender, *, beat: bool, idle: bool = False) -> None:
         session = link.session
         if session.connection not in self._links:
             return
@@ -582,7 +625,8 @@ class Replicator:
             # Failure detectors watch only the heartbeats of senders.
             if isinstance(link, Sender) or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
                 self._heartbeat(now, link)
-            if not self._arrange_link(now, link):
+            # Links to other regions have few beats, and these may never coincide with a review.
+            if not (idle and link.settings is self._near_settings) and not self._arrange_link(now, link):
                 return
         if isinstance(link, Receiver) and link.settle_at <= now:
             self._guard(now, link, lambda: self.path.send(link, link.settle(now)))
@@ -692,6 +736,8 @@ class Replicator:
         self.watching.note_changes(now)
         if self._stirred and not (self._stopping or self.path.failed):
             self.leases.wake(now)
+        if self._stirred:
+            self._idleness.note_activity(now)
         self._stirred |= timed
         if self._gateways.look(stirred=self._stirred):
             self._stirred = True

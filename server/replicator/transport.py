@@ -185,25 +185,25 @@ class Transport:
     def repair(self, *, dry_run: bool, thorough: bool) -> bool:
         """Compare what this node holds with all others now; see `Repairs.start`."""
         begun = self.replicator.filling.repair(dry_run=dry_run, thorough=thorough)
-        self.perform(self.replicator.review(trio.current_time()))
+        self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 
     def catch_up(self) -> bool:
         """Have this node get what others have; see `Filling.catch_up`."""
         begun = self.replicator.filling.catch_up()
-        self.perform(self.replicator.review(trio.current_time()))
+        self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 
     def prove(self, after: Mapping[int, int]) -> bool:
         """Begin the comparisons of a proof; see `Filling.prove`."""
         begun = self.replicator.filling.prove(after)
-        self.perform(self.replicator.review(trio.current_time()))
+        self.perform(self.replicator.part_changed(trio.current_time()))
         return begun
 
     def review_leases(self) -> None:
         """`Leases.willing` may have changed."""
         self.replicator.leases.wake(trio.current_time())
-        self.perform(self.replicator.review(trio.current_time()))
+        self.perform(self.replicator.part_changed(trio.current_time()))
 
     def use_certificates(self, server_context: ssl.SSLContext, client_context: ssl.SSLContext) -> None:
         """Begin connections with these from now on; those that are there stay."""

@@ -134,7 +134,7 @@ class LeaseNode(ShardNode):
         """Hand over, finish the commands under way, stop, and call `then`."""
         self.draining = True
         self.replicator.leases.wake(self.enter())
-        self.perform(self.replicator.review(self.steady))
+        self.perform(self.replicator.part_changed(self.steady))
         self._stop_when_drained(self.world.now + self.settings.request_timeout, then)
 
     def _stop_when_drained(self, by: float, then: Callable[[], object]) -> None:
