@@ -14,7 +14,7 @@ BUSY_SECONDS: Final = 0.1
 IDLE_SECONDS: Final = 0.5
 
 # By beat, the tasks that wait for the one that has set a timer for it.
-_sleepers: Final = trio.lowlevel.RunVar[dict[float, trio.lowlevel.ParkingLot]]("sleepers")
+_sleepers: Final = trio.lowlevel.RunVar[dict[float, trio.lowlevel.ParkingLot] | None]("sleepers", None)
 
 
 class BeatClock(trio.abc.Clock):
@@ -45,7 +45,7 @@ def beat_after(period: float) -> float:
 async def next_beat(period: float) -> None:
     """Sleep until `beat_after(period)`. Tasks share one timer for a beat, as a timer costs more than most polls."""
     at = beat_after(period)
-    if (sleepers := _sleepers.get(None)) is None:
+    if (sleepers := _sleepers.get()) is None:
         _sleepers.set(sleepers := {})
     while (lot := sleepers.get(at)) is not None:
         await lot.park()
