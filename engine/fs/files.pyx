@@ -178,7 +178,7 @@ cdef class Files:
 
     cdef int sync_dir(self, const char* path) noexcept nogil:
         set_errno(ENOSYS)
-        return fault_io(path, "syncing a folder")
+        return fault_io(path, "syncing a directory")
 
     def open_file(self, path, mode):
         """Open `path` and return a `File`. `mode`: "read" (must exist), "write" (created when
@@ -516,10 +516,10 @@ cdef class PosixFiles(Files):
             # Commits depend on this call, so it must not need a descriptor. On Linux sync(2) waits for the device.
             if last_fault().error_number in (EMFILE, ENFILE) and self._sys_fsync(ALL_FILES) == 0:
                 return Status.OK
-            return fault_io(path, "opening a folder to sync it")
+            return fault_io(path, "opening a directory to sync it")
         while status == Status.OK and self._sys_fsync(handle) < 0:
             if errno != EINTR:
-                status = fault_io(path, "syncing a folder")
+                status = fault_io(path, "syncing a directory")
         self._sys_close(handle)
         return status
 
@@ -528,7 +528,7 @@ cdef class PosixFiles(Files):
         try:
             return sorted(os.listdir(os.fsdecode(path)))
         except OSError as error:
-            raise _storage_error(error, "listing a folder") from error
+            raise _storage_error(error, "listing a directory") from error
 
     def mkdir(self, path):
         """Make the folder `path` and those above it, durably. One that exists is fine."""
@@ -544,7 +544,7 @@ cdef class PosixFiles(Files):
         except OSError as error:
             if isinstance(error, StorageError):
                 raise
-            raise _storage_error(error, "making a folder") from error
+            raise _storage_error(error, "making a directory") from error
 
     def exists(self, path):
         """Whether a file or folder `path` exists."""
@@ -575,7 +575,7 @@ cdef class PosixFiles(Files):
             if error.errno not in (error_numbers.EAGAIN, error_numbers.EACCES):
                 raise _storage_error(error, "locking the store") from error
             raise LockedError(
-                f"{name}: in use by {describe_holder(content)}; close the store there first, or open a different folder"
+                f"{name}: in use by {describe_holder(content)}; close the store there first, or open another directory"
             ) from None
         # Before anything else can go wrong: who drops it gives the lock back.
         taken = _PosixLock(handle)

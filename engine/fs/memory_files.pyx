@@ -434,7 +434,7 @@ cdef class MemoryFiles(Files):
             with gil:
                 number = self._sync_dir(path)
         if number:
-            return self._fault(0, path, number, "syncing a folder")
+            return self._fault(0, path, number, "syncing a directory")
         return Status.OK
 
     cdef int _rename(self, bytes source, bytes target) noexcept:
@@ -465,7 +465,7 @@ cdef class MemoryFiles(Files):
         """The names in the folder `path`, sorted."""
         folder = _path(path)
         if folder not in self._folders:
-            raise StorageError(ENOENT, f"listing a folder: {os.strerror(ENOENT)}", os.fsdecode(folder))
+            raise StorageError(ENOENT, f"listing a directory: {os.strerror(ENOENT)}", os.fsdecode(folder))
         inside = {name for name in [*self._names, *self._folders] if _folder(name) == folder and name != folder}
         return sorted(os.fsdecode(os.path.basename(name)) for name in inside)
 
@@ -475,7 +475,7 @@ cdef class MemoryFiles(Files):
         while folder not in self._folders:
             if folder in self._names:
                 raise StorageError(
-                    error_numbers.EEXIST, "making a folder: a file of this name exists", os.fsdecode(folder)
+                    error_numbers.EEXIST, "making a directory: a file of this name exists", os.fsdecode(folder)
                 )
             self._folders.add(folder)
             folder = _folder(folder)
@@ -494,7 +494,7 @@ cdef class MemoryFiles(Files):
         if name in self._locks:
             raise LockedError(
                 f"{os.fsdecode(name)}: in use by process {os.getpid()}; close the store there first, "
-                "or open a different folder"
+                "or open another directory"
             )
         self._locks[name] = _MemoryLock(self._locks, name)
         return self._locks[name]

@@ -29,9 +29,9 @@ _DOING = {
     "size": b"asking for a file's size",
     "rename": b"renaming a file",
     "unlink": b"removing a file",
-    "sync_dir": b"syncing a folder",
-    "list": b"listing a folder",
-    "mkdir": b"making a folder",
+    "sync_dir": b"syncing a directory",
+    "list": b"listing a directory",
+    "mkdir": b"making a directory",
     "lock": b"opening the lock file",
 }
 

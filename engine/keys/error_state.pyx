@@ -82,7 +82,7 @@ cdef class ErrorState:
                     self.stop_writing(error)
             raise StorageError(
                 f"{self.path}: the store stopped after a failure ({self.failure}): no write is accepted any more; "
-                "close it, mend the cause and open it again"
+                "close it, fix the cause and open it again"
             ) from self.failure
         return check_status(status)
 

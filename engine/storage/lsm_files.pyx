@@ -109,7 +109,7 @@ cdef class LsmFiles:
             if self._table_names():
                 raise CorruptionError(
                     f"{path}: the manifest is missing, but there are tables beside it; "
-                    "restore the folder from a backup or a replica",
+                    "restore the directory from a backup or a replica",
                     path=path,
                 )
             manifest = manifests.Manifest()
@@ -137,7 +137,7 @@ cdef class LsmFiles:
         if not self.files.exists(path):
             raise CorruptionError(
                 f"{os.fsdecode(path)}: the manifest names this table, but there is no such file; "
-                "restore the folder from a backup or a replica",
+                "restore the directory from a backup or a replica",
                 path=os.fsdecode(path),
             )
         with nogil:

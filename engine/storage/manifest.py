@@ -94,7 +94,7 @@ class _Body:
 
 def _damaged(path: str, offset: int, reason: str) -> CorruptionError:
     return CorruptionError(
-        f"{path}: damaged at byte offset {offset}: {reason}; restore the folder from a backup or a replica",
+        f"{path}: damaged at byte offset {offset}: {reason}; restore the directory from a backup or a replica",
         path=path,
         offset=offset,
     )

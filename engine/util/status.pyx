@@ -100,7 +100,7 @@ cdef object _exception(int status):
         return errors.FormatError(f"{path}: {reason}; open it with the release that wrote it, or a newer one")
     if status == Status.ERR_FAILED:
         return errors.StorageError(
-            f"the store stopped after an earlier failure ({path}: {reason}); close it, mend the disk and open it again"
+            f"the store stopped after an earlier failure ({path}: {reason}); close it, fix the disk and open it again"
         )
     if status == Status.ERR_READ_ONLY:
         return errors.ReadOnlyError(

@@ -138,7 +138,7 @@ cdef class WalWriter(WalAppender):
                 self.make_durable()
                 continue
             if wal_path(path, self._folder_path, self.start) < 0:
-                raise ValueError(f"the path of the log folder is too long: {self._folder!r}")
+                raise ValueError(f"the path of the WAL directory is too long: {self._folder!r}")
             with nogil:
                 status = self._files.unlink(path)
             check(status)

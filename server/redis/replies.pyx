@@ -47,7 +47,7 @@ cdef void reply_status(Reply* reply, int status) noexcept nogil:
         reply_error(reply, b"OOM out of memory; the command was not run to its end")
     elif status == Status.ERR_FAILED:
         reply_error(reply, b"MISCONF Errors writing to the log: the store stopped after an earlier failure; "
-                    b"mend the disk and restart the node")
+                    b"fix the disk and restart the node")
     elif status == Status.ERR_READ_ONLY:
         # Not READONLY: on that, clients go looking for another master. On a full disk Redis says MISCONF as well.
         reply_error(reply, b"MISCONF Errors writing to the log: the disk is full (or no file descriptor is free): "
