@@ -145,7 +145,7 @@ cdef class Reassembler:
 
     cdef dict _lanes
 
-    def __init__(self):
+    def __cinit__(self):
         self._lanes = {}
 
     def add(self, fragment):

@@ -33,7 +33,7 @@ cdef enum:
 cdef class Outbox:
     """Schedules the frames of one connection. `size` is the number of queued bytes."""
 
-    def __init__(self):
+    def __cinit__(self):
         self.size = 0
         self._control = deque()
         # By series, with the log stream under None. No queue is empty.

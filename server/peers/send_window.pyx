@@ -31,7 +31,7 @@ cdef class SendWindow:
     Invariant: after `probe`, a window that is not open has an unanswered probe, so a receipt will reopen it.
     """
 
-    def __init__(self):
+    def __cinit__(self):
         self.size = WINDOW_BYTES_FIRST
         self.sent = 0
         self._probed = 0

@@ -75,7 +75,7 @@ cdef class NativeLoop:
     cdef _Runnable _runnable
     cdef readonly int trio_poller
 
-    def __init__(self):
+    def __cinit__(self):
         self._services, self._runnable, self.trio_poller = [], _Runnable(), -1
 
     async def run(self, Service service not None):
