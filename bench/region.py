@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ from loads import Sample, Target, compare, fill
 from processes import Server, cpu_seconds, environment, replicated_redis
 from servers import CLIENTS, DURABILITIES, VALUE_BYTES, run_benchmark
 
-from tests.cluster.processes import Node, Region
+from tests.cluster.processes import Node, Region, http_get
 from tests.support import eventually
 
 # Required ratios to Redis, by command and pipeline depth.
@@ -102,6 +103,8 @@ class Bench:
             self._stack.callback(regions[-1].end)
         for region in regions:
             region.start()
+        for region in regions:
+            wait_healthy(region)
         return regions
 
     def region(self, size: int, *options: str) -> Region:
@@ -115,6 +118,18 @@ class Bench:
 
     def _directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self._root))
+
+
+def wait_healthy(region: Region) -> None:
+    """Wait for the end of the start-up, during which replicas are compared and leaders move."""
+
+    def healthy(node: Node) -> bool:
+        lines = http_get(node.http_port, "/metrics")[1].splitlines()
+        states = [float(line.split()[-1]) for line in lines if line.startswith(b"everwrite_region_state{")]
+        return bool(states) and not any(states)
+
+    for node in region.nodes:
+        eventually(partial(healthy, node), seconds=60, what=f"{node.name} finds every region healthy")
 
 
 def leader_first(region: Region) -> list[Node]:
