@@ -400,7 +400,7 @@ cdef class Stream:
     def idle(self):
         """Whether reading can wait: the stream has caught up, or the little that is unread is not for the receiver.
 
-        It compares version vectors and reads no log.
+        It compares version vectors and reads no log. Where it can, it moves the cursor past what is unread.
         """
         cdef uint64_t unread_max = min(<uint64_t>UNREAD_BYTES_MAX, self.store.log.wal._segment_bytes // 4)
         cdef uint64_t limit

@@ -268,7 +268,7 @@ class HealthAgent:
         # A node whose beat came first has had the same report made.
         (made, report), self._served = self._served, (-math.inf, None)
         if report is None or now - made >= SAME_SECONDS or before != (self._lacks, self._comparing):
-            report = self._report(now)
+            made, report = now, self._report(now)
         self.found = report.finding, report.reasons
         self.health.heard(now, report)
         known = {self._region, *regions}
@@ -279,7 +279,7 @@ class HealthAgent:
         self._answers.clear()
         if not changes and report.recovering == self.health.recovering():
             # The other nodes ask on the same beat.
-            self._answers[True] = now, msgspec.msgpack.encode(report)
+            self._answers[True] = made, msgspec.msgpack.encode(report)
         state = self.health.states().get(self._region, State.HEALTHY)
         if self.shedding is not None:
             self.shedding.hurried = state is State.DEGRADED

@@ -109,7 +109,7 @@ cdef class Frontend:
     def tick(self):
         """Serve what is ready. Returns a bit mask: TICK_WROTE, TICK_MORE (call again without waiting)."""
         cdef int left = ROUNDS_MAX
-        cdef int64_t began
+        cdef int64_t began, timer_ns = self.blocking.next_ns
         cdef bint more = True, wrote
         if self.connections.closed:
             return 0
@@ -138,6 +138,9 @@ cdef class Frontend:
             self.connections.ticking = False
             self.connections.reap()
         self.events.release()
+        if self.blocking.next_ns and self.blocking.next_ns != timer_ns:
+            # For the task that waits for the timer: a later round may have consumed the wake-up that announced it.
+            self.connections.wake_up()
         wrote, self.rounds.wrote = self.rounds.wrote, False
         return (TICK_WROTE if wrote else 0) | (TICK_MORE if more or self.connections.ready.size else 0)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -54,6 +55,23 @@ def test_a_client_that_leaves_while_it_is_woken_takes_nothing(region: Wired, mon
     region.leader.tick(lambda: region.leader.served)
     leaving.sock.close()
     assert region.replies(staying, 1) == [[b"q", b"x"]]
+
+
+def test_a_timer_that_a_tick_sets_is_announced_to_whoever_waits(region: Wired) -> None:
+    for _ in range(2):
+        region.block("blpop q 0")
+    region.settle()
+    frontend = region.leader.frontend
+    frontend.serve_forward(1 << 40, 2, 2, 0, request("rpush", "q", "x"))
+    # Not every tick is that of the task that waits for the timer.
+    for _ in range(10):
+        frontend.tick()
+        if frontend.timer_ns:
+            break
+    assert frontend.timer_ns
+    poller = select.poll()
+    poller.register(frontend.fileno(), select.POLLIN)
+    assert poller.poll(0)
 
 
 def test_a_wait_ends_at_the_leader_with_its_client_or_its_timeout(region: Wired) -> None:

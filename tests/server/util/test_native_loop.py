@@ -1,6 +1,5 @@
 """The native loop, with a frontend as its service."""
 
-import os
 import select
 import socket
 
@@ -34,12 +33,14 @@ async def test_the_loop_finds_the_poller_of_trio_and_sees_its_io(hosts):
             nursery.start_soon(lambda host=host: serve_frontend(host.frontend, loop=loop))
         await trio.testing.wait_all_tasks_blocked()
         ours, theirs = socket.socketpair()
-        with ours, theirs, select.epoll.fromfd(os.dup(loop.trio_poller)) as poller:
+        poller = select.poll()
+        poller.register(loop.trio_poller, select.POLLIN)
+        with ours, theirs:
             nursery.start_soon(trio.lowlevel.wait_readable, ours)
             await trio.testing.wait_all_tasks_blocked()
-            assert not select.select([poller], [], [], 0)[0]
+            assert not poller.poll(0)
             theirs.send(b"x")
-            assert select.select([poller], [], [], 0)[0]
+            assert poller.poll(0)
             await trio.testing.wait_all_tasks_blocked()
         for host in hosts:
             close_frontend(host.frontend)
