@@ -210,6 +210,8 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
     # The head stands in the first part; the others begin with an element.
     cdef bint first = not (part_of_one and change.previous & <uint64_t>0xFFFFFFFF)
     cdef bint headless = not first
+    if not full:
+        return _check_delta(&r)
     if part_of_one and not _part_fits(change):
         return Status.ERR_DECODE
     head_init(&head)
@@ -218,45 +220,53 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
         status = part_next(&r, &part)
         if status <= 0:
             break
-        if full:
-            if (part.tag == PartTag.PART_HEAD) != first:
-                status = Status.ERR_DECODE
-            elif first:
-                status = head_decode(&head, part.value)
-                for i in range(<size_t>head.collection_count):
-                    # An index of another store is not here.
-                    if head.collections[i].levels:
-                        status = Status.ERR_DECODE
-            elif part.tag != PartTag.PART_ELEMENT_STATE:
-                status = Status.ERR_DECODE
-            elif last_kind and (
-                part.kind < last_kind or (part.kind == last_kind and slice_compare(part.name, last_name) <= 0)
-            ):
-                status = Status.ERR_DECODE
-            else:
-                last_kind = part.kind
-                last_name = part.name
-                status = element_decode(&element, part.value)
-                if not headless and head_find(&head, part.kind) == NULL:
-                    status = Status.ERR_DECODE
-                if not _rows_fit(part.kind, element.row_count):
-                    status = Status.ERR_DECODE
-                for i in range(element.size):
-                    dot = element.dots[i].dot
-                    if not _value_fits(part.kind, element.dots[i].value):
-                        status = Status.ERR_DECODE
-                    if received and not headless and head_context(&head, dot.origin) < dot.timestamp:
-                        status = Status.ERR_DECODE
-        elif part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
+        if (part.tag == PartTag.PART_HEAD) != first:
             status = Status.ERR_DECODE
+        elif first:
+            status = head_decode(&head, part.value)
+            for i in range(<size_t>head.collection_count):
+                # An index of another store is not here.
+                if head.collections[i].levels:
+                    status = Status.ERR_DECODE
+        elif part.tag != PartTag.PART_ELEMENT_STATE:
+            status = Status.ERR_DECODE
+        elif last_kind and (
+            part.kind < last_kind or (part.kind == last_kind and slice_compare(part.name, last_name) <= 0)
+        ):
+            status = Status.ERR_DECODE
+        else:
+            last_kind = part.kind
+            last_name = part.name
+            status = element_decode(&element, part.value)
+            if not headless and head_find(&head, part.kind) == NULL:
+                status = Status.ERR_DECODE
+            if not _rows_fit(part.kind, element.row_count):
+                status = Status.ERR_DECODE
+            for i in range(element.size):
+                dot = element.dots[i].dot
+                if not _value_fits(part.kind, element.dots[i].value):
+                    status = Status.ERR_DECODE
+                if received and not headless and head_context(&head, dot.origin) < dot.timestamp:
+                    status = Status.ERR_DECODE
         if status < 0:
             break
         first = False
     head_free(&head)
     element_free(&element)
-    if status == 0 and full and (first or (headless and last_kind == 0)):
+    if status == 0 and (first or (headless and last_kind == 0)):
         return Status.ERR_DECODE
     return status
+
+
+cdef int _check_delta(Reader* parts) noexcept nogil:
+    cdef Part part
+    cdef int status
+    while True:
+        status = part_next(parts, &part)
+        if status <= 0:
+            return status
+        if part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
+            return Status.ERR_DECODE
 
 
 cdef bint _part_fits(const Change* change) noexcept nogil:

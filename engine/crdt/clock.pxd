@@ -27,14 +27,36 @@ cdef enum Order:
     CONCURRENT = 3
 
 
+# Inline, because each change is compared with several vectors on its way.
+cdef inline size_t vector_position(const Vector* v, uint64_t origin) noexcept nogil:
+    """The index that an origin has, or would get."""
+    cdef size_t low = 0
+    cdef size_t high = v.size
+    cdef size_t middle
+    while low < high:
+        middle = (low + high) // 2
+        if v.dots[middle].origin < origin:
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
+cdef inline uint64_t vector_get(const Vector* v, uint64_t origin) noexcept nogil:
+    cdef size_t at = vector_position(v, origin)
+    return v.dots[at].timestamp if at < v.size and v.dots[at].origin == origin else 0
+
+
+cdef inline bint vector_covers(const Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil:
+    return vector_get(v, origin) >= timestamp
+
+
 cdef void vector_init(Vector* v) noexcept nogil
 cdef void vector_free(Vector* v) noexcept nogil
-cdef uint64_t vector_get(const Vector* v, uint64_t origin) noexcept nogil
 cdef int vector_raise(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil   # max; -1 when out of memory
 # Take an origin back to an earlier timestamp (0: to nothing), when what came since was never shown to anybody.
 cdef void vector_lower(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil
 cdef int vector_merge(Vector* into, const Vector* other) noexcept nogil
-cdef bint vector_covers(const Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil
 cdef int vector_compare(const Vector* a, const Vector* b) noexcept nogil
 cdef int vector_load(Vector* v, object mapping) except -1
 cdef dict vector_dict(const Vector* v)

@@ -28,28 +28,8 @@ cdef void vector_free(Vector* v) noexcept nogil:
     vector_init(v)
 
 
-cdef size_t _lower_bound(const Vector* v, uint64_t origin) noexcept nogil:
-    cdef size_t low = 0
-    cdef size_t high = v.size
-    cdef size_t middle
-    while low < high:
-        middle = (low + high) // 2
-        if v.dots[middle].origin < origin:
-            low = middle + 1
-        else:
-            high = middle
-    return low
-
-
-cdef uint64_t vector_get(const Vector* v, uint64_t origin) noexcept nogil:
-    cdef size_t at = _lower_bound(v, origin)
-    if at < v.size and v.dots[at].origin == origin:
-        return v.dots[at].timestamp
-    return 0
-
-
 cdef int vector_raise(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil:
-    cdef size_t at = _lower_bound(v, origin)
+    cdef size_t at = vector_position(v, origin)
     cdef size_t capacity
     cdef Dot* grown
     if at < v.size and v.dots[at].origin == origin:
@@ -73,7 +53,7 @@ cdef int vector_raise(Vector* v, uint64_t origin, uint64_t timestamp) noexcept n
 
 
 cdef void vector_lower(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil:
-    cdef size_t at = _lower_bound(v, origin)
+    cdef size_t at = vector_position(v, origin)
     if at >= v.size or v.dots[at].origin != origin:
         return
     if timestamp:
@@ -106,10 +86,6 @@ cdef int vector_merge(Vector* into, const Vector* other) noexcept nogil:
         if vector_raise(into, other.dots[i].origin, other.dots[i].timestamp) < 0:
             return Status.ERR_MEMORY
     return Status.OK
-
-
-cdef bint vector_covers(const Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil:
-    return vector_get(v, origin) >= timestamp
 
 
 cdef int vector_compare(const Vector* a, const Vector* b) noexcept nogil:

@@ -1,4 +1,4 @@
-"""The quick way of plain keys: those that were only ever written as a register, or counted up, by this store.
+"""The quick way of plain keys: those that were only ever written as a register, or counted up, by one store.
 
 Most keys of most stores are such. Their change and their state are put together directly, where
 the general way makes a delta, parses it, joins it and encodes the outcome. Both ways give the same
@@ -8,6 +8,7 @@ Thread safety: needs the lock. Nothing here reads a file, so that the GIL may be
 
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport DigestKey
 from everwrite.keys.keyspace cimport Keyspace
@@ -35,5 +36,7 @@ cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noe
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil  # 1, or 0 no such key
 # An increment that would overflow is left to op_increment, too.
 cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil
+# Merge and log another store's valid change that is not applied yet, if it only overwrites that store's last write: 1.
+cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noexcept nogil
 # As `get_quick`; unless `cached_only`, it may read a file.
 cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only, Slice* value) noexcept nogil

@@ -3,8 +3,10 @@
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp, memcpy
 
-from everwrite.crdt.change cimport PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE
-from everwrite.crdt.clock cimport Dot, vector_raise
+from everwrite.crdt.change cimport (
+    PART_COUNTER, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, part_next,
+)
+from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, leaf_replace, no_sum, register_item
 from everwrite.crdt.state cimport (
@@ -15,9 +17,10 @@ from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
-from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, load_u64, slice_of, store_u64
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_reserve, load_u64, reader_left, reader_of, slice_of, store_u64,
+)
 from everwrite.util.hashing cimport hash64
-from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
@@ -86,8 +89,10 @@ cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only
     return fault_key(found, key) if found < 0 else found
 
 
-cdef int _find_plain(Keyspace keys, Plain* plain, uint8_t* room, Slice key, uint64_t key_hash) noexcept nogil:
-    """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, this store's, in memory, and to be written."""
+cdef int _find_plain(
+    Keyspace keys, Plain* plain, uint8_t* room, Slice key, uint64_t key_hash, uint64_t origin
+) noexcept nogil:
+    """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, that origin's, in memory, and to be written."""
     cdef Slice stored
     cdef int found
     if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY:
@@ -137,7 +142,7 @@ cdef int _find_plain(Keyspace keys, Plain* plain, uint8_t* room, Slice key, uint
         plain.dot.timestamp = load_u64(stored.data + 9)
     else:
         return Status.WOULD_BLOCK
-    return 1 if plain.dot.origin == keys.own_origin else Status.WOULD_BLOCK
+    return 1 if plain.dot.origin == origin else Status.WOULD_BLOCK
 
 
 cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noexcept nogil:
@@ -149,18 +154,42 @@ cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noe
         # It arrives while the key is looked for.
         for i in range(0, min(value.size, <size_t>AWAITED), 64):
             prefetch_line(value.data + i)
-        status = _find_plain(keys, &plain, room, key, key_hash)
+        status = _find_plain(keys, &plain, room, key, key_hash, keys.own_origin)
     if status != 1 or plain.form == PLAIN_COUNTER:
         return Status.WOULD_BLOCK
-    return _write_register(keys, &plain, value, False)
+    return _write_register(keys, &plain, _next_dot(keys), value, False)
 
 
 cdef int delete_quick(Keyspace keys, Slice key, uint64_t key_hash) noexcept nogil:
     cdef uint8_t room[SHORT_KEY + 1]
     cdef Plain plain
-    if _find_plain(keys, &plain, room, key, key_hash) != 1 or plain.form == PLAIN_COUNTER:
+    if _find_plain(keys, &plain, room, key, key_hash, keys.own_origin) != 1 or plain.form == PLAIN_COUNTER:
         return Status.WOULD_BLOCK
-    return _write_register(keys, &plain, slice_of(NULL, 0), True) if plain.form == PLAIN_REGISTER else 0
+    if plain.form != PLAIN_REGISTER:
+        return 0
+    return _write_register(keys, &plain, _next_dot(keys), slice_of(NULL, 0), True)
+
+
+cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noexcept nogil:
+    cdef uint8_t room[SHORT_KEY + 1]
+    cdef Slice key = slice_of(change.key.data + 1, change.key.size - 1)
+    cdef Reader r = reader_of(change.parts)
+    cdef Plain plain
+    cdef Part part
+    if (
+        change.flags or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
+        or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
+        or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE
+        or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0))
+        or vector_covers(&keys.horizon, change.dot.origin, change.dot.timestamp)
+    ):
+        return Status.WOULD_BLOCK
+    if (
+        _find_plain(keys, &plain, room, key, key_hash, change.dot.origin) != 1 or plain.form == PLAIN_COUNTER
+        or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0
+    ):
+        return Status.WOULD_BLOCK
+    return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)
 
 
 cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
@@ -171,7 +200,7 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     cdef size_t part_size = COUNTER_PART
     cdef Plain plain
     cdef Dot dot
-    if _find_plain(keys, &plain, room, key, 0) != 1 or (plain.form != PLAIN_COUNTER and plain.form != 0):
+    if _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1 or plain.form not in (PLAIN_COUNTER, 0):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):
         return Status.WOULD_BLOCK
@@ -207,12 +236,13 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     )
 
 
-cdef int _write_register(Keyspace keys, Plain* plain, Slice value, bint tombstone) noexcept nogil:
+cdef inline Dot _next_dot(Keyspace keys) noexcept nogil:
+    return Dot(keys.own_origin, keys.clock.tick())
+
+
+cdef int _write_register(Keyspace keys, Plain* plain, Dot dot, Slice value, bint tombstone) noexcept nogil:
     cdef uint8_t head[PLAIN_BYTES + SHORT_VALUE]
     cdef uint8_t part[REGISTER_HEAD + 3]
-    cdef Dot dot
-    dot.origin = keys.own_origin
-    dot.timestamp = keys.clock.tick()
     head[0] = <uint8_t>(PLAIN_TOMBSTONE if tombstone else PLAIN_REGISTER)
     _put_dot(&head[1], dot)
     if value.size:
@@ -275,7 +305,10 @@ cdef int _write_plain(
     keys.live_keys += <uint64_t>live - <uint64_t>live_before
     count_reserved(keys.reserved_keys, slice_of(plain.name.data + 1, plain.name.size - 1), <int>live - <int>live_before)
     keys.user_change_count += 1
-    keys.local_changes += 1
+    if dot.origin == keys.own_origin:
+        keys.local_changes += 1
+    else:
+        keys.applied_changes += 1
     if vector_raise(&keys.applied, dot.origin, dot.timestamp) < 0:
         return keys.errors.fail(Status.ERR_MEMORY)
     if not keys.log.grouping:

@@ -13,6 +13,7 @@ from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
 )
 from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM, FRAME_HORIZON
+from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards
 from everwrite.replica.frames cimport join_begin, log_pieces, log_vector, note_gap
@@ -362,15 +363,30 @@ cdef class Receiver:
         """Apply groups whose guards hold on what is stored. ERR_GUARD: *body, the last one, needs a closer look."""
         cdef Reader group
         cdef Reader ahead = r[0]
-        cdef int status
+        cdef uint64_t hashes[PREFETCHED_GROUPS]
+        cdef Change change
+        cdef int status, taken = 0
         while reader_left(r):
             if r.at == ahead.at:
-                _prefetch_groups(self.keys, &ahead)
+                _prefetch_groups(self.keys, &ahead, hashes)
+                taken = 0
             body[0] = get_slice(r)
+            taken += 1
+            group = reader_of(body[0])
+            change_parse(get_slice(&group), &change)
+            if not (
+                reader_left(&group) or self.settler.noting
+                or vector_covers(&self.keys.applied, change.dot.origin, change.dot.timestamp)
+            ):
+                status = join_quick(self.keys, &change, hashes[taken - 1])
+                if status == 1:
+                    status = self.settler.expiry_conflicts.after_frame(Status.OK)
+                    if status >= 0:
+                        continue
+                if status != Status.WOULD_BLOCK:
+                    return status
             if self._group_applied(body[0]):
                 continue
-            group = reader_of(body[0])
-            get_slice(&group)
             if reader_left(&group):
                 # One change finds out by itself whether it fits; of several none may be in before all do.
                 status = self._group_fits(body[0])
@@ -497,9 +513,8 @@ cdef int validate_batch(int states, const uint8_t* data, size_t size, uint64_t c
     return Status.OK if seen == count and not r.failed else Status.ERR_DECODE
 
 
-cdef void _prefetch_groups(Keyspace keys, Reader* r) noexcept nogil:
+cdef void _prefetch_groups(Keyspace keys, Reader* r, uint64_t* hashes) noexcept nogil:
     """Overlap the cache misses of looking up the first keys of the next groups of a valid body."""
-    cdef uint64_t hashes[PREFETCHED_GROUPS]
     cdef Reader group
     cdef Change change
     cdef int count = 0

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 import everwrite
 from everwrite.bindings import access
-from everwrite.crdt.batch import decode_batch
+from everwrite.crdt.batch import decode_batch, encode_batch
+from everwrite.crdt.parts import as_body
 from everwrite.fs.memory_files import MemoryFiles
 from tests.support.sampling import examples
 
@@ -131,6 +132,37 @@ def test_a_replica_joins_to_what_the_quick_way_wrote():
     assert theirs.digest() == ours.digest()
     for key, _ in access.keys(ours, b"", 1000):
         assert theirs.key_state(b"\x02" + key) == ours.key_state(b"\x02" + key)
+
+
+def as_one_group(batch):
+    """The same changes as one atomic group, which a receiver joins in the general way."""
+    decoded, changes = decode_batch(batch), b""
+    rest = decoded.body
+    while rest:
+        header = next(at for at, byte in enumerate(rest) if byte < 0x80) + 1
+        end = header + sum((byte & 0x7F) << 7 * at for at, byte in enumerate(rest[:header]))
+        changes, rest = changes + rest[header:end], rest[end:]
+    return encode_batch(decoded.kind, decoded.spans, decoded.count, as_body([changes]))
+
+
+@settings(max_examples=examples(150), deadline=None)
+@given(st.lists(st.one_of(STEPS, st.tuples(st.just("own"), KEYS, VALUES)), max_size=25))
+def test_both_ways_join_to_the_same_bytes(steps):
+    writer, other, quick, general = small(1), small(2), small(3), small(3)
+    for name, *arguments in steps:
+        if name == "own":
+            quick[arguments[0]] = general[arguments[0]] = arguments[1]
+        elif name not in ("clock", "foreign"):
+            take(writer, other, True, name, arguments)
+    for batch in writer.changes({}):
+        quick.apply(batch)
+        general.apply(as_one_group(batch))
+    assert everything(quick)[1:] == everything(general)[1:]
+    for batch in quick.changes(other.applied):
+        other.apply(batch)
+    assert other.digest() == quick.digest()
+    for db in (writer, other, quick, general):
+        db.close()
 
 
 def test_a_counter_of_a_short_key_goes_as_one_of_a_long_key():
