@@ -78,6 +78,8 @@ cdef enum:
     RAW_BLOCK_BYTES_MAX = 128 << 10
     # Of what a thread keeps between batches.
     KEPT_BYTES_MAX = 1 << 19
+    # Takes half the time of level 1, and less than sending a large body as it is.
+    FAST_LEVEL = -7
 
 
 class _Contexts(threading.local):
@@ -85,6 +87,7 @@ class _Contexts(threading.local):
 
     def __init__(self):
         self.compress = zstandard.ZstdCompressor(level=1, write_content_size=True).compress
+        self.compress_fast = zstandard.ZstdCompressor(level=FAST_LEVEL, write_content_size=True).compress
         self.decompress = zstandard.ZstdDecompressor().decompress
         self.pack = msgpack.Packer().pack
         self.last = None, None  # a body and its frame: the same changes go to several peers in a row
@@ -108,14 +111,17 @@ cdef class Batch:
     cdef readonly object index
 
 
-def encode_batch(kind, spans, count, body, *, resync=0, index=0, bint compress=True):
+def encode_batch(kind, spans, count, body, *, resync=0, index=0, bint compress=True, bint fast=False):
     """The bytes of a batch of `count` changes, states or (for a claim) state batches.
 
-    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is.
+    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is. `fast`: compress with less effort.
     """
     cdef uint8_t trailer[CHECKSUM_BYTES]
     cdef size_t size = len(body)
-    frame = _compressed(body) if compress or size > RAW_BLOCK_BYTES_MAX else _raw_frame(body)
+    if not compress and size <= RAW_BLOCK_BYTES_MAX:
+        frame = _raw_frame(body)
+    else:
+        frame = _contexts.compress_fast(body) if fast else _compressed(body)
     # A packer's buffer never shrinks.
     pack = _contexts.pack if size <= KEPT_BYTES_MAX else msgpack.packb
     cdef bytes packed = pack([_version_of(kind, bytes(body)), kind, spans, count, size, frame, resync, index])

@@ -297,8 +297,9 @@ cdef class Stream:
         bytes before compression. Of a stream of some partitions it may hold no change: it tells the receiver
         to move on, at the log's end or behind many changes that were skipped; unless `empty`, only for many.
         `log_bytes`: stop after about so much of the log (0: at its end), so that others get their turn. When there was
-        nothing for the receiver in it, None comes though `caught_up` is false. A body below `raw_bytes` is not
-        compressed. Raises LogCutError when the log no longer holds what comes next, ClosedError after `close`.
+        nothing for the receiver in it, None comes though `caught_up` is false. `raw_bytes` is for cheap links: a
+        body below it is not compressed, and a larger one with less effort.
+        Raises LogCutError when the log no longer holds what comes next, ClosedError after `close`.
         """
         cdef Slice payload
         cdef size_t taken
@@ -362,7 +363,8 @@ cdef class Stream:
         self.skipped = 0
         self.told = after
         self.body_bytes += self.body.size
-        return encode_batch(kind, spans, count, self.body.data[: self.body.size], compress=self.body.size >= raw_bytes)
+        body = self.body.data[: self.body.size]
+        return encode_batch(kind, spans, count, body, compress=self.body.size >= raw_bytes, fast=raw_bytes > 0)
 
     @property
     def sent(self):

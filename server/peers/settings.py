@@ -23,7 +23,7 @@ class ReplicationSettings:
     # Between batches for a node of the region that no quorum waits for, unless `relaxed_changes` are pending.
     relaxed_interval: float = 0.05
     relaxed_changes: int = 2000
-    raw_batch_bytes: int = 0  # a smaller batch is not compressed
+    raw_batch_bytes: int = 0  # a smaller batch is not compressed; if not 0, a larger one is with less effort
     heartbeat_interval: float = 1.0
     dead_after: float = 5.0
     dial_timeout: float = 5.0

@@ -69,18 +69,21 @@ cdef class DataPath:
         cdef bint scheduled = self._watched and self._machine.tell_watchers(now)
         cdef Sender link
         cdef double before
+        cdef bint relaxed
         while self._unserved:
             peer = self._unserved.pop()
             if peer.sender is None and peer.behind_since is None:
                 peer.behind_since = now
         for link in self._senders:
-            before = link.flush_at
+            before, relaxed = link.flush_at, False
             if link.near_node is not None:
                 if awaited is None or link.near_node in awaited:
                     link.hurry()
                 elif awaited:
                     link.relax(now)
-            if link.write_noticed(now):
+                    relaxed = True
+            # A large batch that nobody waits for is left to the timer, so that it does not hold up the others.
+            if link.write_noticed(now) and not relaxed:
                 self.flush(now, link)
                 scheduled = True
             elif link.flush_at != before:
