@@ -226,9 +226,7 @@ class Node:
             self.transport,
             node=config.node,
             name_of=self.coordination.name_of,
-            on_write=self.coordination.members.replicate,
             choice=choice,
-            on_wait=self.coordination.notice_waits,
         )
 
         def reachable(kind: int | None = None) -> dict[str, list[str]]:
@@ -625,8 +623,6 @@ class Node:
                 nursery.start_soon(
                     serve_frontend,
                     self.frontend,
-                    self.coordination.members.replicate,
-                    self.coordination.notice_waits,
                     self.coordination.gate.apart,
                     partial(getattr, self.store, "crowded"),
                     loop,

@@ -6,14 +6,13 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.errors import ProtocolError
 from everwrite.server.peers import effects, messages, request_kinds
 from everwrite.server.quorum import pending_calls
-from everwrite.server.reactor import frontend as ticks
 from everwrite.server.util import request_flags
 
 __all__ = ["CommandLinks"]
 
 cdef object COMMANDS = request_kinds.COMMANDS, FIRST_CALL = pending_calls.FIRST_CALL, Forward = messages.Forward
 cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects.ForwardReceived
-cdef int BLOCKING = request_flags.BLOCKING, TICK_MORE = ticks.TICK_MORE, TICK_WROTE = ticks.TICK_WROTE
+cdef int BLOCKING = request_flags.BLOCKING
 
 
 @cython.final
@@ -21,18 +20,16 @@ cdef class CommandLinks:
     """`carrier` is a `Transport`, `name_of` gives a member's name by its number, `other(effect)` gets what is not ours.
 
     `serving` says by token where replies go: to a callable of (replies, more, refused, wrote_at), or to the request
-    (connection, number) of another node. `forwarded` counts the commands that were sent, by node. For `on_write`
-    and `on_wait` see `serve_frontend`.
+    (connection, number) of another node. `forwarded` counts the commands that were sent, by node.
     """
 
     cdef readonly dict serving, forwarded
-    cdef object _frontend, _carrier, _name_of, _other, _on_write, _on_wait
+    cdef object _frontend, _carrier, _name_of, _other
     cdef uint64_t _tokens
 
-    def __init__(self, frontend, carrier, name_of, other, on_write, on_wait):
+    def __init__(self, frontend, carrier, name_of, other):
         self.serving, self.forwarded = {}, {}
         self._frontend, self._carrier, self._name_of, self._other = frontend, carrier, name_of, other
-        self._on_write, self._on_wait = on_write, on_wait
         frontend.set_forwarding(self._send_batch, self._served)
 
     cpdef uint64_t next_token(self) noexcept:
@@ -63,22 +60,9 @@ cdef class CommandLinks:
             flags=forward.flags,
         ):
             # At once, even in a write stall: a write must not run after its deadline.
-            self.flush()
+            self._frontend.serve()
         else:
             self._served(token, b"", False, "this node accepts no requests now", 0)
-
-    cpdef flush(self):
-        """Let the tick serve what it was given at once: another turn of the loop would cost more than it."""
-        cdef int state
-        if self._frontend.ticking:
-            return
-        state = self._frontend.tick()
-        if state & TICK_WROTE:
-            self._on_write()
-        if state & TICK_MORE:
-            self._frontend.wake_up()
-        if self._frontend.waiting:
-            self._on_wait()
 
     def _served(self, token, replies, more, refused, wrote_at):
         target = self.serving[token] if more else self.serving.pop(token)

@@ -22,7 +22,6 @@ from everwrite.server.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.quorum.admission_queue import Gate
 from everwrite.server.quorum.leadership import Leadership
 from everwrite.server.quorum.members import Members
-from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE
 from everwrite.server.reactor.hot_cache import HotCache
 from everwrite.server.util.consistency import Level
 
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Coordination"]
 
-EXPIRE_INTERVAL_SECONDS: Final = 0.02
 CACHE_BYTES_MIN: Final = 1 << 18
 TIMESTAMP_MAX: Final = (1 << 64) - 1
 # The bits of a mask: this node, and all that a ring may name.
@@ -95,12 +93,12 @@ class Coordination:
         self._replicas = replicas
         self._asks: dict[int, Callable[[int], object]] = {}
         self._on_write = on_write
-        self._waits = trio.Event()
         self._ring: Ring | None = None
         self._filled: frozenset[int] = frozenset()
         # The members by their bits in masks: those of the region, and whom the ring names besides.
         self.members = Members(frontend, on_write)
         self.name_of = self.members.name_of
+        frontend.on_write = self.members.replicate
         self._caching = frontend.caching
         self._cache_bytes = cache_bytes
         # By whether the region is unwell.
@@ -390,18 +388,9 @@ class Coordination:
         return self.region.recovering and not (self._ring is not None and self._ring.sharded)
 
     async def run(self) -> None:
-        """Give up what has waited for too long, until cancelled."""
+        """Host the write-backs of a takeover, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            while True:
-                if not self._frontend.waiting:
-                    self._waits = trio.Event()
-                    await self._waits.wait()
-                await trio.sleep(EXPIRE_INTERVAL_SECONDS)
-                self._frontend.expire()
-
-    def notice_waits(self) -> None:
-        """Commands wait for other nodes: `run` has to look after them."""
-        self._waits.set()
+            await trio.sleep_forever()
 
     # -- operations -----------------------------------------------------------------------------------
 
@@ -497,13 +486,7 @@ class Coordination:
     def _go_on(self, number: int, outcome: _Outcome) -> None:
         """Run what has waited for a question at once: another turn of the loop would cost more than it."""
         self._frontend.answered(number, outcome.received, outcome.required)
-        state = self._frontend.tick()
-        if state & TICK_WROTE:
-            self._on_write()
-        if state & TICK_MORE:
-            self._frontend.wake_up()
-        if self._frontend.waiting:
-            self.notice_waits()
+        self._frontend.serve()
 
 
 def _moved(before: Ring | None, ring: Ring | None) -> frozenset[int] | None:

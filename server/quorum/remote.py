@@ -90,16 +90,13 @@ class Remote:
         *,
         node: str,
         name_of: Callable[[int], str],
-        on_write: Callable[[], object],
         choice: NodeChoice,
-        on_wait: Callable[[], object] = lambda: None,
     ) -> None:
         self.choice = choice
         self.servers: dict[int, Server] = {}
         # Frequent calls that never wait, by kind: a payload to its answer. They need no task.
         self.instant_servers: dict[int, Callable[[bytes], bytes]] = {}
-        self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call, on_write, on_wait)
-        self.flush = commands.flush
+        self._commands = commands = CommandLinks(frontend, carrier, name_of, self._handle_call)
         self.handle, self.forwarded, self._serving = commands.handle, commands.forwarded, commands.serving
         self._frontend = frontend
         self._carrier = carrier
@@ -204,7 +201,7 @@ class Remote:
             over.set()
 
         self._run(text, level, protocol, seconds, done, flags, roams=roams, user=user)
-        self.flush()
+        self._frontend.serve()
         await over.wait()
         return found[0]
 

@@ -29,6 +29,7 @@ from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorum_reads cimport QuorumReads
 from everwrite.server.reactor.routes cimport Routes
 from everwrite.server.reactor.transactions cimport Transactions
+from everwrite.server.reactor.waves cimport Waves
 from everwrite.server.redis.commands cimport Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Buffer, Slice
@@ -72,6 +73,8 @@ cdef class Forwarder:
     cdef bint marks_some                # and any write
     cdef Batch* batches
     cdef bint gathered_writes           # since the last `send`
+    cdef Waves waves
+    cdef int64_t due_ns                 # when `send` has to be called for writes that wait for their wave; 0: none do
     cdef int64_t retry_ns               # when what is parked is tried again
     cdef ForwardCounters counters
     cdef Caching caching
@@ -110,5 +113,7 @@ cdef class Forwarder:
     cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil
-    cdef bint _may_wait(self, const Batch* batch) noexcept nogil
-    cdef int _send(self, Batch* batch) except -1
+    cdef bint _joins_wave(self, const Connection* c, const Command* command, int level) noexcept nogil
+    cdef bint _wave_holds(self, int64_t now) noexcept
+    cdef bint _follows_writes(self, const Batch* batch, int64_t now) noexcept nogil
+    cdef int _send(self, Batch* batch, int64_t now) except -1

@@ -25,14 +25,15 @@ from everwrite.server.reactor.context cimport carries_contexts, has_context, put
 from everwrite.server.reactor.databases cimport ALREADY_STORED, database_in, key_database, store_keys, stored_command
 from everwrite.server.reactor.levels cimport Levels, is_data_command
 from everwrite.server.reactor.quorum_reads cimport REFUSAL_BYTES, REFUSAL_UNAVAILABLE, QuorumReads
-from everwrite.server.reactor.quorums cimport LEVEL_ALL, PARTITION_ANY
+from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, PARTITION_ANY
 from everwrite.server.reactor.routes cimport (
     TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
 )
 from everwrite.server.reactor.slots cimport add_slot, answer, deliver, flush_waiting, new_slot, run_begins
 from everwrite.server.reactor.transactions cimport Transactions
 from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
-from everwrite.server.redis.commands cimport Command, command_at, command_of
+from everwrite.server.reactor.waves cimport GATHER_NS, Waves
+from everwrite.server.redis.commands cimport FAMILY_WRITE, Command, command_at, command_of
 from everwrite.server.redis.keyspace_commands cimport is_sweep
 from everwrite.server.redis.resp cimport (
     REPLY_BYTES_MAX, Parsed, Reply, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
@@ -46,8 +47,7 @@ cdef enum:
     RUN_BYTES_MAX = 1 << 20
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
     PAIR_BYTES = 4                      # of the header of an array of two
-    GATHER_NS = 20_000_000              # how long writes wait for the answer to the batch before them
-    GATHER_COMMANDS = 256
+    GATHER_COMMANDS = 256               # so many writes are worth a batch of their own
     MEMBER_GONE = -1                    # of a batch whose member is none any more
 
 cdef const char* GONE = (
@@ -85,6 +85,11 @@ cdef bint _was_not_run(const uint8_t* reply, size_t size) noexcept nogil:
     return size > 12 and (memcmp(reply, b"-UNAVAILABLE", 12) == 0 or memcmp(reply, b"-READTIMEOUT", 12) == 0)
 
 
+cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
+    """Whether a batch is worth holding back for more commands. Reads never wait."""
+    return not batch.reads and batch.member >= 0 and batch.count < GATHER_COMMANDS
+
+
 cdef uint64_t _moved_mask(list moved, uint64_t members) except? 0:
     cdef uint64_t found = 0
     for before, after in enumerate(moved):
@@ -114,6 +119,7 @@ cdef class Forwarder:
         buffer_init(&self.wrapped)
         parser_init(&self.rereader)
         self.caching = Caching()
+        self.waves = Waves()
 
     def __dealloc__(self):
         cdef Connection* c = self.connections.first
@@ -219,7 +225,10 @@ cdef class Forwarder:
         cdef int level = self.levels.level_of(c, command, &c.parser)
         cdef int target = self.routes.route(command, &c.parser, level, c.flags, 0)
         if target == TARGET_HERE:
-            return DETOUR_NONE
+            if not self._joins_wave(c, command, level):
+                return DETOUR_NONE
+            self.gather(c, data, size)
+            return DETOUR_TAKEN
         if c.token and not c.roams and not command.keyed:
             return DETOUR_NONE
         if c.credit:
@@ -246,6 +255,15 @@ cdef class Forwarder:
         else:
             self.gather(c, data, size)
         return DETOUR_TAKEN
+
+    cdef bint _joins_wave(self, const Connection* c, const Command* command, int level) noexcept nogil:
+        """Whether a client's write to a key of this node goes with the next wave, to share its commit."""
+        return (
+            self.waves.until_ns and command != NULL and command.family == FAMILY_WRITE and self.routes.key_count == 1
+            and level == LEVEL_LOCAL_QUORUM and self.leaders.governs(level, c.flags)
+            and not (c.token or c.credit or c.in_session or self._goes_alone(c, command, level))
+            and self.connections.buffer_bytes <= self.connections.buffer_bytes_max
+        )
 
     cdef void _refuse_now(self, Connection* c, const char* text) noexcept nogil:
         self._reply_now(c, slice_of(<const uint8_t*>text, strlen(text)))
@@ -367,6 +385,7 @@ cdef class Forwarder:
         c.limit_ns = 0
         c.ahead = at - first
         c.commands += commands
+        self.waves.gathered += c.last_slot != NULL and c.last_slot.writes
         self.counters.commands += elsewhere
 
     cdef bint _goes_alone(self, const Connection* c, const Command* command, int level) noexcept nogil:
@@ -429,6 +448,9 @@ cdef class Forwarder:
 
     cdef int send(self) except -1:
         cdef Batch* batch
+        cdef size_t departed = 0
+        cdef int64_t now
+        cdef bint held
         while (found := next_replies(self.connections)) is not None:
             loops, token, replies, more, refused, wrote_at = found
             if loops:
@@ -436,39 +458,55 @@ cdef class Forwarder:
             else:
                 self.on_served(token, replies, more, refused, wrote_at)
         self.gathered_writes = False
+        now, self.due_ns = monotonic_ns(), 0
+        held = self._wave_holds(now)
         # What comes back at once, from a member that is gone, is sent elsewhere too.
         batch = self.batches
         while batch != NULL:
-            if batch.state == BATCH_OPEN and not self._may_wait(batch):
-                self._send(batch)
-                batch = self.batches
-            else:
+            if batch.state != BATCH_OPEN:
                 batch = batch.next
+            elif _may_grow(batch) and (held or self._follows_writes(batch, now)):
+                self.due_ns = self.waves.until_ns
+                batch = batch.next
+            else:
+                departed += _may_grow(batch)
+                self._send(batch, now)
+                batch = self.batches
+        if departed and self.routes.quorums.sharded:
+            self.waves.depart(now, departed, self.connections.slots_waiting)
         return 0
 
-    cdef bint _may_wait(self, const Batch* batch) noexcept nogil:
-        """Whether a batch of writes should grow until the one before it is answered.
+    cdef bint _wave_holds(self, int64_t now) noexcept:
+        cdef const Batch* batch = self.batches
+        cdef size_t unanswered = 0
+        if self.waves.until_ns == 0:
+            return False
+        while batch != NULL:
+            unanswered += batch.state == BATCH_SENT and batch.sent_ns == self.waves.began_ns and _may_grow(batch)
+            batch = batch.next
+        return self.waves.holds(now, unanswered)
 
-        The target replicates one batch at a time, so it would make these wait anyway.
+    cdef bint _follows_writes(self, const Batch* batch, int64_t now) noexcept nogil:
+        """Whether the target has yet to answer earlier writes.
+
+        It replicates one batch at a time, so it would make these wait anyway.
         """
         cdef const Batch* before = self.batches
-        if batch.reads or batch.member <= 0 or batch.count >= GATHER_COMMANDS:
-            return False
-        while before != NULL:
+        while before != NULL and batch.member:
             if (
                 before.state == BATCH_SENT and before.member == batch.member and before.writes
-                and before.level == batch.level and monotonic_ns() - before.sent_ns < GATHER_NS
+                and before.level == batch.level and now - before.sent_ns < GATHER_NS
             ):
                 return True
             before = before.next
         return False
 
-    cdef int _send(self, Batch* batch) except -1:
+    cdef int _send(self, Batch* batch, int64_t now) except -1:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
         cdef int flags = batch.flags & ~FLAG_RELAY
         cdef Connection* c
         batch.state = BATCH_SENT
-        batch.sent_ns = monotonic_ns()
+        batch.sent_ns = now
         # The target gives up first: it can say more than that it hasn't answered.
         left = left - left // 10 if left > 1_000_000 else 1_000_000
         self.counters.batches += 1

@@ -8,15 +8,19 @@ Thread safety: none; everything is called from the thread of the trio loop. Othe
 
 cimport cython
 from cpython.ref cimport PyObject
+from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.replica.store cimport Store
 from everwrite.server.reactor.blocking cimport Blocking
 from everwrite.server.reactor.command_stats cimport CommandStats
-from everwrite.server.reactor.connection cimport FLAG_BLOCKING, Connection, ConnectionState, monotonic_ns
+from everwrite.server.reactor.connection cimport (
+    FLAG_BLOCKING, Connection, ConnectionState, Source, SourceKind, monotonic_ns,
+)
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.executor cimport Executor
+from everwrite.server.reactor.followers cimport Followers
 from everwrite.server.reactor.forwarding cimport Forwarder
 from everwrite.server.reactor.held_replies cimport HeldReplies
 from everwrite.server.reactor.latency cimport latency_shown, latency_sums_shown
@@ -30,8 +34,12 @@ from everwrite.server.reactor.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.reactor.tls cimport tls_in_handshake
 from everwrite.server.scripting.interpreter cimport Interpreter
+from everwrite.server.util.alarm cimport Alarm
+from everwrite.server.util.poller cimport Interest, poller_add
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport put_bytes
+
+import os
 
 from everwrite.server.redis.command_table import TABLE as _TABLE
 
@@ -39,9 +47,18 @@ cdef enum:
     ROUNDS_MAX = 128
     # How long commands wait, instead of being refused, after a replica is lost: another may be about to connect.
     RECONNECT_NS = 500_000_000
+    # How often deadlines are checked while commands wait.
+    EXPIRE_INTERVAL_NS = 20_000_000
+    WROTE = 1
+    MORE = 2
 
-TICK_WROTE = 1
-TICK_MORE = 2
+TICK_WROTE = WROTE
+TICK_MORE = MORE
+
+
+cdef inline int64_t _earlier(int64_t a, int64_t b) noexcept:
+    """The earlier of two times, where 0 is never."""
+    return b if a == 0 or 0 < b < a else a
 
 
 @cython.final
@@ -67,12 +84,17 @@ cdef class Frontend:
     cdef Routes routes
     cdef QuorumReads reads
     cdef HeldReplies replies
+    cdef Followers followers
     cdef Blocking blocking
     cdef Forwarder forwarder
     cdef PythonCommands python
     cdef Executor executor
     cdef Rounds rounds
+    cdef public object on_write         # `serve` calls it when clients have changed the store
     cdef uint64_t ticks
+    cdef Alarm alarm
+    cdef Source alarm_source
+    cdef int64_t alarm_ns, expire_ns    # monotonic; 0: not set
 
     def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
         self.quorums = Quorums()
@@ -85,6 +107,7 @@ cdef class Frontend:
         self.routes = Routes(self.quorums, self.leaders)
         self.reads = QuorumReads(store, self.connections, self.levels, self.leaders)
         self.replies = HeldReplies(store, self.connections, self.levels, self.leaders)
+        self.followers = Followers(self.replies)
         self.blocking = Blocking(store, self.connections, self.levels, self.routes)
         self.forwarder = Forwarder(self.connections, self.levels, self.routes, self.reads, self.blocking)
         self.python = PythonCommands(self.connections, handler)
@@ -95,6 +118,11 @@ cdef class Frontend:
         self.scripts = Interpreter(store)
         self.scripts.scope = self.executor.script_scope
         self.executor.call.scripts = <void*>self.scripts
+        self.alarm = Alarm()
+        self.alarm_source.kind = SourceKind.SOURCE_WAKE
+        self.alarm_source.descriptor = self.alarm.descriptor
+        if poller_add(self.connections.poller, self.alarm.descriptor, &self.alarm_source, Interest.WATCH_READ) < 0:
+            raise OSError(errno, f"cannot watch a timer: {os.strerror(errno)}")
 
     # -- running
 
@@ -106,10 +134,18 @@ cdef class Frontend:
         """Make `fileno` readable, so that there is a tick."""
         self.connections.wake_up()
 
-    def tick(self):
+    def serve(self):
+        """Tick, unless a tick is at work, and act on the result: call `on_write`, and announce what is left to do."""
+        cdef int state = 0 if self.connections.ticking else self.tick()
+        if state & WROTE and self.on_write is not None:
+            self.on_write()
+        if state & MORE:
+            self.connections.wake_up()
+
+    cpdef int tick(self) except -1:
         """Serve what is ready. Returns a bit mask: TICK_WROTE, TICK_MORE (call again without waiting)."""
         cdef int left = ROUNDS_MAX
-        cdef int64_t began, timer_ns = self.blocking.next_ns
+        cdef int64_t began
         cdef bint more = True, wrote
         if self.connections.closed:
             return 0
@@ -119,6 +155,8 @@ cdef class Frontend:
         self.ticks += 1
         try:
             began = monotonic_ns()
+            if 0 < self.expire_ns <= began:
+                self.expire()
             while more and left > 0 and monotonic_ns() - began <= TICK_NS_MAX:
                 self.blocking.poll()
                 with nogil:
@@ -138,21 +176,31 @@ cdef class Frontend:
             self.connections.ticking = False
             self.connections.reap()
         self.events.release()
-        if self.blocking.next_ns and self.blocking.next_ns != timer_ns:
-            # For the task that waits for the timer: a later round may have consumed the wake-up that announced it.
-            self.connections.wake_up()
+        self._set_alarm()
         wrote, self.rounds.wrote = self.rounds.wrote, False
-        return (TICK_WROTE if wrote else 0) | (TICK_MORE if more or self.connections.ready.size else 0)
+        return (WROTE if wrote else 0) | (MORE if more or self.connections.ready.size else 0)
+
+    cdef object _set_alarm(self):
+        cdef int64_t now = monotonic_ns(), at
+        if self.expire_ns == 0 and self._waiting():
+            self.expire_ns = now + EXPIRE_INTERVAL_NS
+        at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.due_ns))
+        # An alarm that comes too early costs less than setting it each time.
+        if at and (at < self.alarm_ns or self.alarm_ns <= now):
+            self.alarm_ns = at
+            self.alarm.set(at)
 
     def awaited_members(self):
         """The bit mask of other members whose acknowledgements would release all held replies; 0: none are held."""
-        return self.replies.awaited_members()
+        return self.followers.awaited()
 
-    def expire(self):
-        """Give up what has waited for too long; to be called every few hundredths of a second while `waiting`."""
+    cpdef expire(self):
+        """Give up what has waited for too long. Ticks do so by themselves."""
         cdef int64_t now = monotonic_ns()
+        self.expire_ns = 0
         self.forwarder.expire(now)
         self.reads.expire(now)
+        self.followers.note_slow(now)
         self.replies.expire(now)
         self.replies.release()
         self._settle()
@@ -175,22 +223,16 @@ cdef class Frontend:
             if self.connections.ready.size or self.connections.draining:
                 self.connections.wake_up()
             self.connections.reap()
-
-    @property
-    def ticking(self):
-        """Whether `tick` is at work; it must not be called from within."""
-        return self.connections.ticking
+            self._set_alarm()
 
     @property
     def waiting(self):
         """Number of connections that wait for other replicas or the disk, and of commands that other nodes run."""
+        return self._waiting()
+
+    cdef size_t _waiting(self) except? 0:
         cdef size_t clients = self.connections.asking.size + self.connections.held.size
         return clients + self.connections.slots_waiting + len(self.events.pending)
-
-    @property
-    def timer_ns(self):
-        """When blocked clients need a tick although `fileno` is not readable, by `time.monotonic_ns`; 0: never."""
-        return self.blocking.next_ns
 
     @property
     def watches_log(self):
@@ -281,6 +323,7 @@ cdef class Frontend:
         """Close every connection and listener at once. Idempotent; the descriptor of `fileno` goes with it."""
         self.connections.close_all()
         self.blocking.close()
+        self.alarm.close()
         if self.replies.syncer is not None:
             self.replies.syncer.close()
 
@@ -379,6 +422,7 @@ cdef class Frontend:
             self.reads.ask_anew()
             self.events.depose()
         self.replies.depose()
+        self.followers.weigh()
         self.replies.release()
         self._reroute()
         self.rounds.wrote = True  # the syncer's wake-up may have been taken here
@@ -433,6 +477,7 @@ cdef class Frontend:
         self.routes.set_coordinators(coordinators)
         if moved is not None:
             self.leaders.renumber(moved)
+            self.followers.forget()
             self.forwarder.renumber(moved)
             self.blocking.renumber(moved)
         self._reroute()

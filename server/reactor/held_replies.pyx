@@ -15,9 +15,7 @@ from everwrite.server.reactor.connection cimport (
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.leaders cimport ROLE_HOLDER, ROLE_NONE, Leaders
 from everwrite.server.reactor.levels cimport Levels
-from everwrite.server.reactor.quorums cimport (
-    LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY, Placement, Quorums, count_bits, required_of,
-)
+from everwrite.server.reactor.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY, Quorums, required_of
 from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.once_commands cimport run_once
 from everwrite.server.redis.replies cimport reply_status
@@ -159,30 +157,6 @@ cdef class HeldReplies:
             c.deadline_ns = 0
 
     # -- between rounds
-
-    def awaited_members(self):
-        """A small set of other members whose acknowledgements would release all held replies, as a bit mask."""
-        cdef uint64_t chosen = 1
-        cdef int partition = PARTITION_ANY, level = LEVEL_ONE
-        cdef const Placement* placement
-        cdef const Span* span
-        cdef Connection* c
-        cdef size_t i, at
-        for i in range(self.connections.held.size):
-            c = self.connections.held.items[i]
-            for at in range(c.spans_reached, _span_count(c)):
-                span = _spans(c) + at
-                if span.all_until_ns:
-                    return self.quorums.alive & ~<uint64_t>1
-                if span.level == LEVEL_ONE or (span.level == level and span.partition == partition):
-                    continue
-                if span.partition == PARTITION_ANY and self.quorums.sharded:
-                    return self.quorums.alive & ~<uint64_t>1
-                partition, level = span.partition, span.level
-                placement = self.quorums.placement(partition)
-                chosen = _complete_quorum(self.quorums, chosen, placement.writes, level)
-                chosen = _complete_quorum(self.quorums, chosen, placement.joint, level)
-        return chosen & ~<uint64_t>1
 
     cdef void release(self) noexcept nogil:
         cdef size_t i, kept = 0
@@ -370,19 +344,3 @@ cdef bint _all_hold(Quorums quorums, uint64_t timestamp) noexcept nogil:
         if quorums.alive >> member & 1 and quorums.acked[member] < timestamp:
             return False
     return True
-
-
-cdef uint64_t _complete_quorum(Quorums quorums, uint64_t chosen, uint64_t replicas, int level) noexcept nogil:
-    """Add live replicas to `chosen` until it has a quorum of them. Those that are furthest ahead answer soonest."""
-    cdef uint64_t candidates = replicas & quorums.alive & ~chosen
-    cdef int member, best
-    while candidates and count_bits(chosen & replicas) < required_of(level, replicas):
-        best = -1
-        for member in range(quorums.members):
-            if candidates >> member & 1 and (best < 0 or quorums.acked[member] > quorums.acked[best]):
-                best = member
-        if best < 0:
-            break
-        chosen |= <uint64_t>1 << best
-        candidates &= ~chosen
-    return chosen

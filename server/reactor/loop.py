@@ -18,22 +18,18 @@ __all__ = ["close_frontend", "serve_frontend"]
 
 async def serve_frontend(
     frontend: Frontend,
-    on_write: Callable[[], object] = lambda: None,
-    on_wait: Callable[[], object] = lambda: None,
-    apart: Callable[[Callable[[], int]], Callable[[], int]] = lambda tick: tick,
+    apart: Callable[[Callable[[], None]], Callable[[], None]] = lambda serve: serve,
     crowded: Callable[[], bool] = lambda: False,
     loop: NativeLoop | None = None,
 ) -> None:
     """Serve until `close_frontend` (then it returns) or cancellation.
 
-    `on_write` is called after each tick in which clients changed the store (`Transport.local_write`), `on_wait` after
-    ticks that leave commands waiting for other nodes: `Frontend.expire` has to be called from then on. `apart` is
-    `Gate.apart`, where there is one. While it is `crowded` no commands are run: their writes would keep the loop
-    waiting. `loop` is shared with the node's other services.
+    `apart` is `Gate.apart`, where there is one. While the store is `crowded` no commands are run: their writes would
+    keep the loop waiting. `loop` is shared with the node's other services.
     A node shuts down so: `frontend.drain()`, wait with a deadline for `frontend.connected_clients`
     to become 0 while this function goes on running, `close_frontend(frontend)`.
     """
-    await (loop or NativeLoop()).run(Ticker(frontend, on_write, on_wait, apart, crowded))
+    await (loop or NativeLoop()).run(Ticker(frontend, apart, crowded))
 
 
 def close_frontend(frontend: Frontend) -> None:

@@ -11,8 +11,6 @@ class Ticker(Service):
     def __init__(
         self,
         frontend: Frontend,
-        on_write: Callable[[], object],
-        on_wait: Callable[[], object],
-        apart: Callable[[Callable[[], int]], Callable[[], int]],
+        apart: Callable[[Callable[[], None]], Callable[[], None]],
         crowded: Callable[[], bool],
     ) -> None: ...

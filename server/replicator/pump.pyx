@@ -10,12 +10,12 @@ cimport cython
 from libc.errno cimport errno
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, intptr_t, uint64_t
-from posix.time cimport CLOCK_MONOTONIC, itimerspec
 from posix.unistd cimport close, read, write
 
 from everwrite.server.peers.forwards cimport Forwards
 from everwrite.server.replicator.connection cimport PeerConnection
 from everwrite.server.replicator.data_path cimport DataPath
+from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.native_loop cimport Served, Service
 from everwrite.server.util.poller cimport Interest, PollEvent, poller_add, poller_open, poller_remove, poller_take
 from everwrite.server.util.syncer cimport Syncer
@@ -27,11 +27,6 @@ from everwrite.server.peers import effects
 
 __all__ = ["Pump"]
 
-
-cdef extern from "<sys/timerfd.h>" nogil:
-    int timerfd_create(int clock, int flags)
-    int timerfd_settime(int descriptor, int flags, const itimerspec* value, itimerspec* before)
-    int TFD_CLOEXEC, TFD_NONBLOCK, TFD_TIMER_ABSTIME
 
 cdef extern from "<sys/eventfd.h>" nogil:
     int eventfd(unsigned int initial, int flags)
@@ -75,7 +70,8 @@ cdef class Pump(Service):
     cdef Syncer _syncer
     cdef object _commit, _do
     cdef double _clock_offset, _timer_at
-    cdef int _timer, _backlog_event
+    cdef Alarm _timer
+    cdef int _backlog_event
     cdef dict _backlog                  # connections with input that their sockets do not announce
     # What is to be done, in this order.
     cdef list _effects, _to_pump, _to_tell
@@ -83,7 +79,7 @@ cdef class Pump(Service):
     cdef bint _to_commit, _performing
 
     def __cinit__(self):
-        self.descriptor = self._timer = self._backlog_event = -1
+        self.descriptor = self._backlog_event = -1
 
     def __init__(self, replicator, commit, do):
         self.connections, self.subscribers, self.log_watchers, self._backlog = {}, {}, [], {}
@@ -104,9 +100,9 @@ cdef class Pump(Service):
             if after - before < error:
                 error, self._clock_offset = after - before, shown - (before + after) / 2
         self.descriptor = _checked(poller_open(), "create the poller of the peers")
-        self._timer = _checked(timerfd_create(CLOCK_MONOTONIC, TFD_CLOEXEC | TFD_NONBLOCK), "create a timer")
+        self._timer = Alarm()
         self._backlog_event = _checked(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK), "create an eventfd")
-        self._watch(self._timer, TIMER)
+        self._watch(self._timer.descriptor, TIMER)
         self._watch(self._backlog_event, BACKLOG)
         if syncer is not None:
             self._watch(syncer.descriptor, SYNCER)
@@ -114,10 +110,12 @@ cdef class Pump(Service):
 
     def close(self):
         """Close the descriptors. Idempotent."""
-        for descriptor in (self.descriptor, self._timer, self._backlog_event):
+        for descriptor in (self.descriptor, self._backlog_event):
             if descriptor >= 0:
                 close(descriptor)
-        self.descriptor = self._timer = self._backlog_event = -1
+        self.descriptor = self._backlog_event = -1
+        if self._timer is not None:
+            self._timer.close()
 
     cdef inline double _now(self) noexcept:
         return ew_monotonic_ns() / 1e9 + self._clock_offset
@@ -174,7 +172,7 @@ cdef class Pump(Service):
         for i in range(count):
             owner = <intptr_t>events[i].owner
             if owner == TIMER:
-                timed = read(self._timer, &drained, sizeof(drained)) > 0
+                timed = self._timer.take()
             elif owner == SYNCER:
                 # At most one commit is under way, so the one that has finished is the one that was asked for.
                 self._syncer.collect()
@@ -304,12 +302,10 @@ cdef class Pump(Service):
         return False
 
     cdef void _set_timer(self, double at) noexcept:
-        cdef itimerspec value
         cdef int64_t at_ns = 0          # disarms it
         self._timer_at = at
         if at != INFINITY:
             # A microsecond late, so that rounding does not make it early.
             at_ns = <int64_t>(min(max(at - self._clock_offset, 0.0), 9e9) * 1e9) + 1000
-        value.it_interval.tv_sec = value.it_interval.tv_nsec = 0
-        value.it_value.tv_sec, value.it_value.tv_nsec = at_ns // 1_000_000_000, at_ns % 1_000_000_000
-        timerfd_settime(self._timer, TFD_TIMER_ABSTIME, &value, NULL)
+        if self._timer is not None:
+            self._timer.set(at_ns)

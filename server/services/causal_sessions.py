@@ -250,7 +250,7 @@ class Sessions:
     def flush(self) -> None:
         """Run the commands that were submitted, in one round of the reactor."""
         # During a write stall a tick would block the event loop; `serve_frontend` waits instead.
-        (self._frontend.wake_up if self._store.crowded else self._remote.flush)()
+        (self._frontend.wake_up if self._store.crowded else self._frontend.serve)()
 
     async def execute(
         self,

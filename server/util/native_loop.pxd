@@ -1,7 +1,5 @@
 """Native services under trio; see native_loop.pyx."""
 
-from libc.stdint cimport int64_t
-
 
 cdef enum Served:
     SERVED_LITTLE = 0                   # housekeeping, after which nothing is expected soon
@@ -11,11 +9,7 @@ cdef enum Served:
 
 cdef class Service:
     cdef readonly int descriptor        # readable while there is work; -1 once closed
-    cdef int64_t timer_ns               # monotonic: when it has to be served in any case; 0: never
-    cdef int64_t awaited_ns             # the timer with which its task waits
     cdef bint paused
 
     # Do a bounded amount of work; the descriptor stays readable if more is left. Returns a `Served`.
     cdef int serve(self) except -1
-    # The loop returns to trio.
-    cdef int leave(self) except -1

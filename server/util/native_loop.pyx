@@ -42,9 +42,6 @@ cdef class Service:
     cdef int serve(self) except -1:
         return Served.SERVED_LITTLE
 
-    cdef int leave(self) except -1:
-        return 0
-
 
 @cython.final
 cdef class _Runnable:
@@ -90,12 +87,7 @@ cdef class NativeLoop:
         try:
             while service.descriptor >= 0:
                 try:
-                    service.awaited_ns = service.timer_ns
-                    if service.timer_ns == 0:
-                        await trio.lowlevel.wait_readable(service.descriptor)
-                    else:
-                        with trio.move_on_after(max(service.timer_ns - <int64_t>ew_monotonic_ns(), 0) / 1e9):
-                            await trio.lowlevel.wait_readable(service.descriptor)
+                    await trio.lowlevel.wait_readable(service.descriptor)
                 except trio.ClosedResourceError:
                     return
                 while service.descriptor >= 0 and not self._stay(service):
@@ -109,14 +101,11 @@ cdef class NativeLoop:
 
     cdef bint _stay(self, Service first) except -1:
         """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
-        cdef Service service
         first.paused = False
         cdef int served = first.serve()
         if served == Served.SERVED_REQUESTS and self.trio_poller >= 0 and self._runnable.count == 0:
             seconds = trio.lowlevel.current_statistics().seconds_to_next_deadline
             self._serve_all(first, ew_monotonic_ns() + <int64_t>(min(max(seconds, 0.0), STAY_NS / 1e9) * 1e9))
-        for service in self._services:
-            service.leave()
         return served != Served.SERVED_PAUSED
 
     cdef int _serve_all(self, Service first, int64_t until) except -1:
@@ -131,8 +120,6 @@ cdef class NativeLoop:
             for i in range(count):
                 service = self._services[i]
                 watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
-                if 0 < service.timer_ns < until:
-                    until = service.timer_ns
             watched[count] = pollfd(self.trio_poller, POLLIN, 0)
             if (now := <int64_t>ew_monotonic_ns()) >= until:
                 return 0

@@ -82,7 +82,7 @@ class Clerk:
             consistency=LEVEL,
             buckets={},
             timeout_seconds=1.0,
-            on_write=lambda: None,
+            on_write=lambda *_: None,
         )
         # Writes that wait for acknowledgements: the timestamp of each.
         self.held: dict[int, tuple[Operation, Done]] = {}

@@ -23,9 +23,7 @@ class Links:
         self.answers: list[tuple[bytes, str]] = []
         self._reply = reply
         frontend: Any = SimpleNamespace(set_forwarding=lambda *_: None)
-        self.remote = Remote(
-            frontend, self, node="here", name_of=str, on_write=lambda: None, choice=NodeChoice(dict)
-        )  # fmt: skip
+        self.remote = Remote(frontend, self, node="here", name_of=str, choice=NodeChoice(dict))
 
     def forward(self, node: str, forward: Forward) -> None:
         self.asked.append(node)

@@ -198,7 +198,8 @@ async def serving(path: Path, durability: str = "os", **limits: int) -> AsyncIte
         host.session_host, serial = sessions_of(host)
         async with trio.open_nursery() as nursery:
             gate = host.session_host._coordination.gate
-            nursery.start_soon(partial(serve_frontend, host.frontend, host.pubsub.log_grew, apart=gate.apart))
+            host.frontend.on_write = host.pubsub.log_grew
+            nursery.start_soon(serve_frontend, host.frontend, gate.apart)
             nursery.start_soon(host.session_host.run)
             nursery.start_soon(serial.run)
             nursery.start_soon(host.access.run)
@@ -221,14 +222,13 @@ def sessions_of(host: Serving) -> tuple[Sessions, Serial]:
         consistency=Level.LOCAL_QUORUM,
         buckets={},
         timeout_seconds=0.2,
-        on_write=lambda: None,
+        on_write=lambda *_: None,
     )
     remote = Remote(
         host.frontend,
         nobody,
         node="local-0",
         name_of=coordination.name_of,
-        on_write=host.frontend.wake_up,
         choice=NodeChoice(dict),
     )
     coordination.serial = Serial(

@@ -83,12 +83,10 @@ class Node:
             consistency=Level.LOCAL_QUORUM,
             buckets={b"one:": Level.ONE, b"all:": Level.ALL},
             timeout_seconds=2.0,
-            on_write=lambda: None,
+            on_write=lambda *_: None,
         )
         nobody: Any = None
-        self.remote = Remote(
-            host.frontend, nobody, node="a", name_of=str, on_write=lambda: None, choice=NodeChoice(dict)
-        )
+        self.remote = Remote(host.frontend, nobody, node="a", name_of=str, choice=NodeChoice(dict))
         self.local = LocalReplicas(self.coordination, self.remote, 2.0)
 
     def region(self, acked: dict[str, int] | None = None, *, dead: str = "", names: str = NAMES, **more: bool) -> None:
@@ -270,7 +268,7 @@ def test_answers_of_others_last_longer_while_the_region_is_unwell(tmp_path: Path
     with ticking(tmp_path) as host:
         coordination = Coordination(
             host.store, host.frontend, Replicas(), consistency=Level.ONE, buckets={}, timeout_seconds=2.0,
-            on_write=lambda: None, cache_bytes=1 << 20, cache_ttl_ms=100, cache_unwell_factor=5,
+            on_write=lambda *_: None, cache_bytes=1 << 20, cache_ttl_ms=100, cache_unwell_factor=5,
         )  # fmt: skip
         caching = host.frontend.caching
         coordination.keep_answers(unwell=True)

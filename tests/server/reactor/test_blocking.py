@@ -42,7 +42,7 @@ def test_a_wait_sends_nothing_and_holds_up_nobody(region: Wired) -> None:
     assert region.run(region.connect(), "get n / rpush other x") == [b"1", 1]
     assert [batch.flags for batch in region.carried] == [0, 0, BLOCKING, 0]
     for node in region.nodes:
-        assert (node.frontend.waiting, node.frontend.timer_ns) == (0, 0)
+        assert node.frontend.waiting == 0
     region.run(region.connect(), "rpush q x")
     assert region.replies(peer, 2) == [[b"q", b"x"], 2]
 
@@ -57,21 +57,13 @@ def test_a_client_that_leaves_while_it_is_woken_takes_nothing(region: Wired, mon
     assert region.replies(staying, 1) == [[b"q", b"x"]]
 
 
-def test_a_timer_that_a_tick_sets_is_announced_to_whoever_waits(region: Wired) -> None:
-    for _ in range(2):
-        region.block("blpop q 0")
-    region.settle()
-    frontend = region.leader.frontend
-    frontend.serve_forward(1 << 40, 2, 2, 0, request("rpush", "q", "x"))
-    # Not every tick is that of the task that waits for the timer.
-    for _ in range(10):
-        frontend.tick()
-        if frontend.timer_ns:
-            break
-    assert frontend.timer_ns
-    poller = select.poll()
-    poller.register(frontend.fileno(), select.POLLIN)
-    assert poller.poll(0)
+def test_the_timeout_of_a_blocked_client_makes_the_frontend_readable(region: Wired) -> None:
+    node, peer = region.leader, region.connect(region.leader)
+    peer.send(request("blpop", "q", 0.05))
+    while silent(peer):
+        assert select.select([node.frontend.fileno()], [], [], 30)[0]
+        node.frontend.serve()
+    assert region.replies(peer, 1) == [None]
 
 
 def test_a_wait_ends_at_the_leader_with_its_client_or_its_timeout(region: Wired) -> None:

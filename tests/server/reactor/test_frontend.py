@@ -569,7 +569,8 @@ async def test_the_loop_reports_writes_and_ends_when_closed(tmp_path: Path) -> N
     with everwrite.open(tmp_path, "os") as store:
         host = Serving(store)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve_frontend, host.frontend, on_write)
+            host.frontend.on_write = on_write
+            nursery.start_soon(serve_frontend, host.frontend)
             await converse(host.port, 5)
             assert writes == 5
             host.frontend.drain()

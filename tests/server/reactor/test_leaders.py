@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -49,6 +50,16 @@ def test_the_leader_awaits_the_live_follower_that_is_furthest_ahead(node: Leased
         node.acknowledge()
         assert peer.reply() == b"+OK\r\n"
         assert node.frontend.awaited_members() == 0
+
+
+def test_the_frontend_wakes_itself_to_time_out_a_write(tmp_path: Path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        Leased(host, timeout_seconds=0.05).lead()
+        peer.send(request("SET", "k", "v"))
+        while silent(peer):
+            assert select.select([host.frontend.fileno()], [], [], 30)[0]
+            host.frontend.serve()
+        assert peer.reply().startswith(b"-WRITETIMEOUT")
 
 
 def test_a_read_waits_only_for_unacknowledged_writes_of_its_own_key(node: Leased) -> None:

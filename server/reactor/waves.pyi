@@ -1,0 +1,13 @@
+from typing import final
+
+__all__ = ["Waves"]
+
+@final
+class Waves:
+    gathered: int
+    @property
+    def began_ns(self) -> int: ...
+    @property
+    def until_ns(self) -> int: ...
+    def depart(self, now: int, batches: int, commands: int) -> None: ...
+    def holds(self, now: int, unanswered: int) -> bool: ...
