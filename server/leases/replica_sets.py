@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from everwrite.server.placement.ring import Ring, quorum_of
 
 __all__ = ["Group", "ReplicaSets", "decode_mask", "encode_mask", "majority", "mask_of", "unanimous"]
+
+# How far above the average a node may lead partitions for the sake of a shared follower.
+LOAD_SLACK: Final = 1.1
 
 Members = tuple[str, ...]
 # Each replica set, with the partitions that need a quorum of it.
@@ -48,11 +51,22 @@ class ReplicaSets:
 
 
 def _spread(reads: Sets) -> list[Group]:
-    """Give each set, largest first, to the member that leads the fewest partitions so far."""
+    """Order the members of each set, largest set first, so that all nodes lead about as many partitions.
+
+    A leader whose sets share a follower needs only that one for its quorums. So with the nodes in a circle, those
+    that have room come first, by the distance to the next member of the set.
+    """
+    places = {name: place for place, name in enumerate(sorted({name for members in reads for name in members}))}
+    load_max = LOAD_SLACK * sum(partitions.bit_count() for partitions in reads.values()) / max(len(places), 1)
     load: Counter[str] = Counter()
     groups = []
     for members, partitions in sorted(reads.items(), key=lambda item: (-item[1].bit_count(), item[0])):
-        candidates = tuple(sorted(members, key=lambda name: (load[name], name)))
+        ranks = []
+        for name, following in zip(members, members[1:] + members[:1], strict=True):
+            has_room = load[name] + partitions.bit_count() <= load_max
+            distance = (places[following] - places[name]) % len(places)
+            ranks.append((distance if has_room else len(places), load[name], name))
+        candidates = tuple(name for _, _, name in sorted(ranks))
         load[candidates[0]] += partitions.bit_count()
         groups.append(Group(partitions, candidates))
     return groups

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
 import pytest
 
 from everwrite.server.leases.grantor import Grantor
@@ -91,3 +93,16 @@ def test_positions_that_a_replica_reported_before_it_had_recovered_do_not_count(
     assert (takeover.unconfirmed, takeover.behind) == (0, ALL)
     takeover.catch_up(SETS, {9: 5}, dict)
     assert takeover.behind == 0
+
+
+@pytest.mark.parametrize(("nodes", "followers_max"), [(4, 1), (5, 1), (9, 3)])
+def test_leaders_share_the_load_and_need_few_followers(nodes: int, followers_max: int) -> None:
+    names = [f"n{number}" for number in range(nodes)]
+    groups = ReplicaSets(initial_ring("eu", map(RingNode, names), 256, 3)).groups
+    needed = []
+    for name in names:
+        led = [group for group in groups if group.candidates[0] == name]
+        assert 0 < sum(group.partitions.bit_count() for group in led) <= 1.25 * 256 / nodes
+        covers = (set(some) for size in range(nodes) for some in combinations(names, size) if name not in some)
+        needed.append(len(next(some for some in covers if all(some & set(group.candidates) for group in led))))
+    assert sum(needed) <= followers_max * nodes
