@@ -114,7 +114,7 @@ cdef class Batch:
 def encode_batch(kind, spans, count, body, *, resync=0, index=0, bint compress=True, bint fast=False):
     """The bytes of a batch of `count` changes, states or (for a claim) state batches.
 
-    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is. `fast`: compress with less effort.
+    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is. `fast`: use a faster zstd level.
     """
     cdef uint8_t trailer[CHECKSUM_BYTES]
     cdef size_t size = len(body)

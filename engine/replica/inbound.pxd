@@ -8,6 +8,7 @@ from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.foreign_ranges cimport ForeignRanges
 from everwrite.replica.horizon cimport Settler
 from everwrite.replica.staging cimport Staging
 from everwrite.util.coding cimport Reader, Slice
@@ -19,6 +20,7 @@ cdef class Receiver:
     cdef Settler settler
     cdef uint64_t pulls
     cdef uint64_t resyncs
+    cdef ForeignRanges foreign
 
     # As the methods of `Store`.
     cdef object apply_batch(self, bytes batch)
@@ -26,6 +28,7 @@ cdef class Receiver:
     cdef object settle(self, bytes batch)
     cdef object claim(self, vector)
 
+    cdef void _note_foreign(self, uint64_t start, uint64_t store_id) noexcept
     cdef dict _beyond(self, tuple spans)
     cdef bint _group_applied(self, Slice body) noexcept nogil
     cdef int _group_fits(self, Slice body) noexcept nogil

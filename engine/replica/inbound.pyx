@@ -16,11 +16,13 @@ from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM, FRAME_HOR
 from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport DUPLICATE, check_guards
+from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_add
 from everwrite.replica.frames cimport join_begin, log_pieces, log_vector, note_gap
 from everwrite.replica.horizon cimport Settler
 from everwrite.replica.staging cimport Staging, context_of
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of, slice_of
 from everwrite.util.status cimport Status
+from everwrite.wal.format cimport WAL_HEADER_BYTES
 
 from everwrite.crdt.batch import (
     CHANGES, CLAIMS, SELECTED, SELECTED_CLAIM, STATES, decode_batch, decode_horizon, decode_scope, is_claim,
@@ -54,7 +56,7 @@ cdef class Receiver:
         cdef const uint8_t* data
         cdef size_t size
         cdef uint64_t newest = 0
-        cdef uint64_t count
+        cdef uint64_t count, start, own
         cdef bint states
         cdef bint complete
         cdef Vector held
@@ -113,6 +115,7 @@ cdef class Receiver:
                 for key, state in whole:
                     # Sent ahead of a change: kept for its group, as if it had been asked for.
                     self.staging.keep(key, state)
+                start, own = self.keys.log.wal.end, self.keys.last_timestamp()
                 if not complete and (skipped := self._beyond(envelope.spans)):
                     # In front of the changes: the gaps may lie between them.
                     note_gap(self.keys, skipped)
@@ -122,6 +125,9 @@ cdef class Receiver:
                     return need
                 if not complete and (skipped := self._beyond(envelope.spans)):
                     log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, skipped)
+                # Unless it has caused writes of this store, such as expiry repairs.
+                if len(envelope.spans) == 1 and self.keys.last_timestamp() == own:
+                    self._note_foreign(start, <uint64_t>envelope.spans[0].origin >> 16)
             else:
                 self.join_states(data, size, whole)
                 self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
@@ -133,6 +139,10 @@ cdef class Receiver:
         finally:
             self.keys.unlock()
         return None
+
+    cdef void _note_foreign(self, uint64_t start, uint64_t store_id) noexcept:
+        if self.keys.log.wal._current.start + WAL_HEADER_BYTES < start < self.keys.log.wal.end:
+            foreign_add(&self.foreign, ForeignRange(start, self.keys.log.wal.end, store_id))
 
     cdef object needs(self, bytes batch, size_t limit):
         cdef Reader r

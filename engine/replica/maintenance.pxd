@@ -42,6 +42,7 @@ cdef class Maintenance:
 
     # As the methods of `Store`.
     cdef object crowded(self)
+    cdef bint _is_crowded(self, int times) noexcept
     cdef object maintain(self)
     cdef object sync_when_due(self)
     cdef object merge_tables(self)

@@ -68,7 +68,7 @@ cdef class Maintenance:
             return Status.ERR_FAILED
         return Status.OK
 
-    def _is_crowded(self, int times=1):
+    cdef bint _is_crowded(self, int times) noexcept:
         return self.keys.lsm.flushable_bytes() >= times * Tuning.FROZEN_MAX * self.memtable_bytes
 
     cdef object crowded(self):
@@ -76,7 +76,7 @@ cdef class Maintenance:
         refuses = (
             self.keys.errors.failed or self.keys.errors.refused or self.keys.errors.log_full or self.keys.errors.lacking
         )
-        return self.thread is not None and not refuses and self._is_crowded()
+        return self.thread is not None and not refuses and self._is_crowded(1)
 
     def _make_room(self):
         if self.identity_file.reached():

@@ -21,6 +21,7 @@ from everwrite.replica.identity_file cimport IdentityFile
 from everwrite.replica.inbound cimport Receiver
 from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.purge cimport Purger
+from everwrite.replica.recent_batches cimport RecentBatches
 
 
 cdef class Store:
@@ -35,6 +36,7 @@ cdef class Store:
     cdef Committer committer
     cdef Receiver receiver
     cdef Purger purger
+    cdef RecentBatches recent_batches
 
     # The data types that need working memory; the others are functions of the keyspace.
     cdef Sketches sketches

@@ -38,6 +38,7 @@ from everwrite.replica.inbound cimport Receiver
 from everwrite.replica.maintenance cimport Maintenance
 from everwrite.replica.partition_stats cimport partition_sizes, partition_sum
 from everwrite.replica.purge cimport Purger
+from everwrite.replica.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport recover
 from everwrite.replica.relocation cimport relocate
 from everwrite.replica.resync cimport key_state, wanted_partitions
@@ -79,6 +80,7 @@ cdef class Store:
         self.committer = Committer(self.keyspace, self.maintenance)
         self.receiver = Receiver(self.keyspace)
         self.purger = Purger(self.keyspace, self.committer)
+        self.recent_batches = RecentBatches()
         self.sketches = Sketches(self.keyspace)
         self.bounded_counters = BoundedCounters(self.keyspace)
         self.sequences = Sequences(self.keyspace)

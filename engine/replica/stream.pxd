@@ -5,6 +5,7 @@ from libc.stdint cimport uint64_t
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.replica.recent_batches cimport RecentBatch
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Buffer, Slice
 from everwrite.wal.reader cimport WalReader
@@ -27,6 +28,7 @@ cdef class Stream:
     cdef readonly uint64_t changes      # handed out so far
     cdef readonly uint64_t body_bytes   # of their bodies before compression
     cdef readonly uint64_t last_timestamp
+    cdef readonly bint reusing          # the last batch was that of another stream, or ended where one begins
     cdef bint closed
     cdef bint eager                     # see `set_eager`
     cdef object failure                 # what went wrong while the GIL was held within
@@ -44,5 +46,7 @@ cdef class Stream:
     cdef bint _builds_on_more(self, const Change* change) noexcept nogil
     cdef int _push_state(self, const Change* change, Buffer* group) except -1
     cdef bint _has_all(self) noexcept nogil
+    cdef bint _reuse(self, RecentBatch batch, size_t max_changes, size_t max_bytes) except -1
+    cdef _share(self, bytes data, uint64_t start, tuple span, size_t count)
     cdef dict _held(self)
     cdef uint64_t _limit(self) noexcept nogil

@@ -19,6 +19,8 @@ class Stream:
         partitions: bytes | None = None,
         bits: int = 0,
     ) -> None: ...
+    @property
+    def reusing(self) -> bool: ...
     def next_batch(
         self,
         max_changes: int = 100,

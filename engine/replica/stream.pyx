@@ -14,6 +14,8 @@ from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.state cimport Head, head_context_dict
 from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HORIZON, FRAME_JOIN
 from everwrite.keys.elements cimport encode_state
+from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_after
+from everwrite.replica.recent_batches cimport RecentBatch
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport (
     Buffer,
@@ -72,6 +74,19 @@ cdef void _skip(Stream stream, uint64_t limit) noexcept nogil:
     if not stream.store.keyspace.selective and stream.reader._start == stream.store.log.wal._current.start:
         stream.reader.position = limit
     stream.store.unlock()
+
+
+cdef uint64_t _pass_foreign(Stream stream, uint64_t limit) noexcept nogil:
+    """Move a stream past the foreign ranges that it stands in and does not want. Returns where to call this again."""
+    cdef ForeignRange found
+    stream.store.lock()
+    while True:
+        found = foreign_after(&stream.store.receiver.foreign, stream.reader.position)
+        if not found.start <= stream.reader.position < limit or stream._wants(found.store_id << 16):
+            break
+        stream.reader.position = min(found.end, limit)
+    stream.store.unlock()
+    return found.start if stream.reader.position < found.start else found.end
 
 
 cdef class Stream:
@@ -298,17 +313,27 @@ cdef class Stream:
         to move on, at the log's end or behind many changes that were skipped; unless `empty`, only for many.
         `log_bytes`: stop after about so much of the log (0: at its end), so that others get their turn. When there was
         nothing for the receiver in it, None comes though `caught_up` is false. `raw_bytes` is for cheap links: a
-        body below it is not compressed, and a larger one with less effort.
+        body below it is not compressed, and a larger one at a faster zstd level. Such streams reuse each other's larger
+        batches, and stop where one of these begins as they do after `log_bytes`.
         Raises LogCutError when the log no longer holds what comes next, ClosedError after `close`.
         """
         cdef Slice payload
         cdef size_t taken
         cdef size_t count = 0
-        cdef uint64_t limit
+        cdef uint64_t limit, foreign_at = UINT64_MAX if self.everything else 0
         cdef uint64_t end = self.reader.position + log_bytes if log_bytes else UINT64_MAX
+        cdef uint64_t start = self.reader.position, read_to = start
+        cdef bint shares = raw_bytes and not self.everything and self.partitions is None
+        cdef RecentBatch recent
         cdef int status = 1
         if self.closed or self.store.errors.closed:
             raise ClosedError("the stream or its store is closed")
+        self.reusing = False
+        if shares and (recent := self.store.recent_batches.first_from(start)) is not None:
+            if recent.start > start:
+                self.reusing, end = recent.start < end, min(end, recent.start)
+            elif self._reuse(recent, max_changes, max_bytes):
+                return recent.data
         self.body.size = 0
         while status == 1:
             while self.waiting and count < max_changes and self.body.size < max_bytes:
@@ -328,10 +353,16 @@ cdef class Stream:
                     status == 1 and count < max_changes and self.body.size < max_bytes and not self.holding
                     and self.skipped < SKIPPED_MAX and self.reader.position < end
                 ):
-                    status = self.reader.next(limit, &payload)
+                    if self.reader.position >= foreign_at:
+                        foreign_at = _pass_foreign(self, limit)
+                        shares &= self.reader.position == read_to
+                    status = self.reader.next(min(limit, foreign_at), &payload)
                     if status == 1:
                         status = self._take(payload, &taken)
                         count += taken
+                        # Another receiver may want what this one has skipped.
+                        shares &= taken > 0 and self.group.size + 1 == payload.size
+                        read_to = self.reader.position
                         if status == Status.OK:
                             status = 1
         if status == Status.ERR_GUARD:
@@ -342,6 +373,7 @@ cdef class Stream:
         if self.failure is not None:
             raise self.failure
         check(status)
+        self.reusing &= self.reader.position >= end
         if count == 0 and (self.skipped == 0 or (not empty and self.skipped < SKIPPED_MAX)):
             return None
         if self.pushed:
@@ -364,7 +396,36 @@ cdef class Stream:
         self.told = after
         self.body_bytes += self.body.size
         body = self.body.data[: self.body.size]
-        return encode_batch(kind, spans, count, body, compress=self.body.size >= raw_bytes, fast=raw_bytes > 0)
+        data = encode_batch(kind, spans, count, body, compress=self.body.size >= raw_bytes, fast=raw_bytes > 0)
+        # A reader can only be moved within its segment.
+        if shares and self.body.size >= raw_bytes and len(spans) == 1 and start > self.reader._start:
+            self._share(data, start, spans[0], count)
+        return data
+
+    cdef _share(self, bytes data, uint64_t start, tuple span, size_t count):
+        cdef RecentBatch batch = RecentBatch()
+        batch.start, batch.end, batch.count, batch.body_bytes = start, self.reader.position, count, self.body.size
+        batch.origin, batch.after, batch.upto = span
+        batch.data = data
+        self.store.recent_batches.add(batch)
+
+    cdef bint _reuse(self, RecentBatch batch, size_t max_changes, size_t max_bytes) except -1:
+        """Move past a batch that begins at the cursor, if it is what this stream would hand out."""
+        cdef uint64_t limit
+        with nogil:
+            limit = self._limit()
+        if (
+            batch.end > limit or batch.count > max_changes or batch.body_bytes > max_bytes
+            or not self._wants(batch.origin) or vector_get(&self.handed_out, batch.origin) != batch.after
+        ):
+            return False
+        if vector_raise(&self.handed_out, batch.origin, batch.upto) < 0:
+            raise MemoryError("out of memory for a stream")
+        self.told = self._held()
+        self.reader.position, self.last_timestamp, self.reusing = batch.end, batch.upto, True
+        self.changes += batch.count
+        self.body_bytes += batch.body_bytes
+        return True
 
     @property
     def sent(self):

@@ -25,6 +25,8 @@ class Stream(Protocol):
     def last_timestamp(self) -> int: ...  # of the last change handed out
     @property
     def passed(self) -> bool: ...
+    @property
+    def reusing(self) -> bool: ...
     def next_batch(
         self,
         max_changes: int = ...,

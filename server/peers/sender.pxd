@@ -39,7 +39,7 @@ cdef class Sender:
     cdef list _unacked, _half_answered
     cdef uint64_t _sequence, _acked_sequence
     cdef int64_t _batch_bytes, _counted, _resync_keys
-    cdef double _acked_at, _ack_seconds, _flushed_at, _weigh_at, _paced_until, _relaxed_until
+    cdef double _acked_at, _ack_seconds, _flushed_at, _weigh_at, _paced_until, _relaxed_until, _relaxed_seconds
     cdef double _waiting_since          # infinite: nothing waits
     cdef bint _awaited, _relayed, _eager, _rerouted, _log_may_do
     cdef object _store, _stream, _resync, _streamed, _selection, _backlog, _relay_stalls, _unconfirmed, _reroutes
@@ -49,9 +49,10 @@ cdef class Sender:
         return len(self._half_answered) > 0
 
     cdef void hurry(self) noexcept
-    cdef void relax(self, double now) noexcept
+    cdef void relax(self, double now, int links) noexcept
     cdef bint write_noticed(self, double now) except -1
     cdef list flush(self, double now)
+    cdef list _flush_one(self, double now)
     cdef list acknowledge(self, double now, ack)
     cdef bint _overwritten(self, double now) except -1
     cdef bytes _batch(self, double now, data, int64_t changes, last_timestamp)

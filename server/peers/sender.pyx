@@ -35,6 +35,7 @@ cdef enum:
     BATCH_SECONDS = 1
     BATCH_BYTES_MIN = 8 << 10
     BATCH_BYTES_FIRST = 64 << 10
+    RELAXED_INTERVALS_MAX = 3
 
 # What is read of the log at once, which may have little for the peer: others are to get their turn.
 LOG_BYTES_AT_ONCE = 4 << 20
@@ -186,9 +187,10 @@ cdef class Sender:
         self._awaited = True
         self._relaxed_until = -INFINITY
 
-    cdef void relax(self, double now) noexcept:
-        """Other peers make up the quorums: for a while, send this one a batch only every `relaxed_interval`."""
-        self._relaxed_until = now + self._limits.relaxed_interval
+    cdef void relax(self, double now, int links) noexcept:
+        """Other peers make up the quorums: for a while, the relaxed `links` take turns, one per `relaxed_interval`."""
+        self._relaxed_seconds = self._limits.relaxed_interval * min(links, <int>RELAXED_INTERVALS_MAX)
+        self._relaxed_until = now + self._relaxed_seconds
 
     cdef bint write_noticed(self, double now) except -1:
         """The log has grown. Returns True when there is something to send right now."""
@@ -206,7 +208,7 @@ cdef class Sender:
             self._waiting_since = now
         pending = self._stream.pending()
         if now < self._relaxed_until and not self._awaited and pending < limits.relaxed_changes:
-            due = self._flushed_at + limits.relaxed_interval
+            due = self._flushed_at + self._relaxed_seconds
         elif pending >= limits.flush_changes:
             due = now
         elif self._unacked and max(self._ack_seconds, now - self._flushed_at) < limits.ack_wait:
@@ -223,10 +225,16 @@ cdef class Sender:
         return self.flush_at <= now
 
     cdef list flush(self, double now):
-        """Send one batch if there is one and the window allows it.
+        """Send one batch if there is one and the window allows it, and those after it that cost nothing to make.
 
-        One at a time, so that the caller can let others run: when more is ready `flush_at` is `now`.
+        No more, so that the caller can let others run: when more is ready `flush_at` is `now`.
         """
+        cdef list frames = self._flush_one(now)
+        while self.flush_at <= now and self._stream is not None and self._stream.reusing:
+            frames += self._flush_one(now)
+        return frames
+
+    cdef list _flush_one(self, double now):
         cdef const Limits* limits = &self._limits
         cdef double position_at = self._flushed_at + limits.position_interval
         cdef int64_t body_bytes, changes

@@ -20,10 +20,10 @@ class ReplicationSettings:
     coalesce_bytes: int = 16 << 20  # of the log that a peer lacks: then states go to it if they are much less
     link_bytes_per_second: int = 0  # of log and repairs to a node of another region, on the average; 0: no limit
     ack_wait: float = 0.0  # while acknowledgements come faster, fewer than `flush_changes` wait for the next one
-    # Between batches for a node of the region that no quorum waits for, unless `relaxed_changes` are pending.
+    # Between batches for the nodes of the region that no quorum waits for, unless `relaxed_changes` are pending.
     relaxed_interval: float = 0.05
-    relaxed_changes: int = 2000
-    raw_batch_bytes: int = 0  # a smaller batch is not compressed; if not 0, a larger one is with less effort
+    relaxed_changes: int = 5000
+    raw_batch_bytes: int = 0  # a smaller batch is not compressed; if not 0, a larger one gets a faster zstd level
     heartbeat_interval: float = 1.0
     dead_after: float = 5.0
     dial_timeout: float = 5.0

@@ -24,6 +24,7 @@ cdef class DataPath:
     cdef Forwards _forwards
     cdef list _handlers
     cdef tuple _senders, _receivers     # replaced, not changed: a link may end while they are walked
+    cdef int _near_senders              # those to nodes of this region
     cdef dict _peer_of
     cdef dict _committing               # the applied vector as of the commit under way; None: there is none
     cdef double _timer_at

@@ -80,9 +80,9 @@ cdef class DataPath:
                 if awaited is None or link.near_node in awaited:
                     link.hurry()
                 elif awaited:
-                    link.relax(now)
+                    link.relax(now, max(1, self._near_senders - len(awaited)))
                     relaxed = True
-            # A large batch that nobody waits for is left to the timer, so that it does not hold up the others.
+            # A large batch that no quorum needs is left to the timer, so that it does not hold up the others.
             if link.write_noticed(now) and not relaxed:
                 self.flush(now, link)
                 scheduled = True
@@ -132,10 +132,12 @@ cdef class DataPath:
         self._senders += (link,)
         if session.identity.region == self._region:
             (<Sender>link).near_node = session.identity.node
+            self._near_senders += 1
 
     def remove(self, link):
         """Forget a link."""
         del self.links[_session_of(link).connection]
+        self._near_senders -= type(link) is Sender and (<Sender>link).near_node is not None
         self._senders = tuple([each for each in self._senders if each is not link])
         self._receivers = tuple([each for each in self._receivers if each is not link])
 

@@ -357,6 +357,8 @@ class FakeStore:
 class FakeStream:
     """A cursor over a FakeStore's log."""
 
+    reusing = False
+
     def __init__(
         self,
         store: FakeStore,

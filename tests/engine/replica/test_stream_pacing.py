@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+from contextlib import ExitStack
+from itertools import islice
 from pathlib import Path
 
 import msgpack
@@ -58,6 +61,77 @@ def test_a_stream_is_idle_while_it_can_skip_or_postpone_the_log_of_other_stores(
         assert (own.next_batch(), own.idle()) == (None, True)
         store[b"last"] = b"value"
         assert decode_batch(own.next_batch()).count == 1
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_streams_that_pass_over_other_stores_ranges_lose_nothing(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    with ExitStack() as stack:
+        store, *others = writers = [
+            stack.enter_context(Database(tmp_path / name, "os", segment_bytes=1 << 16)) for name in "abc"
+        ]
+        copies = [stack.enter_context(Database(tmp_path / name, "os")) for name in "xyz"]
+        streams = [store.open_stream({}, [writer.store_id]) for writer in writers]
+
+        def ship(number: int, batches: int) -> None:
+            for batch in islice(iter(lambda: streams[number].next_batch(rng.choice([1, 3, 100])), None), batches):
+                copies[number].apply(batch)
+
+        for step in range(400):
+            writer = rng.choice(writers)
+            for number in range(rng.randrange(1, 4)):
+                writer[b"%d %d" % (step, number)] = bytes(rng.randrange(1000))
+            for batch in writer.changes(store.applied) if writer is not store else ():
+                store.apply(batch)
+            # The last stream falls behind all ranges that are remembered.
+            ship(rng.randrange(2), rng.randrange(4))
+        for number, writer in enumerate(writers):
+            ship(number, 10_000)
+            assert streams[number].caught_up()
+            assert set(copies[number]) == (set(writer) if number else set(store).difference(*others))
+
+
+def test_a_stream_reuses_the_large_batches_of_the_stream_ahead(tmp_path: Path) -> None:
+    with Database(tmp_path, "os") as store:
+        ahead, behind, unrelated = (store.open_stream({}, ids) for ids in ([store.store_id], [store.store_id, 7], [7]))
+        made = []
+        for size in (10, 10, 2000, 2000, 10):
+            store[b"key"] = bytes(size)
+            made.append(ahead.next_batch(raw_bytes=1000))
+        batches = list(iter(lambda: behind.next_batch(raw_bytes=1000), None))
+        assert [decode_batch(batch).count for batch in batches] == [2, 1, 1, 1]
+        assert batches[1] is made[2]
+        assert batches[2] is made[3]
+        assert (behind.sent, behind.changes, behind.body_bytes) == (ahead.sent, 5, ahead.body_bytes)
+        while not unrelated.caught_up():
+            assert unrelated.next_batch(raw_bytes=1000) is None
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_streams_that_reuse_batches_hand_out_exactly_what_they_want(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    with ExitStack() as stack:
+        store, other, *copies = (
+            stack.enter_context(Database(tmp_path / name, "os", segment_bytes=1 << 16)) for name in "abxyz"
+        )
+        wanted = [[store.store_id], [store.store_id], [store.store_id, other.store_id]]
+        streams = [store.open_stream({}, ids) for ids in wanted]
+
+        def ship(number: int) -> None:
+            if (batch := streams[number].next_batch(rng.choice([2, 100, 100]), raw_bytes=500)) is not None:
+                copies[number].apply(batch)
+
+        for step in range(400):
+            writer = rng.choice([store, store, store, other])
+            writer[b"%d" % step] = bytes(rng.randrange(1000))
+            for batch in other.changes(store.applied) if writer is other else ():
+                store.apply(batch)
+            ship(rng.choice([0, 0, 0, 1, 2]))
+        for number, stream in enumerate(streams):
+            while not stream.caught_up():
+                ship(number)
+        assert set(copies[0]) == set(copies[1]) == set(store) - set(other)
+        assert copies[2].digest() == store.digest()
 
 
 def test_only_an_eager_stream_hands_out_what_is_not_durable(tmp_path: Path) -> None:
