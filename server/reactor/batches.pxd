@@ -25,7 +25,8 @@ cdef struct Batch:
     int flags
     bint reads                      # some of its commands do
     bint writes
-    int64_t sent_ns                 # monotonic
+    int64_t opened_ns               # monotonic
+    int64_t sent_ns
     int64_t deadline_ns             # monotonic, of its commands, within a few milliseconds
     Buffer text                     # the commands, one after the other
     size_t accounted

@@ -3,7 +3,7 @@
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 
-from everwrite.server.reactor.connection cimport Slot, slot_free
+from everwrite.server.reactor.connection cimport Slot, monotonic_ns, slot_free
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:
@@ -43,6 +43,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
         batch.level = slot.level
         batch.protocol = slot.protocol
         batch.flags = slot.flags
+        batch.opened_ns = monotonic_ns()
         batch.deadline_ns = slot.deadline_ns
         batch.next = first[0]
         first[0] = batch

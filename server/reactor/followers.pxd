@@ -17,6 +17,8 @@ cdef class Followers:
     cdef Quorums quorums
     cdef int weights[MEMBERS_MAX]               # partitions of this leader that the member holds
     cdef int64_t slow_until_ns[MEMBERS_MAX]     # monotonic
+    cdef int64_t avoided_ns[MEMBERS_MAX]        # how long the member was avoided last time
+    cdef int64_t switched_ns                    # when a member was last found slow
 
     # A small set of other members whose acknowledgements would release all held replies, as a bit mask.
     cdef uint64_t awaited(self) noexcept nogil
@@ -24,8 +26,10 @@ cdef class Followers:
     cdef void weigh(self) noexcept nogil
     # The members have other numbers.
     cdef void forget(self) noexcept nogil
-    # Call it every few hundredths of a second while replies are held.
-    cdef void note_slow(self, int64_t now) noexcept nogil
+    # Call it every 20 ms while replies are held. Returns whether others are awaited now.
+    cdef bint note_slow(self, int64_t now) noexcept nogil
 
     cdef uint64_t _complete_quorum(self, uint64_t chosen, uint64_t replicas, int level, int64_t now) noexcept nogil
+    cdef int _weight(self, int member, int rival, int64_t now) noexcept nogil
     cdef bint _is_better(self, int member, int other, int64_t now) noexcept nogil
+    cdef void _avoid(self, int member, int64_t now) noexcept nogil

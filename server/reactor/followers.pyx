@@ -10,9 +10,12 @@ from everwrite.server.reactor.leaders cimport ROLE_NONE
 from everwrite.server.reactor.quorums cimport LEVEL_ONE, PARTITION_ANY, Placement, count_bits, required_of
 
 cdef enum:
-    # Below `relaxed_interval`, after which another follower releases the reply.
+    # Shorter than `relaxed_interval`: then another follower would release the reply, and hide the slow one.
     SLOW_NS = 35_000_000
     AVOIDED_NS = 1_000_000_000
+    AVOIDED_FACTOR_MAX = 32
+    # A timestamp difference that relaxed batches do not explain.
+    LAGGING = 500 << 16
 
 
 @cython.final
@@ -61,9 +64,14 @@ cdef class Followers:
             candidates &= ~chosen
         return chosen
 
+    cdef int _weight(self, int member, int rival, int64_t now) noexcept nogil:
+        cdef uint64_t acked = self.quorums.acked[member], rivals = self.quorums.acked[rival]
+        if now < self.slow_until_ns[member] or (acked < rivals and rivals - acked > LAGGING):
+            return -1
+        return self.weights[member]
+
     cdef bint _is_better(self, int member, int other, int64_t now) noexcept nogil:
-        cdef int weight = self.weights[member] if self.slow_until_ns[member] <= now else -1
-        cdef int others = self.weights[other] if self.slow_until_ns[other] <= now else -1
+        cdef int weight = self._weight(member, other, now), others = self._weight(other, member, now)
         # Of equals, the one that is further ahead answers sooner.
         return weight > others or (weight == others and self.quorums.acked[member] > self.quorums.acked[other])
 
@@ -78,18 +86,33 @@ cdef class Followers:
     cdef void forget(self) noexcept nogil:
         memset(self.slow_until_ns, 0, sizeof(self.slow_until_ns))
 
-    cdef void note_slow(self, int64_t now) noexcept nogil:
+    cdef bint note_slow(self, int64_t now) noexcept nogil:
         cdef uint64_t awaited = self.awaited(), owing
+        cdef const Placement* placement
         cdef const Span* span
         cdef Connection* c
         cdef size_t i
         cdef int member
+        # The replacement of a slow member gets as much time.
+        if now - self.switched_ns < SLOW_NS:
+            return False
         for i in range(self.replies.connections.held.size):
             c = self.replies.connections.held.items[i]
             if now - c.calls_ns < SLOW_NS or c.spans_reached * sizeof(Span) == c.spans.size:
                 continue
             span = <Span*>c.spans.data + c.spans_reached
-            owing = awaited & self.quorums.placement(max(span.partition, 0)).writes if span.level > LEVEL_ONE else 0
+            placement = self.quorums.placement(max(span.partition, 0))
+            owing = awaited & (placement.writes | placement.joint) if span.level > LEVEL_ONE else 0
             for member in range(1, self.quorums.members):
                 if owing >> member & 1 and self.quorums.acked[member] < span.timestamp:
-                    self.slow_until_ns[member] = now + AVOIDED_NS
+                    self._avoid(member, now)
+        return self.awaited() != awaited
+
+    cdef void _avoid(self, int member, int64_t now) noexcept nogil:
+        """Avoid a member, twice as long as last time if it is slow again at once."""
+        cdef int64_t since = now - self.slow_until_ns[member], period = AVOIDED_NS
+        if since < 0:
+            return
+        if since < period:
+            period = min(2 * self.avoided_ns[member], period * AVOIDED_FACTOR_MAX)
+        self.avoided_ns[member], self.slow_until_ns[member], self.switched_ns = period, now + period, now

@@ -74,7 +74,7 @@ cdef class Forwarder:
     cdef Batch* batches
     cdef bint gathered_writes           # since the last `send`
     cdef Waves waves
-    cdef int64_t due_ns                 # when `send` has to be called for writes that wait for their wave; 0: none do
+    cdef int64_t due_ns                 # when `send` has to be called for batches that are held back; 0: none are
     cdef int64_t retry_ns               # when what is parked is tried again
     cdef ForwardCounters counters
     cdef Caching caching
@@ -110,7 +110,7 @@ cdef class Forwarder:
     cdef void _note_overtaken(self, Batch* batch) noexcept nogil
     cdef void _refuse_batch(self, Batch* batch, const char* text) noexcept nogil
     cdef int _take_replies(self, Batch* batch) noexcept nogil
-    cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
+    cdef bint _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil
     cdef bint _joins_wave(self, const Connection* c, const Command* command, int level) noexcept nogil

@@ -47,7 +47,7 @@ cdef enum:
     RUN_BYTES_MAX = 1 << 20
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
     PAIR_BYTES = 4                      # of the header of an array of two
-    GATHER_COMMANDS = 256               # so many writes are worth a batch of their own
+    GATHER_COMMANDS = 256               # a batch of this many writes is not held back
     MEMBER_GONE = -1                    # of a batch whose member is none any more
 
 cdef const char* GONE = (
@@ -88,6 +88,11 @@ cdef bint _was_not_run(const uint8_t* reply, size_t size) noexcept nogil:
 cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
     """Whether a batch is worth holding back for more commands. Reads never wait."""
     return not batch.reads and batch.member >= 0 and batch.count < GATHER_COMMANDS
+
+
+cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
+    """When a batch leaves at the latest: it must keep most of its commands' time."""
+    return batch.opened_ns + min(<int64_t>GATHER_NS, (batch.deadline_ns - batch.opened_ns) // 4)
 
 
 cdef uint64_t _moved_mask(list moved, uint64_t members) except? 0:
@@ -189,8 +194,13 @@ cdef class Forwarder:
     cdef int expire(self, int64_t now) except -1:
         cdef Batch* batch = self.batches
         while batch != NULL:
-            self._expire_batch(batch, now)
-            batch = batch.next
+            if self._expire_batch(batch, now) and batch.state == BATCH_OPEN:
+                # Its text still has the expired commands, which were answered as not run.
+                batch_unlink(&self.batches, batch)
+                self._again(batch, False, False)
+                batch = self.batches
+            else:
+                batch = batch.next
         if self.retry_ns and self.retry_ns <= now:
             self._retry_parked()
         if self.connections.slots_waiting:
@@ -259,8 +269,8 @@ cdef class Forwarder:
     cdef bint _joins_wave(self, const Connection* c, const Command* command, int level) noexcept nogil:
         """Whether a client's write to a key of this node goes with the next wave, to share its commit."""
         return (
-            self.waves.until_ns and command != NULL and command.family == FAMILY_WRITE and self.routes.key_count == 1
-            and level == LEVEL_LOCAL_QUORUM and self.leaders.governs(level, c.flags)
+            self.connections.now_ns < self.waves.until_ns and command != NULL and command.family == FAMILY_WRITE
+            and self.routes.key_count == 1 and level == LEVEL_LOCAL_QUORUM and self.leaders.governs(level, c.flags)
             and not (c.token or c.credit or c.in_session or self._goes_alone(c, command, level))
             and self.connections.buffer_bytes <= self.connections.buffer_bytes_max
         )
@@ -449,8 +459,8 @@ cdef class Forwarder:
     cdef int send(self) except -1:
         cdef Batch* batch
         cdef size_t departed = 0
-        cdef int64_t now
-        cdef bint held
+        cdef int64_t now, due
+        cdef bint held, remote = False
         while (found := next_replies(self.connections)) is not None:
             loops, token, replies, more, refused, wrote_at = found
             if loops:
@@ -465,15 +475,17 @@ cdef class Forwarder:
         while batch != NULL:
             if batch.state != BATCH_OPEN:
                 batch = batch.next
-            elif _may_grow(batch) and (held or self._follows_writes(batch, now)):
-                self.due_ns = self.waves.until_ns
+            elif _may_grow(batch) and now < _held_until(batch) and (held or self._follows_writes(batch, now)):
+                due = min(_held_until(batch), self.waves.until_ns) if held else _held_until(batch)
+                self.due_ns = min(self.due_ns, due) if self.due_ns else due
                 batch = batch.next
             else:
                 departed += _may_grow(batch)
+                remote |= _may_grow(batch) and batch.member > 0
                 self._send(batch, now)
                 batch = self.batches
-        if departed and self.routes.quorums.sharded:
-            self.waves.depart(now, departed, self.connections.slots_waiting)
+        if departed and not held and self.routes.quorums.sharded:
+            self.waves.depart(now, departed, self.connections.slots_waiting if remote else 0)
         return 0
 
     cdef bint _wave_holds(self, int64_t now) noexcept:
@@ -495,7 +507,7 @@ cdef class Forwarder:
         while before != NULL and batch.member:
             if (
                 before.state == BATCH_SENT and before.member == batch.member and before.writes
-                and before.level == batch.level and now - before.sent_ns < GATHER_NS
+                and before.level == batch.level and 0 < now - before.sent_ns < GATHER_NS
             ):
                 return True
             before = before.next
@@ -800,7 +812,9 @@ cdef class Forwarder:
                     batch.slots[i].tried = _moved_mask(moved, batch.slots[i].tried)
             batch = batch.next
 
-    cdef void _expire_batch(self, Batch* batch, int64_t now) noexcept nogil:
+    cdef bint _expire_batch(self, Batch* batch, int64_t now) noexcept nogil:
+        """Answer the commands whose deadline has passed. Returns whether there were any."""
+        cdef uint64_t before = self.counters.expired
         cdef size_t i
         cdef Slot* slot
         cdef const char* text
@@ -818,3 +832,4 @@ cdef class Forwarder:
                 else:
                     text = WRITE_EXPIRED if slot.writes else READ_EXPIRED
                 answer(self.connections, slot, text)
+        return self.counters.expired != before

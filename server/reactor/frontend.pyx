@@ -175,8 +175,8 @@ cdef class Frontend:
         finally:
             self.connections.ticking = False
             self.connections.reap()
+            self._set_alarm()
         self.events.release()
-        self._set_alarm()
         wrote, self.rounds.wrote = self.rounds.wrote, False
         return (WROTE if wrote else 0) | (MORE if more or self.connections.ready.size else 0)
 
@@ -195,12 +195,14 @@ cdef class Frontend:
         return self.followers.awaited()
 
     cpdef expire(self):
-        """Give up what has waited for too long. Ticks do so by themselves."""
+        """Time out the commands whose deadline has passed. Ticks call it every 20 ms while any are waiting."""
         cdef int64_t now = monotonic_ns()
         self.expire_ns = 0
         self.forwarder.expire(now)
         self.reads.expire(now)
-        self.followers.note_slow(now)
+        if self.followers.note_slow(now):
+            self.rounds.wrote = True    # for `on_write`, which sends to them
+            self.connections.wake_up()
         self.replies.expire(now)
         self.replies.release()
         self._settle()

@@ -19,7 +19,7 @@ cdef class Waves:
     cdef readonly int64_t began_ns      # when the last wave left
     cdef readonly int64_t until_ns      # when the next one leaves at the latest; 0: at once
     cdef size_t batches                 # of the last wave
-    cdef size_t unanswered              # of those
+    cdef size_t unanswered              # batches of the last wave
     cdef size_t clients                 # with writes in the last wave
     cdef public size_t gathered         # clients with writes for the next one
     cdef size_t expected                # for the next one; known with the first answer

@@ -19,13 +19,13 @@ cdef class Waves:
     """The waves of one node."""
 
     cpdef void depart(self, int64_t now, size_t batches, size_t commands) noexcept:
-        """So many `batches` leave. `commands`: all that this node has under way, these included."""
+        """Start a wave of `batches`. `commands`: all that this node has in flight, the wave's included."""
         self.began_ns, self.until_ns = now, now + GATHER_NS if commands >= COMMANDS_MIN else 0
         self.batches = self.unanswered = batches
         self.clients, self.gathered, self.expected = self.gathered, 0, 0
 
     cpdef bint holds(self, int64_t now, size_t unanswered) noexcept:
-        """Whether gathered writes have to wait. Call it after each answer, with the last wave's batches that lack one."""
+        """Whether gathered writes must wait. Call it after each answer; `unanswered`: batches of the last wave."""
         cdef int64_t took = now - self.began_ns
         if unanswered < self.unanswered:
             if self.unanswered == self.batches:

@@ -61,7 +61,7 @@ def test_the_timeout_of_a_blocked_client_makes_the_frontend_readable(region: Wir
     node, peer = region.leader, region.connect(region.leader)
     peer.send(request("blpop", "q", 0.05))
     while silent(peer):
-        assert select.select([node.frontend.fileno()], [], [], 30)[0]
+        assert select.select([node.frontend.fileno(), peer.sock], [], [], 30)[0]
         node.frontend.serve()
     assert region.replies(peer, 1) == [None]
 

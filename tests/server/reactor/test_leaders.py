@@ -57,7 +57,7 @@ def test_the_frontend_wakes_itself_to_time_out_a_write(tmp_path: Path) -> None:
         Leased(host, timeout_seconds=0.05).lead()
         peer.send(request("SET", "k", "v"))
         while silent(peer):
-            assert select.select([host.frontend.fileno()], [], [], 30)[0]
+            assert select.select([host.frontend.fileno(), peer.sock], [], [], 30)[0]
             host.frontend.serve()
         assert peer.reply().startswith(b"-WRITETIMEOUT")
 

@@ -1,6 +1,7 @@
 """Group commit across the leaders of a sharded region, and the choice of the followers that complete quorums."""
 
-from contextlib import ExitStack
+import select
+import time
 
 import pytest
 
@@ -76,20 +77,52 @@ def key_in(replica_set):
     return next(key for key in keys if partition_of(key, BITS) % len(REPLICAS) == replica_set)
 
 
-def test_writes_behind_an_unanswered_wave_are_all_run_once_and_in_order(node):
-    own, other = key_in(0), key_in(3)
-    with ExitStack() as stack:
-        first, second, third = (stack.enter_context(node.host.connect()) for _ in range(3))
+@pytest.fixture
+def clients(node):
+    """Two idle clients, behind a wave of a third that stays unanswered."""
+    with node.host.connect() as first, node.host.connect() as second, node.host.connect() as third:
+        third.send(request("HELLO", 3))
+        node.tick(lambda: not silent(third))
+        third.sock.recv(1 << 16)
         first.send(request("INCR", key_in(2)) * 8)
         node.tick(lambda: node.sent)
-        second.send(request("INCR", other))
-        third.send(request("INCR", own) + request("GET", own) + request("INCR", own))
-        node.tick(lambda: len(node.sent) == 2 and node.count("clients_held"))
-        assert [(batch.member, batch.count) for batch in node.sent] == [(1, 8), (2, 1)]
-        assert silent(third)
-        node.frontend.set_acked(2, HELD)
-        node.tick(lambda: not silent(third))
-        assert [third.reply() for _ in range(3)] == [b":1\r\n", b"$1\r\n1\r\n", b":2\r\n"]
+        yield second, third
+
+
+def serve_until(node, done):
+    """Tick only when the frontend asks for it."""
+    while not done():
+        assert select.select([node.frontend.fileno()], [], [], 30)[0]
+        node.frontend.serve()
+
+
+def test_held_writes_leave_by_the_timer_and_run_once_in_order(node, clients):
+    clients[0].send(request("INCR", key_in(0)) * 2)
+    clients[1].send(request("INCR", key_in(3)))
+    serve_until(node, lambda: len(node.sent) == 2 and node.count("clients_held"))
+    assert [(batch.member, batch.count) for batch in node.sent] == [(1, 8), (2, 1)]
+    assert silent(clients[0])
+    node.frontend.set_acked(2, HELD)
+    node.tick(lambda: not silent(clients[0]))
+    assert [clients[0].reply() for _ in range(2)] == [b":1\r\n", b":2\r\n"]
+
+
+def test_all_batches_for_one_leader_leave_together(node, clients):
+    for waiting, client in enumerate(clients, 9):
+        client.send(request("INCR", key_in(2)))
+        node.tick(lambda waiting=waiting: node.count("forwards_waiting") == waiting)
+    node.frontend.forwarded(node.sent[0].number, b":1\r\n" * 8)
+    serve_until(node, lambda: len(node.sent) == 3)
+    assert sorted(batch.protocol for batch in node.sent[1:]) == [2, 3]
+
+
+def test_a_held_write_that_is_answered_as_not_run_is_never_sent(node, clients):
+    clients[0].send(request("EW.DEADLINE", 8) + request("INCR", key_in(3)))
+    node.tick(lambda: node.count("forwards_waiting") == 9 or node.count("forwards_expired"))
+    eventually(lambda: time.sleep(0.01) or node.frontend.expire() or node.count("forwards_expired"))
+    node.tick()
+    assert clients[0].reply() == b"+OK\r\n"
+    assert clients[0].reply().startswith(b"-WRITETIMEOUT" if node.sent[1:] else b"-UNAVAILABLE")
 
 
 def test_a_slow_follower_is_replaced_by_others(node):
@@ -105,6 +138,8 @@ def test_the_follower_that_shares_most_partitions_is_awaited(node):
     def awaited():
         with node.host.connect() as peer:
             node.frontend.set_routes([[0]] * PARTITIONS, moved=list(range(5)))  # forgets who was slow
+            held = node.host.store.last_timestamp
+            node.frontend.set_members(0b11111, [HELD, held, max(held - 1, 0), held, 0])
             peer.send(request("SET", key_in(0), "v") + request("SET", key_in(1), "v"))
             node.tick(lambda: node.count("clients_held"))
             members = node.frontend.awaited_members()
@@ -113,3 +148,13 @@ def test_the_follower_that_shares_most_partitions_is_awaited(node):
 
     # An attempt that stalls makes the follower look slow.
     eventually(lambda: awaited() == 0b100)
+
+
+def test_a_follower_that_is_far_behind_is_not_awaited(node):
+    node.host.store.put(b"earlier", b"v")
+    held = node.host.store.last_timestamp
+    node.frontend.set_members(0b11111, [HELD, held, held - (1000 << 16), held, 0])
+    with node.host.connect() as peer:
+        peer.send(request("SET", key_in(0), "v"))
+        node.tick(lambda: node.count("clients_held"))
+        assert node.frontend.awaited_members() == 0b10
