@@ -1,4 +1,4 @@
-"""The latest ranges of the log that hold only what one other store has sent, so that streams need not read them.
+"""The latest ranges of the log that hold only changes of one other store, so that streams need not read them.
 
 A cache in memory. Invariants: a range is whole frames of one segment, but not its first; ranges are in log order.
 Thread safety: needs the store's lock.

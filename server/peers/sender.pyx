@@ -167,6 +167,9 @@ cdef class Sender:
             return [self.session.encode(KeyState(message.key, part)) for part in parts]
         if isinstance(message, Ask):
             self.asks_served += 1
+            # The answer may name a position of the log that the peer then waits for.
+            self.hurry()
+            self.write_noticed(now)
             return self._answer(message)
         if isinstance(message, Want):
             # `carry` follows, and answers.
@@ -188,7 +191,7 @@ cdef class Sender:
         self._relaxed_until = -INFINITY
 
     cdef void relax(self, double now, int links) noexcept:
-        """Other peers make up the quorums: for a while, the relaxed `links` take turns, one per `relaxed_interval`."""
+        """Other peers make up the quorums: for a while, send a batch only every `relaxed_interval` times `links`."""
         self._relaxed_seconds = self._limits.relaxed_interval * min(links, <int>RELAXED_INTERVALS_MAX)
         self._relaxed_until = now + self._relaxed_seconds
 
@@ -225,7 +228,7 @@ cdef class Sender:
         return self.flush_at <= now
 
     cdef list flush(self, double now):
-        """Send one batch if there is one and the window allows it, and those after it that cost nothing to make.
+        """Send one batch if there is one and the window allows it, or all batches up to the last that can be reused.
 
         No more, so that the caller can let others run: when more is ready `flush_at` is `now`.
         """

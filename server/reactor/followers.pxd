@@ -17,8 +17,9 @@ cdef class Followers:
     cdef Quorums quorums
     cdef int weights[MEMBERS_MAX]               # partitions of this leader that the member holds
     cdef int64_t slow_until_ns[MEMBERS_MAX]     # monotonic
+    cdef int64_t slow_at_ns[MEMBERS_MAX]        # when the member was last found slow
     cdef int64_t avoided_ns[MEMBERS_MAX]        # how long the member was avoided last time
-    cdef int64_t switched_ns                    # when a member was last found slow
+    cdef int64_t switched_ns                    # when any member was last found slow
 
     # A small set of other members whose acknowledgements would release all held replies, as a bit mask.
     cdef uint64_t awaited(self) noexcept nogil

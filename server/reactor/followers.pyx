@@ -10,12 +10,12 @@ from everwrite.server.reactor.leaders cimport ROLE_NONE
 from everwrite.server.reactor.quorums cimport LEVEL_ONE, PARTITION_ANY, Placement, count_bits, required_of
 
 cdef enum:
-    # Shorter than `relaxed_interval`: then another follower would release the reply, and hide the slow one.
+    # Shorter than `relaxed_interval`: otherwise another follower would release the reply, and hide the slow one.
     SLOW_NS = 35_000_000
     AVOIDED_NS = 1_000_000_000
     AVOIDED_FACTOR_MAX = 32
-    # A timestamp difference that relaxed batches do not explain.
-    LAGGING = 500 << 16
+    # A lag that relaxed batches do not explain.
+    LAGGING_MS = 500
 
 
 @cython.final
@@ -37,7 +37,8 @@ cdef class Followers:
             c = self.replies.connections.held.items[i]
             for at in range(c.spans_reached, c.spans.size // sizeof(Span)):
                 span = <Span*>c.spans.data + at
-                if span.all_until_ns:
+                # The session's next write may go to any other leader, which has to wait for this one.
+                if span.all_until_ns or (span.in_session and self.quorums.sharded):
                     return self.quorums.alive & ~<uint64_t>1
                 if span.level == LEVEL_ONE or (span.level == level and span.partition == partition):
                     continue
@@ -66,12 +67,15 @@ cdef class Followers:
 
     cdef int _weight(self, int member, int rival, int64_t now) noexcept nogil:
         cdef uint64_t acked = self.quorums.acked[member], rivals = self.quorums.acked[rival]
-        if now < self.slow_until_ns[member] or (acked < rivals and rivals - acked > LAGGING):
+        if now < self.slow_until_ns[member] or (acked < rivals and (rivals - acked) >> 16 > LAGGING_MS):
             return -1
         return self.weights[member]
 
     cdef bint _is_better(self, int member, int other, int64_t now) noexcept nogil:
         cdef int weight = self._weight(member, other, now), others = self._weight(other, member, now)
+        cdef int64_t slow_at = self.slow_at_ns[member], others_at = self.slow_at_ns[other]
+        if now < self.slow_until_ns[member] and now < self.slow_until_ns[other] and slow_at != others_at:
+            return slow_at < others_at
         # Of equals, the one that is further ahead answers sooner.
         return weight > others or (weight == others and self.quorums.acked[member] > self.quorums.acked[other])
 
@@ -111,8 +115,9 @@ cdef class Followers:
     cdef void _avoid(self, int member, int64_t now) noexcept nogil:
         """Avoid a member, twice as long as last time if it is slow again at once."""
         cdef int64_t since = now - self.slow_until_ns[member], period = AVOIDED_NS
+        self.slow_at_ns[member] = self.switched_ns = now
         if since < 0:
             return
         if since < period:
             period = min(2 * self.avoided_ns[member], period * AVOIDED_FACTOR_MAX)
-        self.avoided_ns[member], self.slow_until_ns[member], self.switched_ns = period, now + period, now
+        self.avoided_ns[member], self.slow_until_ns[member] = period, now + period

@@ -36,6 +36,7 @@ cdef struct Span:
     bint leased                 # it ran at the leader
     bint writes
     bint changed
+    bint in_session
     int failure
     Lack lack                   # of a failure
 

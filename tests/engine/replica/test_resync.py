@@ -101,6 +101,10 @@ def test_a_resync_goes_on_in_steps_where_few_keys_differ() -> None:
 def test_a_stream_stops_where_much_of_the_log_is_not_for_its_receiver() -> None:
     sender, other, receiver = open_store(1), open_store(2), open_store(3)
     stream = sender.open_stream({}, {sender.store_id})
+    # With two origins in each batch, the stream has to read their changes.
+    sender[b"k"] = b"first"
+    other.apply(stream.next_batch())
+    receiver.apply(next(iter(sender.changes({}))))
     for number in range(200):
         other[b"%05d" % number] = bytes(10_000)
     for batch in other.changes(sender.applied):

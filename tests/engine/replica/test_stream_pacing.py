@@ -14,6 +14,7 @@ import zstandard
 from everwrite import Database
 from everwrite.bindings import access
 from everwrite.crdt.batch import CHANGES, decode_batch, encode_batch
+from everwrite.errors import LogCutError
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 70_000, 128 << 10, (128 << 10) + 1])
@@ -63,6 +64,25 @@ def test_a_stream_is_idle_while_it_can_skip_or_postpone_the_log_of_other_stores(
         assert decode_batch(own.next_batch()).count == 1
 
 
+@pytest.mark.parametrize("partitions", [None, b"\x01"], ids=["all", "selected"])
+def test_a_stream_does_not_read_the_batch_of_a_store_that_it_does_not_want(tmp_path: Path, partitions) -> None:
+    with Database(tmp_path / "own", "always") as store, Database(tmp_path / "other", "os") as other:
+        own, theirs = (store.open_stream({}, [each.store_id]) for each in (store, other))
+        store[b"before"] = b""
+        assert decode_batch(own.next_batch()).count == 1
+        for number in range(100):
+            other[b"%d" % number] = b""
+        store.apply_batch(other.open_stream({}, [other.store_id], partitions, 3 if partitions else 0).next_batch(1000))
+        assert own.next_batch() is None
+        store[b"after"] = b""
+        assert decode_batch(own.next_batch(log_bytes=1)).count == 1
+        if partitions:
+            with pytest.raises(LogCutError):
+                theirs.next_batch()
+        else:
+            assert decode_batch(theirs.next_batch(1000)).count == 100
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_streams_that_pass_over_other_stores_ranges_lose_nothing(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
@@ -73,6 +93,8 @@ def test_streams_that_pass_over_other_stores_ranges_lose_nothing(tmp_path: Path,
         copies = [stack.enter_context(Database(tmp_path / name, "os")) for name in "xyz"]
         streams = [store.open_stream({}, [writer.store_id]) for writer in writers]
 
+        sources = {writer.store_id: writer.open_stream({}, [writer.store_id]) for writer in others}
+
         def ship(number: int, batches: int) -> None:
             for batch in islice(iter(lambda: streams[number].next_batch(rng.choice([1, 3, 100])), None), batches):
                 copies[number].apply(batch)
@@ -81,8 +103,8 @@ def test_streams_that_pass_over_other_stores_ranges_lose_nothing(tmp_path: Path,
             writer = rng.choice(writers)
             for number in range(rng.randrange(1, 4)):
                 writer[b"%d %d" % (step, number)] = bytes(rng.randrange(1000))
-            for batch in writer.changes(store.applied) if writer is not store else ():
-                store.apply(batch)
+            if writer is not store:
+                store.apply(sources[writer.store_id].next_batch())
             # The last stream falls behind all ranges that are remembered.
             ship(rng.randrange(2), rng.randrange(4))
         for number, writer in enumerate(writers):
@@ -116,6 +138,7 @@ def test_streams_that_reuse_batches_hand_out_exactly_what_they_want(tmp_path: Pa
         )
         wanted = [[store.store_id], [store.store_id], [store.store_id, other.store_id]]
         streams = [store.open_stream({}, ids) for ids in wanted]
+        source = other.open_stream({}, [other.store_id])
 
         def ship(number: int) -> None:
             if (batch := streams[number].next_batch(rng.choice([2, 100, 100]), raw_bytes=500)) is not None:
@@ -124,8 +147,8 @@ def test_streams_that_reuse_batches_hand_out_exactly_what_they_want(tmp_path: Pa
         for step in range(400):
             writer = rng.choice([store, store, store, other])
             writer[b"%d" % step] = bytes(rng.randrange(1000))
-            for batch in other.changes(store.applied) if writer is other else ():
-                store.apply(batch)
+            if writer is other:
+                store.apply(source.next_batch())
             ship(rng.choice([0, 0, 0, 1, 2]))
         for number, stream in enumerate(streams):
             while not stream.caught_up():

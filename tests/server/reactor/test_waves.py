@@ -6,6 +6,7 @@ import time
 import pytest
 
 from everwrite.crdt.digest import partition_of
+from everwrite.crdt.tokens import encode_token
 from everwrite.server.reactor.waves import Waves
 from tests.support import eventually
 from tests.support.leased import BITS, PARTITIONS, Leased
@@ -108,12 +109,24 @@ def test_held_writes_leave_by_the_timer_and_run_once_in_order(node, clients):
 
 
 def test_all_batches_for_one_leader_leave_together(node, clients):
-    for waiting, client in enumerate(clients, 9):
-        client.send(request("INCR", key_in(2)))
-        node.tick(lambda waiting=waiting: node.count("forwards_waiting") == waiting)
-    node.frontend.forwarded(node.sent[0].number, b":1\r\n" * 8)
-    serve_until(node, lambda: len(node.sent) == 3)
-    assert sorted(batch.protocol for batch in node.sent[1:]) == [2, 3]
+    def answer_oldest():
+        serve_until(node, lambda: node.sent)
+        batch = node.sent.pop(0)
+        node.frontend.forwarded(batch.number, b":1\r\n" * batch.count)
+
+    def sent_with_the_answer(first):
+        while node.count("forwards_waiting"):
+            answer_oldest()
+        for waiting, client in enumerate((first, *clients), 1):
+            client.send(request("INCR", key_in(2)))
+            node.tick(lambda waiting=waiting: node.count("forwards_waiting") == waiting and node.sent)
+        held = len(node.sent) == 1
+        answer_oldest()
+        return held and sorted(batch.protocol for batch in node.sent)
+
+    with node.host.connect() as first:
+        # In an attempt that stalls, the batches leave by their timer.
+        eventually(lambda: sent_with_the_answer(first) == [2, 3])
 
 
 def test_a_held_write_that_is_answered_as_not_run_is_never_sent(node, clients):
@@ -158,3 +171,10 @@ def test_a_follower_that_is_far_behind_is_not_awaited(node):
         peer.send(request("SET", key_in(0), "v"))
         node.tick(lambda: node.count("clients_held"))
         assert node.frontend.awaited_members() == 0b10
+
+
+def test_the_write_of_a_session_goes_to_all_nodes_at_once(node):
+    with node.host.connect() as peer:
+        peer.send(request("EW.TOKEN", encode_token({})) + request("SET", key_in(0), "v"))
+        node.tick(lambda: node.count("clients_held"))
+        assert node.frontend.awaited_members() == 0b11110

@@ -87,6 +87,21 @@ def test_a_replica_that_no_quorum_waits_for_gets_few_batches_and_misses_nothing(
     assert held(c) >= last
 
 
+def test_many_relaxed_followers_wait_longer_unless_they_ask() -> None:
+    network, [a, b, c, d] = one_region(4)
+    for _ in range(2):
+        timestamp = a.store.set(b"k", b"v", None)
+        a.perform(a.replicator.local_write(network.now, (b.identity.node,)))
+        network.run(network.settings.relaxed_interval / 10)
+    network.run(network.settings.relaxed_interval)
+    assert max(node.store.applied[a.store.origin] for node in (c, d)) < timestamp
+    c.ask([b"other"], 3, 1.0)
+    network.run(network.settings.relaxed_interval / 5)
+    assert d.store.applied[a.store.origin] < timestamp <= c.store.applied[a.store.origin]
+    network.run(network.settings.relaxed_interval)
+    assert d.store.applied[a.store.origin] >= timestamp
+
+
 def test_nothing_waits_for_the_acknowledgements_of_a_slow_link() -> None:
     network, [a, b] = one_region(2)
     network.heal(a.name, b.name, 0.05)
