@@ -684,7 +684,11 @@ class Node:
         """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""
         store, changes, swept_at = self.store, -1, trio.current_time()
         while True:
-            busy = store.user_changes != changes or store.reap_due or bool(store.expiry_conflicts)
+            busy = (
+                (store.user_changes != changes and store.may_have_ttls)
+                or store.reap_due
+                or bool(store.expiry_conflicts)
+            )
             changes = store.user_changes
             await next_beat(poll_interval(busy=busy))
             if store.failed_with is not None:

@@ -5,7 +5,7 @@
 
 cimport cython
 from cpython.ref cimport Py_INCREF
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 import logging
 import os
@@ -354,6 +354,11 @@ cdef class Store:
     def reap_due(self):
         """Whether `reap_expired` may have work: a cheap check that can be true in vain."""
         return not self.errors.closed and reap_due(self.keyspace)
+
+    @property
+    def may_have_ttls(self):
+        """Whether any key or field may have an expiry time: a cheap check that can be true in vain."""
+        return self.keyspace.next_deadline != INT64_MAX
 
     def next_expiry_ms(self, int64_t after_ms):
         """The earliest expiry time after `after_ms` (Unix milliseconds) of any key not removed yet, or None."""

@@ -9,7 +9,7 @@ Invariants:
 
 An event ends in `finish`, which lets every part react. Batches, acknowledgements, commits and forwarded requests are
 frequent and concern no part that is `steady`: `DataPath` handles them natively, and housekeeping waits for its timer.
-On an idle node most of these timers only exchange heartbeats and renew leases; see `Idleness`.
+While no part changes, most of these timers only exchange heartbeats and renew leases; see `Idleness`.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class Replicator:
         sources = [part.next_time for part in (self.filling, self.membership, self._relays)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
         self._timers = Timers(self._links, self._dialler, self.region, self.leases, sources)
-        self._idleness = Idleness(store)
+        self._idleness = Idleness()
         self._stirred = True  # anything may have changed but positions since `finish` has looked
         # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
         self._beat_at = -math.inf

@@ -9,7 +9,6 @@ from typing import Final
 from everwrite.server.leases.machine import Leases
 from everwrite.server.peers.dialler import Dialler
 from everwrite.server.peers.receiver import Receiver
-from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.sender import Sender
 from everwrite.server.replicator.region import Region
 
@@ -21,18 +20,17 @@ IDLE_REVIEW_SECONDS: Final = 0.9
 
 
 class Idleness:
-    """Tells when a heartbeat needs no review of the other parts: neither the store nor a link has changed for a while.
+    """Tells when a heartbeat needs no review of the other parts: no link or part has changed for a while.
 
-    An idle node still reviews them about once a second, for what no event announces.
+    Writes do not count, as `DataPath` handles them. The parts are still reviewed about once a second, for what no event
+    announces.
     """
 
-    def __init__(self, store: ReplicatedStore) -> None:
-        self._store = store
-        self._seen: tuple[int, dict[int, int]] = -1, {}
+    def __init__(self) -> None:
         self._idle_from = self._review_at = -math.inf
 
     def note_activity(self, now: float) -> None:
-        """Something other than a heartbeat or a lease renewal has happened."""
+        """Something other than a write, a heartbeat or a lease renewal has happened."""
         self._idle_from = now + IDLE_AFTER_SECONDS
 
     def note_review(self, now: float) -> None:
@@ -40,10 +38,7 @@ class Idleness:
         self._review_at = now + IDLE_REVIEW_SECONDS
 
     def skips_review(self, now: float) -> bool:
-        """Whether the node is idle, and was reviewed recently."""
-        seen, self._seen = self._seen, (self._store.user_changes, self._store.applied_dict())
-        if seen != self._seen:
-            self.note_activity(now)
+        """Whether the parts are idle, and were reviewed recently."""
         return self._idle_from <= now < self._review_at
 
 

@@ -126,11 +126,10 @@ class Journal:
 
     async def run(self) -> None:
         """Take notes now and then, until cancelled."""
-        tidied_at, changes = trio.current_time(), -1
+        tidied_at, busy = trio.current_time(), True
         while self._entries is not None:
-            busy, changes = self._store.user_changes != changes, self._store.user_changes
             await next_beat(poll_interval(busy=busy))
-            if notes_bytes(self._store):
+            if busy := notes_bytes(self._store) > 0:
                 await trio.to_thread.run_sync(self.take)
             if trio.current_time() >= tidied_at + TIDY_SECONDS:
                 tidied_at = trio.current_time()

@@ -61,5 +61,5 @@ async def next_beat(period: float) -> None:
 
 
 def poll_interval(*, busy: bool) -> float:
-    """The period, in seconds, of a poll that may wait longer while nothing is written."""
+    """The period, in seconds, of a poll that may wait longer while it finds nothing to do."""
     return BUSY_SECONDS if busy else IDLE_SECONDS

@@ -29,6 +29,8 @@ cdef enum:
     SERVICES_MAX = 4
     # How late a deadline may fire that a callback sets without waking a task.
     STAY_NS = 50_000_000
+    # In a row, while there are requests.
+    STAYS_MAX = 4
     # How long trio may be kept waiting while it cannot be told whether it has I/O.
     DOUBT_NS = 2_000_000
 
@@ -103,18 +105,23 @@ cdef class NativeLoop:
         """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
         first.paused = False
         cdef int served = first.serve()
-        if served == Served.SERVED_REQUESTS and self.trio_poller >= 0 and self._runnable.count == 0:
-            seconds = trio.lowlevel.current_statistics().seconds_to_next_deadline
-            self._serve_all(first, ew_monotonic_ns() + <int64_t>(min(max(seconds, 0.0), STAY_NS / 1e9) * 1e9))
+        cdef double seconds
+        for _ in range(STAYS_MAX if served == Served.SERVED_REQUESTS and self.trio_poller >= 0 else 0):
+            if self._runnable.count:
+                break
+            seconds = min(max(trio.lowlevel.current_statistics().seconds_to_next_deadline, 0.0), STAY_NS / 1e9)
+            if not self._serve_all(first, ew_monotonic_ns() + <int64_t>(seconds * 1e9)) or seconds < STAY_NS / 1e9:
+                break
         return served != Served.SERVED_PAUSED
 
-    cdef int _serve_all(self, Service first, int64_t until) except -1:
+    cdef bint _serve_all(self, Service first, int64_t until) except -1:
+        """Returns True if it has served requests, and only the time `until` has ended that."""
         cdef pollfd watched[SERVICES_MAX + 1]
         cdef timespec timeout
         cdef Py_ssize_t i, count = len(self._services)
         cdef int64_t now, doubt_ns = 0
-        cdef int ready
-        cdef bint armed
+        cdef int ready, served
+        cdef bint armed, busy = False
         cdef Service service
         while self._runnable.count == 0:
             for i in range(count):
@@ -122,23 +129,30 @@ cdef class NativeLoop:
                 watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
             watched[count] = pollfd(self.trio_poller, POLLIN, 0)
             if (now := <int64_t>ew_monotonic_ns()) >= until:
-                return 0
+                return busy
             timeout = timespec(0, until - now)
             with nogil:
                 ready = ppoll(watched, count + 1, &timeout, NULL)
             if ready <= 0:
-                return 0
+                return busy and ready == 0
             # The other services' tasks wait in trio, so that their descriptors make its poller readable too.
             armed = False
             for i in range(count):
                 armed |= watched[i].revents and self._services[i] is not first
             if not watched[count].revents:
                 doubt_ns = 0
-            elif not armed or 0 < doubt_ns < now - DOUBT_NS:
-                return 0
+            elif not armed:
+                return False
             elif doubt_ns == 0:
                 doubt_ns = ew_monotonic_ns()
             for i in range(count):
-                if watched[i].revents and (<Service>self._services[i]).serve() == Served.SERVED_PAUSED:
-                    return 0
-        return 0
+                served = (<Service>self._services[i]).serve() if watched[i].revents else Served.SERVED_LITTLE
+                if served == Served.SERVED_PAUSED:
+                    return False
+                busy |= served == Served.SERVED_REQUESTS
+                # Just after another service has been served, its descriptor is least likely to be the reason.
+                if watched[i].revents and self._services[i] is not first and 0 < doubt_ns < now - DOUBT_NS:
+                    timeout, doubt_ns = timespec(0, 0), 0
+                    if ppoll(&watched[count], 1, &timeout, NULL):
+                        return False
+        return False

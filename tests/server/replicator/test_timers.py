@@ -29,16 +29,16 @@ def test_an_idle_node_sends_every_heartbeat_and_reviews_once_a_second() -> None:
     assert 3 <= len(reviews) <= 5
 
 
-def test_a_write_or_a_changed_part_ends_idleness() -> None:
+def test_a_changed_part_ends_idleness_but_a_write_does_not() -> None:
     network, [a, b, c] = one_region(3)
     network.run(IDLE_AFTER_SECONDS + 2)
-    outside = record_reviews(c)
+    changed, written = record_reviews(c), record_reviews(b)
     c.call("part_changed")
-    assert outside == [network.now]
-    reviews = record_reviews(b)
+    assert changed == [network.now]
     a.set(b"key", b"value")
     network.run(1)
-    assert len(reviews) >= 4
+    assert b.store.applied[a.store.origin] == a.store.applied[a.store.origin]
+    assert len(written) <= 3 < len(changed)
 
 
 def test_an_idle_node_suspects_a_silent_peer_as_soon_as_a_busy_one() -> None:
