@@ -35,7 +35,7 @@ logger = logging.getLogger("everwrite.audit")
 
 # A client that has to log in and has not done so by then is disconnected.
 LOGIN_SECONDS: Final = 10.0
-REVIEW_SECONDS: Final = 0.5
+REVIEW_SECONDS: Final = 0.4  # below the period of the idle poll, so that jitter skips no review
 WRONG_PASSWORD: Final = "WRONGPASS invalid username-password pair or user is disabled."
 
 

@@ -168,8 +168,10 @@ cdef class Sender:
         if isinstance(message, Ask):
             self.asks_served += 1
             # The answer may name a position of the log that the peer then waits for.
+            awaited = self._awaited
             self.hurry()
             self.write_noticed(now)
+            self._awaited = awaited or self._waiting_since != INFINITY
             return self._answer(message)
         if isinstance(message, Want):
             # `carry` follows, and answers.

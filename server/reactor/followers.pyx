@@ -16,6 +16,8 @@ cdef enum:
     AVOIDED_FACTOR_MAX = 32
     # A lag that relaxed batches do not explain.
     LAGGING_MS = 500
+    WEIGHT_SLOW = -1
+    WEIGHT_LAGGING = -2
 
 
 @cython.final
@@ -67,14 +69,14 @@ cdef class Followers:
 
     cdef int _weight(self, int member, int rival, int64_t now) noexcept nogil:
         cdef uint64_t acked = self.quorums.acked[member], rivals = self.quorums.acked[rival]
-        if now < self.slow_until_ns[member] or (acked < rivals and (rivals - acked) >> 16 > LAGGING_MS):
-            return -1
-        return self.weights[member]
+        if acked < rivals and (rivals - acked) >> 16 > LAGGING_MS:
+            return WEIGHT_LAGGING
+        return WEIGHT_SLOW if now < self.slow_until_ns[member] else self.weights[member]
 
     cdef bint _is_better(self, int member, int other, int64_t now) noexcept nogil:
         cdef int weight = self._weight(member, other, now), others = self._weight(other, member, now)
         cdef int64_t slow_at = self.slow_at_ns[member], others_at = self.slow_at_ns[other]
-        if now < self.slow_until_ns[member] and now < self.slow_until_ns[other] and slow_at != others_at:
+        if weight == others == WEIGHT_SLOW and slow_at != others_at:
             return slow_at < others_at
         # Of equals, the one that is further ahead answers sooner.
         return weight > others or (weight == others and self.quorums.acked[member] > self.quorums.acked[other])

@@ -36,7 +36,7 @@ cdef struct Span:
     bint leased                 # it ran at the leader
     bint writes
     bint changed
-    bint in_session
+    bint in_session             # it is a write of a session
     int failure
     Lack lack                   # of a failure
 

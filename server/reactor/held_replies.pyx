@@ -74,7 +74,7 @@ cdef class HeldReplies:
         span.leased = self.leaders.governs(level, c.flags)
         span.writes = command.family == FAMILY_WRITE
         span.changed = changed
-        span.in_session = c.in_session
+        span.in_session = c.in_session and changed
         span.level = LEVEL_LOCAL_QUORUM if span.leased else LEVEL_ONE
         # "It is there already" promises as much as "it is there now"; an error promises nothing.
         if level and span.writes and (changed or (c.output.size > start and c.output.data[start] != b"-")):

@@ -129,7 +129,7 @@ cdef class NativeLoop:
                 watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
             watched[count] = pollfd(self.trio_poller, POLLIN, 0)
             if (now := <int64_t>ew_monotonic_ns()) >= until:
-                return busy
+                return busy and doubt_ns == 0
             timeout = timespec(0, until - now)
             with nogil:
                 ready = ppoll(watched, count + 1, &timeout, NULL)
