@@ -4,7 +4,7 @@ cimport cython
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 from posix.time cimport CLOCK_MONOTONIC, itimerspec
-from posix.unistd cimport close, read
+from posix cimport unistd
 
 import os
 
@@ -36,9 +36,9 @@ cdef class Alarm:
 
     cdef bint take(self) noexcept nogil:
         cdef uint64_t fired
-        return read(self.descriptor, &fired, sizeof(fired)) > 0
+        return unistd.read(self.descriptor, &fired, sizeof(fired)) > 0
 
     cdef void close(self) noexcept nogil:
         if self.descriptor >= 0:
-            close(self.descriptor)
+            unistd.close(self.descriptor)
             self.descriptor = -1
