@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -83,9 +84,10 @@ DEEP = [
 ]
 
 
-@pytest.fixture(scope="module")
-def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serving]:
-    with served(tmp_path_factory.mktemp("limits")) as host:
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Serving]:
+    """One server per test, because a timeout reduces the time limit of the scripts that follow it."""
+    with served(tmp_path) as host:
         host.frontend.scripts.memory_limit_bytes = MEMORY_BYTES
         yield host
 
