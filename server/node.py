@@ -695,6 +695,7 @@ class Node:
                 self._raise_failure()
             self.clock.check()
             self.access.review()
+            store.set_log_eviction(self.replicator.peers_keep_up(trio.current_time()))
             if self._waits and trio.current_time() >= swept_at + SWEEP_INTERVAL_SECONDS:
                 swept_at = trio.current_time()
                 self._sweep_waits()

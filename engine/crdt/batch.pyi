@@ -37,11 +37,13 @@ class Span(NamedTuple):
 @final
 class Batch:
     kind: Final[int]
-    spans: Final[tuple[Span, ...]]
     count: Final[int]
-    body: Final[bytes]
     resync: Final[int]
     index: Final[int]
+    @property
+    def spans(self) -> tuple[Span, ...]: ...
+    @property
+    def body(self) -> bytes: ...
 
 def encode_batch(
     kind: int,
@@ -52,7 +54,6 @@ def encode_batch(
     resync: int = 0,
     index: int = 0,
     compress: bool = True,
-    fast: bool = False,
 ) -> bytes: ...
 def encode_horizon(horizon: Mapping[int, int]) -> bytes: ...
 def is_claim(data: bytes) -> bool: ...

@@ -4,17 +4,16 @@ docs/formats/batch.md shows the layout: a msgpack array around a zstd-compressed
 bytes serve embedded stores (`Store.changes`) and the links between servers.
 """
 
-from libc.stdint cimport uint8_t, uint32_t
-from libc.string cimport memcmp
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport free, malloc
+from libc.string cimport memcmp, memcpy
 
 cimport cython
 
 import struct
 import threading
 from collections import namedtuple
-
-import msgpack
-import zstandard
 
 from everwrite.crdt.change cimport (
     PART_CLEAR, PART_ELEMENT, PART_ELEMENT_STATE, PART_HEAD, Change, Part, change_parse, part_next,
@@ -23,10 +22,18 @@ from everwrite.crdt.state cimport (
     KIND_MAP, KIND_STREAM, Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free,
     head_init,
 )
+from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.checksum cimport crc32c
 from everwrite.util.coding cimport (
-    Reader, Slice, get_slice, load_u32, load_u64, reader_left, reader_of, slice_of, store_u32,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, get_slice, load_u32, load_u64,
+    put_bytes, reader_left, reader_of, slice_equal, slice_of, store_u32,
 )
+from everwrite.util.compression cimport Zstd
+from everwrite.util.packing cimport (
+    PACKED_BYTES_MAX, pack_array_header, pack_binary_header, pack_unsigned, unpack_array_header, unpack_binary,
+    unpack_unsigned,
+)
+from everwrite.util.status cimport Status, check
 
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import FormatError, ProtocolError, TooLargeError
@@ -51,17 +58,17 @@ __all__ = [
 
 VERSION = 2
 """Of a batch with a stream, a field TTL or a float increment. Others have version 1, which release 0.1.0 reads."""
-CHANGES = 1
+CHANGES = <int>BATCH_CHANGES
 """Changes from the log, in log order: groups, each applied as a whole."""
-STATES = 2
+STATES = <int>BATCH_STATES
 """Full states of keys, part of a resync."""
-CLAIM = 3
+CLAIM = <int>BATCH_CLAIM
 """The end of a resync: with all its states joined, `spans` is held, and what the sender's horizon covers is settled."""
 
-SELECTED = 4
+SELECTED = <int>BATCH_SELECTED
 """Changes from the log of some partitions: those of others, which the receiver doesn't want, were skipped."""
 
-SELECTED_CLAIM = 5
+SELECTED_CLAIM = <int>BATCH_SELECTED_CLAIM
 """As CLAIM, of a resync of some partitions; `spans` are those of some origins."""
 CLAIMS = (CLAIM, SELECTED_CLAIM)
 
@@ -69,9 +76,12 @@ MAX_BATCH_BODY = 160 << 20
 """Bytes that a body may have after decompression: the largest change and what surrounds it."""
 
 _DOT = struct.Struct("<QQ")
+cdef uint64_t _version = VERSION, _body_bytes_max = MAX_BATCH_BODY
 
 cdef enum:
+    FIELDS = 8
     MAX_SPANS = 1 << 16
+    DOT_BYTES = 16
     CHECKSUM_BYTES = 4
     # A zstd frame of one raw block: magic number, descriptor, content size, block header.
     RAW_HEADER_BYTES = 12
@@ -82,18 +92,39 @@ cdef enum:
     FAST_LEVEL = -7
 
 
-class _Contexts(threading.local):
-    """Those of zstd work without the GIL, so no two threads may share one; a new one costs more than a small batch."""
+@cython.final
+cdef class _Codec:
+    """The zstd contexts of one thread: they work without the GIL, and a new one costs more than a small batch."""
 
+    cdef Zstd small, fast
+    cdef Buffer frame
+    cdef Buffer body                    # of `frame`, if that has PACKING_SMALL: it goes to several regions in a row
+
+    def __cinit__(self):
+        self.small, self.fast = Zstd(1), Zstd(FAST_LEVEL)
+
+    def __dealloc__(self):
+        buffer_free(&self.frame)
+        buffer_free(&self.body)
+
+    cdef int compress(self, Slice body, bint fast) noexcept nogil:
+        """Fill `frame`. A Status."""
+        cdef int status
+        if not fast and body.size and slice_equal(body, buffer_slice(&self.body)):
+            return Status.OK
+        self.frame.size = self.body.size = 0
+        status = self.fast.compress(body, &self.frame) if fast else self.small.compress(body, &self.frame)
+        if status >= 0 and not fast and body.size <= KEPT_BYTES_MAX:
+            put_bytes(&self.body, body.data, body.size)     # without memory, the next call compresses again
+        return status
+
+
+class _PerThread(threading.local):
     def __init__(self):
-        self.compress = zstandard.ZstdCompressor(level=1, write_content_size=True).compress
-        self.compress_fast = zstandard.ZstdCompressor(level=FAST_LEVEL, write_content_size=True).compress
-        self.decompress = zstandard.ZstdDecompressor().decompress
-        self.pack = msgpack.Packer().pack
-        self.last = None, None  # a body and its frame: the same changes go to several peers in a row
+        self.codec = _Codec()
 
 
-cdef object _contexts = _Contexts()
+cdef object _per_thread = _PerThread()
 
 Span = namedtuple("Span", ("origin", "after", "upto"), module=__name__)
 """All updates of `origin` in (`after`, `upto`]."""
@@ -103,39 +134,102 @@ Span = namedtuple("Span", ("origin", "after", "upto"), module=__name__)
 cdef class Batch:
     """A decoded envelope. `index` and `resync` are 0 unless it belongs to a resync."""
 
-    cdef readonly object kind
-    cdef readonly tuple spans
-    cdef readonly object count
-    cdef readonly bytes body
-    cdef readonly object resync
-    cdef readonly object index
+    def __dealloc__(self):
+        free(self.bounds)
+
+    @property
+    def spans(self):
+        """A tuple of `Span`."""
+        return tuple([Span(each.origin, each.after, each.upto) for each in self.bounds[: self.span_count]])
+
+    @property
+    def body(self):
+        """The body, decompressed."""
+        return self._owner if <size_t>len(self._owner) == self.content.size else self.content.data[: self.content.size]
 
 
-def encode_batch(kind, spans, count, body, *, resync=0, index=0, bint compress=True, bint fast=False):
+def encode_batch(
+    int kind, spans, uint64_t count, body, *, uint64_t resync=0, uint64_t index=0, bint compress=True
+):
     """The bytes of a batch of `count` changes, states or (for a claim) state batches.
 
-    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is. `fast`: use a faster zstd level.
+    Without `compress`, a body of up to 128 KiB is stored in its zstd frame as it is.
     """
-    cdef uint8_t trailer[CHECKSUM_BYTES]
-    cdef size_t size = len(body)
-    if not compress and size <= RAW_BLOCK_BYTES_MAX:
-        frame = _raw_frame(body)
-    else:
-        frame = _contexts.compress_fast(body) if fast else _compressed(body)
-    # A packer's buffer never shrinks.
-    pack = _contexts.pack if size <= KEPT_BYTES_MAX else msgpack.packb
-    cdef bytes packed = pack([_version_of(kind, bytes(body)), kind, spans, count, size, frame, resync, index])
-    store_u32(trailer, crc32c(0, <const char*>packed, len(packed)))
-    return packed + trailer[:CHECKSUM_BYTES]
+    cdef bytes content = bytes(body)
+    cdef Buffer listed
+    cdef Bounds bounds
+    buffer_init(&listed)
+    try:
+        for bounds.origin, bounds.after, bounds.upto in spans:
+            if put_bytes(&listed, &bounds, sizeof(bounds)) < 0:
+                raise MemoryError("out of memory for a batch")
+        return pack_batch(
+            kind, &listed, count, bytes_slice(content), PACKING_SMALL if compress else PACKING_RAW, resync, index
+        )
+    finally:
+        buffer_free(&listed)
 
 
-cdef int _version_of(kind, bytes body) except -1:
+cdef bytes pack_batch(
+    int kind, const Buffer* spans, uint64_t count, Slice body, Packing packing, uint64_t resync, uint64_t index
+):
+    cdef const Bounds* bounds = <const Bounds*>spans.data
+    cdef size_t i, span_count = spans.size // sizeof(Bounds)
+    cdef bint raw = packing == PACKING_RAW and body.size <= RAW_BLOCK_BYTES_MAX
+    cdef Slice payload = body
+    cdef _Codec codec = None
+    cdef uint8_t tail[2 * PACKED_BYTES_MAX]
+    cdef uint8_t* at
+    cdef Buffer head
+    cdef int status
+    buffer_init(&head)
+    try:
+        if not raw:
+            codec = _per_thread.codec
+            with nogil:
+                status = codec.compress(body, packing != PACKING_SMALL)
+            check(status)
+            payload = buffer_slice(&codec.frame)
+        if buffer_reserve(&head, (FIELDS + 4 * span_count) * PACKED_BYTES_MAX + RAW_HEADER_BYTES + 1) < 0:
+            raise MemoryError("out of memory for a batch")
+        at = pack_unsigned(pack_unsigned(pack_array_header(head.data, FIELDS), _version_of(kind, body)), kind)
+        at = pack_array_header(at, span_count)
+        for i in range(span_count):
+            at = pack_unsigned(pack_array_header(at, 3), bounds[i].origin)
+            at = pack_unsigned(pack_unsigned(at, bounds[i].after), bounds[i].upto)
+        at = pack_unsigned(pack_unsigned(at, count), body.size)
+        at = pack_binary_header(at, payload.size + raw * RAW_HEADER_BYTES)
+        if raw:
+            _put_raw_header(at, body.size)
+            at += RAW_HEADER_BYTES
+        head.size = at - head.data
+        at = pack_unsigned(pack_unsigned(tail, resync), index)
+        return _with_checksum(buffer_slice(&head), payload, slice_of(tail, at - &tail[0]))
+    finally:
+        buffer_free(&head)
+        if codec is not None and body.size > KEPT_BYTES_MAX:
+            buffer_free(&codec.frame)
+
+
+cdef bytes _with_checksum(Slice head, Slice payload, Slice tail):
+    cdef size_t size = head.size + payload.size + tail.size
+    cdef bytes whole = PyBytes_FromStringAndSize(NULL, size + CHECKSUM_BYTES)
+    cdef uint8_t* into = <uint8_t*>PyBytes_AS_STRING(whole)
+    memcpy(into, head.data, head.size)
+    if payload.size:
+        memcpy(into + head.size, payload.data, payload.size)
+    memcpy(into + head.size + payload.size, tail.data, tail.size)
+    store_u32(into + size, crc32c(0, into, size))
+    return whole
+
+
+cdef int _version_of(int kind, Slice body) noexcept nogil:
     """The oldest version that can hold a body, so that an old receiver is told to upgrade only when it must."""
-    cdef Reader r = reader_of(slice_of(<const char*>body, len(body)))
+    cdef Reader r = reader_of(body)
     cdef Reader group
-    cdef bint grouped = kind == CHANGES or kind == SELECTED
+    cdef bint grouped = kind == BATCH_CHANGES or kind == BATCH_SELECTED
     cdef bint newer = False
-    if not grouped and kind != STATES:
+    if not grouped and kind != BATCH_STATES:
         return 1
     while reader_left(&r) and not (r.failed or newer):
         if not grouped:
@@ -196,27 +290,12 @@ cdef bint _field_has_fraction(Slice stored) noexcept nogil:
     return found
 
 
-cdef bytes _compressed(body):
-    last_body, frame = _contexts.last
-    if body != last_body:
-        frame = _contexts.compress(body)
-        if len(body) <= KEPT_BYTES_MAX:
-            _contexts.last = bytes(body), frame
-    return frame
-
-
 cdef void _put_raw_header(uint8_t* header, uint32_t size) noexcept:
     """Fill RAW_HEADER_BYTES, and one spare byte."""
     store_u32(header, <uint32_t>0xFD2FB528)
     header[4] = 0xA0  # a single segment, whose size takes four bytes
     store_u32(header + 5, size)
     store_u32(header + 9, size << 3 | 1)  # the last block, raw
-
-
-cdef bytes _raw_frame(body):
-    cdef uint8_t header[RAW_HEADER_BYTES + 1]
-    _put_raw_header(header, len(body))
-    return header[:RAW_HEADER_BYTES] + body
 
 
 def encode_horizon(horizon):
@@ -243,20 +322,15 @@ def decode_scope(body):
         raise _refuse(f"the partitions of a claim ({error})") from None
 
 
-cdef bint _unsigned(value):
-    # msgpack has no integers beyond 64 bits.
-    return type(value) is int and value >= 0
-
-
 def _refuse(reason):
     return ProtocolError(f"malformed batch: {reason}; nothing of it was applied")
 
 
-def decode_batch(data):
+cpdef Batch decode_batch(data):
     """Check and open a batch.
 
     Raises ProtocolError when it is malformed, TooLargeError when its body is over
-    `MAX_BATCH_BODY`, FormatError when a newer release made it. Allocates no more than the
+    `MAX_BATCH_BODY`, FormatError when a newer release made it. Allocates only in proportion to the
     input's size before every length has been checked.
     """
     cdef bytes whole = data if type(data) is bytes else bytes(memoryview(data))
@@ -265,55 +339,78 @@ def decode_batch(data):
     cdef Batch batch = Batch.__new__(Batch)
     if length < 0 or crc32c(0, start, length) != load_u32(start + length):
         raise _refuse("its checksum doesn't match: it was cut short or altered on the way")
-    try:
-        fields = msgpack.unpackb(memoryview(whole)[:length], use_list=True, strict_map_key=True)
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise _refuse(f"not msgpack ({error})") from None
-    if not isinstance(fields, list) or not fields:
-        raise _refuse("not an array")
-    if fields[0] != 1 and fields[0] != VERSION:
-        if isinstance(fields[0], int) and fields[0] > VERSION:
-            raise FormatError(f"a batch of format version {fields[0]}; this release knows {VERSION}: upgrade it")
-        raise _refuse(f"format version {fields[0]!r}")
-    if len(fields) != 8:
-        raise _refuse(f"{len(fields)} fields instead of 8")
-    _, kind, raw_spans, count, size, packed, resync, index = fields
-    if kind not in (CHANGES, STATES, CLAIM, SELECTED, SELECTED_CLAIM):
-        raise _refuse(f"kind {kind!r}")
-    if not (_unsigned(count) and _unsigned(size) and _unsigned(resync) and _unsigned(index) and type(packed) is bytes):
-        raise _refuse("a number or the body has the wrong type")
-    if not isinstance(raw_spans, list) or len(raw_spans) > MAX_SPANS:
-        raise _refuse("the spans")
-    spans = []
-    for span in raw_spans:
-        if not (
-            isinstance(span, list) and len(span) == 3
-            and _unsigned(span[0]) and _unsigned(span[1]) and _unsigned(span[2]) and span[1] <= span[2]
-        ):
-            raise _refuse(f"span {span!r}")
-        spans.append(tuple.__new__(Span, span))
-    if (kind == STATES and spans) or (kind == CLAIM and (size % _DOT.size or size > MAX_SPANS * _DOT.size)):
+    cdef Reader r = reader_of(slice_of(start, length))
+    cdef size_t fields = unpack_array_header(&r)
+    cdef uint64_t version = unpack_unsigned(&r), kind, size
+    if r.failed or fields == 0:
+        raise _refuse("not a msgpack array that begins with a version")
+    if version > _version:
+        raise FormatError(f"a batch of format version {version}; this release knows {VERSION}: upgrade it")
+    if version == 0:
+        raise _refuse("format version 0")
+    if fields != FIELDS:
+        raise _refuse(f"{fields} fields instead of 8")
+    kind = unpack_unsigned(&r)
+    if r.failed or not BATCH_CHANGES <= kind <= BATCH_SELECTED_CLAIM:
+        raise _refuse("its kind is no number" if r.failed else f"kind {kind}")
+    _read_spans(&r, batch)
+    batch.kind, batch.count = kind, unpack_unsigned(&r)
+    size = unpack_unsigned(&r)
+    cdef Slice frame = unpack_binary(&r)
+    batch.resync = unpack_unsigned(&r)
+    batch.index = unpack_unsigned(&r)
+    if r.failed or reader_left(&r):
+        raise _refuse("a number or the body has the wrong type or length")
+    if (kind == BATCH_STATES and batch.span_count) or (
+        kind == BATCH_CLAIM and (size % DOT_BYTES or size > MAX_SPANS * DOT_BYTES)
+    ):
         raise _refuse("spans beside states, or a claim whose body is no version vector")
-    if size > MAX_BATCH_BODY:
+    if size > _body_bytes_max:
         raise TooLargeError(f"a batch body of {size} bytes; the limit is {MAX_BATCH_BODY}")
-    batch.kind, batch.spans, batch.count, batch.resync, batch.index = kind, tuple(spans), count, resync, index
-    batch.body = _open_body(packed, size)
+    if _is_raw(frame, size):
+        batch._owner, batch.content = whole, slice_of(frame.data + RAW_HEADER_BYTES, size)
+    else:
+        batch._owner = _decompressed(frame, size)
+        batch.content = bytes_slice(batch._owner)
     return batch
 
 
-cdef bytes _open_body(bytes packed, Py_ssize_t size):
+cdef _read_spans(Reader* r, Batch batch):
+    cdef size_t i, count = unpack_array_header(r)
+    cdef Bounds* span
+    cdef bint triple
+    if r.failed or count > MAX_SPANS or count > reader_left(r):
+        raise _refuse("the spans")
+    batch.bounds = <Bounds*>malloc(count * sizeof(Bounds) or 1)
+    if batch.bounds == NULL:
+        raise MemoryError("out of memory for a batch")
+    for i in range(count):
+        span = &batch.bounds[i]
+        triple = unpack_array_header(r) == 3
+        span.origin = unpack_unsigned(r)
+        span.after = unpack_unsigned(r)
+        span.upto = unpack_unsigned(r)
+        if r.failed or not triple or span.after > span.upto:
+            raise _refuse(f"span {i} is not an origin and two timestamps in order")
+    batch.span_count = count
+
+
+cdef bint _is_raw(Slice frame, size_t size) noexcept:
     cdef uint8_t header[RAW_HEADER_BYTES + 1]
-    if size <= RAW_BLOCK_BYTES_MAX and len(packed) == RAW_HEADER_BYTES + size:
-        _put_raw_header(header, size)
-        if memcmp(header, <const char*>packed, RAW_HEADER_BYTES) == 0:
-            return packed[RAW_HEADER_BYTES:]
-    try:
-        parameters = zstandard.get_frame_parameters(packed)
-        if parameters.content_size != size:
-            raise _refuse("the body's announced sizes differ")
-        body = _contexts.decompress(packed, max_output_size=size)
-    except zstandard.ZstdError as error:
-        raise _refuse(f"the body can't be decompressed ({error})") from None
-    if len(body) != size:
-        raise _refuse("the body is shorter than announced")
+    if size > RAW_BLOCK_BYTES_MAX or frame.size != RAW_HEADER_BYTES + size:
+        return False
+    _put_raw_header(header, size)
+    return memcmp(header, frame.data, RAW_HEADER_BYTES) == 0
+
+
+cdef bytes _decompressed(Slice frame, size_t size):
+    cdef _Codec codec = _per_thread.codec
+    cdef bytes body = PyBytes_FromStringAndSize(NULL, size)
+    cdef uint8_t* into = <uint8_t*>PyBytes_AS_STRING(body)
+    cdef int status
+    with nogil:
+        status = codec.small.decompress(frame, into, size)
+    if status == Status.ERR_DECODE:
+        raise _refuse("the body can't be decompressed, or is not of the announced size")
+    check(status)
     return body

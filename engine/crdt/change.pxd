@@ -7,8 +7,9 @@ that tells what it builds on; a *full state* carries the key whole, and builds o
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.state cimport Head, Row
-from everwrite.util.coding cimport Buffer, Reader, Slice
+from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Head, Row
+from everwrite.util.coding cimport Buffer, Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
+from everwrite.util.status cimport Status
 
 cdef enum ChangeFlag:
     CHANGE_FULL_STATE = 1
@@ -68,13 +69,39 @@ cdef inline bint part_builds_on(const Part* part) noexcept nogil:
     return part.tag == PART_ELEMENT or part.tag == PART_CLEAR
 
 
-cdef int change_parse(Slice body, Change* change) noexcept nogil     # header only: OK or ERR_DECODE
+# Inline, because a change is parsed several times on its way, and most callers need few fields.
+cdef inline int change_parse(Slice body, Change* change) noexcept nogil:
+    """The header only: OK or ERR_DECODE."""
+    cdef Reader r = reader_of(body)
+    change.body = body
+    change.flags = get_u8(&r)
+    change.dot.origin = get_u64(&r)
+    change.dot.timestamp = get_u64(&r)
+    change.previous = get_u64(&r)
+    change.key = get_slice(&r)
+    if r.failed or change.flags & ~ChangeFlag.KNOWN_CHANGE_FLAGS or change.flags == ChangeFlag.CHANGE_PART:
+        return Status.ERR_DECODE
+    if change.key.size < 1 or change.key.size > <size_t>MAX_KEY + 1:
+        return Status.ERR_DECODE
+    if change.key.data[0] != SPACE_USER and change.key.data[0] != SPACE_SYSTEM:
+        return Status.ERR_DECODE
+    change.parts = slice_of(r.at, reader_left(&r))
+    return Status.OK
+
+
+cdef inline bint is_part(const Change* change) noexcept nogil:
+    return (change.flags & ChangeFlag.CHANGE_PART) != 0
+
+
+cdef inline bint is_state(const Change* change) noexcept nogil:
+    """Whether it is a full state that no dot names."""
+    return change.flags == ChangeFlag.CHANGE_FULL_STATE and change.dot.timestamp == 0
+
+
 cdef int change_check(const Change* change) noexcept nogil           # every part well-formed: OK or ERR_DECODE
 # Of a change (or, with `state`, a full state without a dot) from outside: well-formed to the last byte?
 # *newest rises to its newest timestamp.
 cdef int change_validate(Slice body, bint state, uint64_t* newest) noexcept nogil
-cdef bint is_state(const Change* change) noexcept nogil              # a full state that no dot names
-cdef bint is_part(const Change* change) noexcept nogil
 cdef bint full_state_covers(const Change* change, Dot dot) noexcept nogil   # of a full state that is valid
 cdef int part_next(Reader* r, Part* part) noexcept nogil             # 1, 0 at the end, ERR_DECODE
 cdef Dot dot_at(const uint8_t* dots, size_t index) noexcept nogil

@@ -17,8 +17,6 @@ from everwrite.crdt.state cimport (
     ELEMENT_KINDS,
     MAX_KEY,
     MAX_VALUE,
-    SPACE_SYSTEM,
-    SPACE_USER,
     ContextWalk,
     Element,
     Head,
@@ -61,24 +59,6 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
 from everwrite.util.status cimport Status
-
-
-cdef int change_parse(Slice body, Change* change) noexcept nogil:
-    cdef Reader r = reader_of(body)
-    change.body = body
-    change.flags = get_u8(&r)
-    change.dot.origin = get_u64(&r)
-    change.dot.timestamp = get_u64(&r)
-    change.previous = get_u64(&r)
-    change.key = get_slice(&r)
-    if r.failed or change.flags & ~ChangeFlag.KNOWN_CHANGE_FLAGS or change.flags == ChangeFlag.CHANGE_PART:
-        return Status.ERR_DECODE
-    if change.key.size < 1 or change.key.size > <size_t>MAX_KEY + 1:
-        return Status.ERR_DECODE
-    if change.key.data[0] != SPACE_USER and change.key.data[0] != SPACE_SYSTEM:
-        return Status.ERR_DECODE
-    change.parts = slice_of(r.at, reader_left(&r))
-    return Status.OK
 
 
 cdef int _counted(Reader* r, size_t width, const uint8_t** items, size_t* count) noexcept nogil:
@@ -379,14 +359,6 @@ cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* backg
     while context_next(&walk, &dot):
         failed |= put_dot(into, dot)
     return failed
-
-
-cdef bint is_part(const Change* change) noexcept nogil:
-    return (change.flags & ChangeFlag.CHANGE_PART) != 0
-
-
-cdef bint is_state(const Change* change) noexcept nogil:
-    return change.flags == ChangeFlag.CHANGE_FULL_STATE and change.dot.timestamp == 0
 
 
 cdef int change_validate(Slice body, bint state, uint64_t* newest) noexcept nogil:

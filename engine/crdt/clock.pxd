@@ -51,9 +51,21 @@ cdef inline bint vector_covers(const Vector* v, uint64_t origin, uint64_t timest
     return vector_get(v, origin) >= timestamp
 
 
+cdef int _vector_insert(Vector* v, size_t at, uint64_t origin, uint64_t timestamp) noexcept nogil
+
+
+cdef inline int vector_raise(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil:
+    """Keep the larger timestamp. Negative when out of memory."""
+    cdef size_t at = vector_position(v, origin)
+    if at == v.size or v.dots[at].origin != origin:
+        return _vector_insert(v, at, origin, timestamp)
+    if v.dots[at].timestamp < timestamp:
+        v.dots[at].timestamp = timestamp
+    return 0
+
+
 cdef void vector_init(Vector* v) noexcept nogil
 cdef void vector_free(Vector* v) noexcept nogil
-cdef int vector_raise(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil   # max; -1 when out of memory
 # Take an origin back to an earlier timestamp (0: to nothing), when what came since was never shown to anybody.
 cdef void vector_lower(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil
 cdef int vector_merge(Vector* into, const Vector* other) noexcept nogil

@@ -28,14 +28,9 @@ cdef void vector_free(Vector* v) noexcept nogil:
     vector_init(v)
 
 
-cdef int vector_raise(Vector* v, uint64_t origin, uint64_t timestamp) noexcept nogil:
-    cdef size_t at = vector_position(v, origin)
+cdef int _vector_insert(Vector* v, size_t at, uint64_t origin, uint64_t timestamp) noexcept nogil:
     cdef size_t capacity
     cdef Dot* grown
-    if at < v.size and v.dots[at].origin == origin:
-        if v.dots[at].timestamp < timestamp:
-            v.dots[at].timestamp = timestamp
-        return Status.OK
     if timestamp == 0:
         return Status.OK
     if v.size == v.capacity:

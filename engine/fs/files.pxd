@@ -44,6 +44,8 @@ cdef class Files:
     cdef bint is_resident(self, const FileMapping* mapping, uint64_t offset, size_t size) noexcept nogil
     # A hint that it will be read soon.
     cdef void will_need(self, const FileMapping* mapping, uint64_t offset, size_t size) noexcept nogil
+    # A hint that the file's first `size` bytes, which are durable, will not be read soon.
+    cdef void evict(self, const char* path, uint64_t size) noexcept nogil
     cdef int64_t size(self, int handle) noexcept nogil
     cdef int rename(self, const char* source, const char* target) noexcept nogil
     cdef int unlink(self, const char* path) noexcept nogil

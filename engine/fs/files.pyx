@@ -57,6 +57,14 @@ cdef extern from *:
     #endif
     }
 
+    static void ew_evict(int handle, long long size) {
+    #ifdef POSIX_FADV_DONTNEED
+        posix_fadvise(handle, 0, size, POSIX_FADV_DONTNEED);
+    #else
+        (void)handle; (void)size;
+    #endif
+    }
+
     static void ew_set_errno(int number) { errno = number; }
 
     /* Only for error messages. */
@@ -82,6 +90,7 @@ cdef extern from *:
     """
     int O_RDONLY, O_RDWR, O_CREAT, O_TRUNC, O_DIRECTORY
     void ew_set_errno(int number) noexcept nogil
+    void ew_evict(int handle, int64_t size) noexcept nogil
     int ew_fdatasync(int handle) noexcept nogil
     long long ew_file_size(int handle) noexcept nogil
     void ew_handle_path(int handle, char* path, size_t size) noexcept nogil
@@ -162,6 +171,9 @@ cdef class Files:
         return False
 
     cdef void will_need(self, const FileMapping* mapping, uint64_t offset, size_t size) noexcept nogil:
+        pass
+
+    cdef void evict(self, const char* path, uint64_t size) noexcept nogil:
         pass
 
     cdef int64_t size(self, int handle) noexcept nogil:
@@ -490,6 +502,12 @@ cdef class PosixFiles(Files):
 
     cdef void will_need(self, const FileMapping* mapping, uint64_t offset, size_t size) noexcept nogil:
         mapping_will_need(mapping, offset, size)
+
+    cdef void evict(self, const char* path, uint64_t size) noexcept nogil:
+        cdef int handle = self.open(path, OpenMode.OPEN_READ)
+        if handle >= 0:
+            ew_evict(handle, size)
+            self.close(handle)
 
     cdef int64_t size(self, int handle) noexcept nogil:
         cdef int64_t size = self._sys_fstat_size(handle)

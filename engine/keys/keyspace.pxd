@@ -12,7 +12,7 @@ origin's updates that the state includes; a change is logged before it can leave
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.crdt.clock cimport HybridClock, Vector
+from everwrite.crdt.clock cimport HybridClock, Vector, vector_get
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
@@ -189,7 +189,9 @@ cdef class Keyspace:
 
     # Write what was appended to the log file and, with `sync`, to the device.
     cdef int write_log(self, bint sync) noexcept nogil
-    cdef uint64_t last_timestamp(self) noexcept nogil
+
+    cdef inline uint64_t last_timestamp(self) noexcept nogil:
+        return vector_get(&self.applied, self.own_origin)
 
     cdef int load(self, int space, Slice key) noexcept nogil  # 1 an entry exists, 0 not
     # Hints that an operation on a user's key follows soon; see Lsm.prefetch.

@@ -82,13 +82,6 @@ cdef class Keyspace:
             self.errors.remember(status)
         return status
 
-    cdef uint64_t last_timestamp(self) noexcept nogil:
-        cdef size_t i
-        for i in range(self.applied.size):
-            if self.applied.dots[i].origin == self.own_origin:
-                return self.applied.dots[i].timestamp
-        return 0
-
     # ---- loading ----
 
     cdef int load(self, int space, Slice key) noexcept nogil:

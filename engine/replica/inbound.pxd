@@ -6,6 +6,7 @@ at all; what was merged is in the log before anything that builds on it.
 
 from libc.stdint cimport uint8_t, uint64_t
 
+from everwrite.crdt.batch cimport Batch
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.foreign_ranges cimport ForeignRanges
@@ -29,7 +30,8 @@ cdef class Receiver:
     cdef object claim(self, vector)
 
     cdef void _note_foreign(self, uint64_t start, uint64_t store_id) noexcept
-    cdef dict _beyond(self, tuple spans)
+    cdef _admit(self, Batch envelope, uint64_t newest)
+    cdef dict _beyond(self, Batch envelope)
     cdef bint _group_applied(self, Slice body) noexcept nogil
     cdef int _group_fits(self, Slice body) noexcept nogil
     cdef list _group_needs(self, Slice body, set passed, set used)

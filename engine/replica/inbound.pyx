@@ -6,6 +6,9 @@ pulled for it: all guards are checked before anything of it is merged.
 
 from libc.stdint cimport uint8_t, uint64_t
 
+from everwrite.crdt.batch cimport (
+    BATCH_CHANGES, BATCH_CLAIM, BATCH_SELECTED, BATCH_SELECTED_CLAIM, BATCH_STATES, Batch, Bounds, decode_batch,
+)
 from everwrite.crdt.change cimport (
     Change, Part, change_parse, change_validate, dot_at, is_part, is_state, part_builds_on, part_next,
 )
@@ -24,9 +27,7 @@ from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader
 from everwrite.util.status cimport Status
 from everwrite.wal.format cimport WAL_HEADER_BYTES
 
-from everwrite.crdt.batch import (
-    CHANGES, CLAIMS, SELECTED, SELECTED_CLAIM, STATES, decode_batch, decode_horizon, decode_scope, is_claim,
-)
+from everwrite.crdt.batch import decode_horizon, decode_scope, is_claim
 from everwrite.crdt.clock import merge
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, TooLargeError
@@ -53,87 +54,71 @@ cdef class Receiver:
     # ---- batches in ----
 
     cdef object apply_batch(self, bytes batch):
-        cdef const uint8_t* data
-        cdef size_t size
         cdef uint64_t newest = 0
-        cdef uint64_t count, start, own
-        cdef bint states
-        cdef bint complete
-        cdef Vector held
-        cdef Vector upto
+        cdef uint64_t start, own
+        cdef bint has_parts = False
+        cdef Bounds span
         cdef int status
         if self.keys.errors.closed:
             raise ClosedError(f"{self.keys.errors.path}: the store is closed")
-        envelope = decode_batch(batch)
-        body = envelope.body
-        data = <const uint8_t*>(<bytes>body)
-        size = len(body)
-        states = envelope.kind == STATES
-        complete = envelope.kind != SELECTED
-        count = envelope.count
-        if envelope.kind not in CLAIMS:
+        cdef Batch envelope = decode_batch(batch)
+        cdef const uint8_t* data = envelope.content.data
+        cdef size_t size = envelope.content.size
+        cdef bint states = envelope.kind == BATCH_STATES, complete = envelope.kind != BATCH_SELECTED
+        if not _claims(envelope):
             with nogil:
-                status = validate_batch(states, data, size, count, &newest)
-            if status < 0:
-                raise ProtocolError("malformed batch: a change in it can't be decoded; nothing of it was applied")
-        if not states and envelope.kind not in CLAIMS:
-            vector_init(&held)
-            vector_init(&upto)
-            try:
-                for span in envelope.spans:
-                    if vector_raise(&held, span.origin, span.after) or vector_raise(&upto, span.origin, span.upto):
-                        raise MemoryError("out of memory for a version vector")
-                with nogil:
-                    status = _check_spans(data, size, &held, &upto, complete)
-            finally:
-                vector_free(&held)
-                vector_free(&upto)
-            if status < 0:
+                status = validate_batch(states, data, size, envelope.count, &newest)
+                if status >= 0 and not states:
+                    status = _check_spans(envelope, &has_parts)
+            if status == Status.ERR_MEMORY:
+                raise MemoryError("out of memory for a batch")
+            if status == Status.ERR_GUARD:
                 raise ProtocolError(
                     "malformed batch: its changes are not those that its spans announce; nothing of it was applied"
                 )
-        for span in envelope.spans:
-            newest = max(newest, span.upto)
-        with nogil:
-            self.keys.lock()
+            if status < 0:
+                raise ProtocolError("malformed batch: a change in it can't be decoded; nothing of it was applied")
+        if not self.keys.trylock():
+            with nogil:
+                self.keys.lock()
         try:
             self.keys.errors.check_usable()
             self._admit(envelope, newest)
             self.staging.forget_idle()
-            if envelope.kind in CLAIMS:
+            if _claims(envelope):
                 # One that brings nothing must not cost this store its position index.
                 states_came = self.staging.resync.pop(envelope.resync, None) is not None
-                if any(vector_get(&self.keys.applied, span.origin) < span.upto for span in envelope.spans):
+                if self._beyond(envelope):
                     self._accept_claim(envelope)
                     states_came = True
                 self.resyncs += states_came
                 return None
             whole = []
-            if not states or envelope.index not in self.staging.resync.get(envelope.resync, ()):
+            if has_parts or (states and envelope.index not in self.staging.resync.get(envelope.resync, ())):
                 whole = self.staging.take_parts(envelope.resync if states else None, data, size, not states)
             if not states:
                 for key, state in whole:
                     # Sent ahead of a change: kept for its group, as if it had been asked for.
                     self.staging.keep(key, state)
                 start, own = self.keys.log.wal.end, self.keys.last_timestamp()
-                if not complete and (skipped := self._beyond(envelope.spans)):
+                if not complete and (skipped := self._beyond(envelope)):
                     # In front of the changes: the gaps may lie between them.
                     note_gap(self.keys, skipped)
                 need = self._apply_groups(data, size)
                 if need is not None:
                     self.pulls += 1
                     return need
-                if not complete and (skipped := self._beyond(envelope.spans)):
+                if not complete and (skipped := self._beyond(envelope)):
                     log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, skipped)
                 # Unless it has caused writes of this store, such as expiry repairs.
-                if len(envelope.spans) == 1 and self.keys.last_timestamp() == own:
-                    self._note_foreign(start, <uint64_t>envelope.spans[0].origin >> 16)
+                if envelope.span_count == 1 and self.keys.last_timestamp() == own:
+                    self._note_foreign(start, envelope.bounds[0].origin >> 16)
             else:
                 self.join_states(data, size, whole)
                 self.staging.resync.setdefault(envelope.resync, set()).add(envelope.index)
                 while len(self.staging.resync) > RESYNCS_OPEN:
                     del self.staging.resync[next(iter(self.staging.resync))]
-            for span in envelope.spans:
+            for span in envelope.bounds[: envelope.span_count]:
                 if vector_raise(&self.keys.applied, span.origin, span.upto) < 0:
                     raise MemoryError("out of memory for a version vector")
         finally:
@@ -146,25 +131,18 @@ cdef class Receiver:
 
     cdef object needs(self, bytes batch, size_t limit):
         cdef Reader r
-        cdef const uint8_t* data
-        cdef size_t size
         cdef uint64_t newest = 0
-        cdef uint64_t count
         cdef int status
-        envelope = decode_batch(batch)
-        if envelope.kind not in (CHANGES, SELECTED):
+        cdef Batch envelope = decode_batch(batch)
+        if envelope.kind not in (BATCH_CHANGES, BATCH_SELECTED):
             return []
-        body = envelope.body
-        data = <const uint8_t*>(<bytes>body)
-        size = len(body)
-        count = envelope.count
         with nogil:
-            status = validate_batch(False, data, size, count, &newest)
+            status = validate_batch(False, envelope.content.data, envelope.content.size, envelope.count, &newest)
         if status < 0:
             raise ProtocolError("malformed batch: a change in it can't be decoded")
         found = []
         keys = set()
-        r = reader_of(slice_of(data, size))
+        r = reader_of(envelope.content)
         with nogil:
             self.keys.lock()
         try:
@@ -176,9 +154,12 @@ cdef class Receiver:
             self.keys.unlock()
         return found[:limit]
 
-    def _admit(self, envelope, uint64_t newest):
-        """Refuse what must not be merged at all. Needs the lock."""
-        for span in envelope.spans:
+    cdef _admit(self, Batch envelope, uint64_t newest):
+        """Refuse what must not be merged at all. `newest`: the newest timestamp in its body. Needs the lock."""
+        cdef Bounds span
+        cdef uint64_t held
+        for span in envelope.bounds[: envelope.span_count]:
+            newest = max(newest, span.upto)
             held = vector_get(&self.keys.applied, span.origin)
             if span.origin == self.keys.own_origin and span.upto > held:
                 raise ProtocolError(
@@ -187,13 +168,8 @@ cdef class Receiver:
                 )
             if span.after > held:
                 raise GapError(span.origin, held, span.after)
-        received = self.staging.resync.get(envelope.resync, ())
-        if envelope.kind in CLAIMS and (
-            self.staging.parts.waits(envelope.resync)
-            or envelope.count > len(received)
-            or not all(index in received for index in range(envelope.count))
-        ):
-            for span in envelope.spans:
+        if _claims(envelope) and _lacks_states(self.staging, envelope.resync, envelope.count):
+            for span in envelope.bounds[: envelope.span_count]:
                 held = vector_get(&self.keys.applied, span.origin)
                 if span.upto > held:
                     raise GapError(span.origin, held, span.upto)
@@ -204,9 +180,14 @@ cdef class Receiver:
                 f"max_clock_drift is {self.keys.clock.max_drift_ms} ms: set the sender's clock right"
             )
 
-    cdef dict _beyond(self, tuple spans):
+    cdef dict _beyond(self, Batch envelope):
         """The ends of those spans that go beyond what is applied."""
-        return {span.origin: span.upto for span in spans if vector_get(&self.keys.applied, span.origin) < span.upto}
+        cdef Bounds span
+        cdef dict ends = {}
+        for span in envelope.bounds[: envelope.span_count]:
+            if vector_get(&self.keys.applied, span.origin) < span.upto:
+                ends[span.origin] = span.upto
+        return ends
 
     cdef object settle(self, bytes batch):
         if not is_claim(batch):
@@ -216,8 +197,8 @@ cdef class Receiver:
             self.keys.lock()
         try:
             self.keys.errors.check_usable()
-            self._admit(envelope, max([span.upto for span in envelope.spans], default=0))
-            if not self._beyond(envelope.spans):
+            self._admit(envelope, 0)
+            if not self._beyond(envelope):
                 return False
             horizon, scope = _settled_by(envelope)
             return bool(self.settler.settle_portion(envelope.resync, horizon, scope))
@@ -551,19 +532,46 @@ cdef list _keys_of_group(Slice body):
 
 def _settled_by(envelope):
     """The horizon that a claim settles keys by, and in which partitions; None: in all."""
-    if envelope.kind == SELECTED_CLAIM:
+    if envelope.kind == BATCH_SELECTED_CLAIM:
         scope, horizon = decode_scope(envelope.body)
         return horizon, scope
     return decode_horizon(envelope.body), None
 
 
-cdef int _check_spans(const uint8_t* data, size_t size, Vector* held, const Vector* upto, bint complete) noexcept nogil:
+cdef inline bint _claims(Batch envelope) noexcept:
+    return envelope.kind == BATCH_CLAIM or envelope.kind == BATCH_SELECTED_CLAIM
+
+
+def _lacks_states(Staging staging, resync, count):
+    """Whether any of the first `count` state batches of a resync has not been joined."""
+    received = staging.resync.get(resync, ())
+    return staging.parts.waits(resync) or count > len(received) or not all(index in received for index in range(count))
+
+
+cdef int _check_spans(Batch envelope, bint* has_parts) noexcept nogil:
+    """ERR_GUARD unless a well-formed body has the changes that its spans announce. Notes whether it has parts."""
+    cdef Vector held, upto
+    cdef Bounds span
+    cdef int status = Status.OK
+    vector_init(&held)
+    vector_init(&upto)
+    for span in envelope.bounds[: envelope.span_count]:
+        if vector_raise(&held, span.origin, span.after) or vector_raise(&upto, span.origin, span.upto):
+            status = Status.ERR_MEMORY
+    if status == Status.OK:
+        status = _check_order(envelope.content, &held, &upto, envelope.kind != BATCH_SELECTED, has_parts)
+    vector_free(&held)
+    vector_free(&upto)
+    return Status.ERR_GUARD if status == Status.ERR_DECODE else status
+
+
+cdef int _check_order(Slice body, Vector* held, const Vector* upto, bint complete, bint* has_parts) noexcept nogil:
     """Whether a well-formed body holds, of each origin in its order, changes after `held` that end at `upto`.
 
     Unless it is `complete`, they may end before that.
     The changes of one group share their origin; parts of states stand in groups of their own.
     """
-    cdef Reader r = reader_of(slice_of(data, size))
+    cdef Reader r = reader_of(body)
     cdef Reader group
     cdef Change change
     cdef uint64_t origin
@@ -577,7 +585,7 @@ cdef int _check_spans(const uint8_t* data, size_t size, Vector* held, const Vect
         while reader_left(&group):
             change_parse(get_slice(&group), &change)
             if is_part(&change):
-                parts = True
+                has_parts[0] = parts = True
             else:
                 changes = True
             if parts and changes:

@@ -17,6 +17,7 @@ cdef class Staging:
     cdef size_t kept_bytes
     cdef PartStore parts                # of states that aren't whole yet
     cdef int64_t set_aside_ms           # when one of either came last
+    cdef forget_idle(self)
     cdef list take_parts(self, object scope, const uint8_t* data, size_t size, bint groups)
     cdef object supply_state(self, need, bytes state)       # as `Store.supply_state`
 

@@ -127,10 +127,9 @@ cdef class Staging:
             # Asked for by a link that has gone, most likely. Whoever still needs it asks again.
             self.drop_kept(next(iter(self.kept)))
 
-    def forget_idle(self):
+    cdef forget_idle(self):
         """Let go of states and parts that nobody has added to for long: the link that asked for them has gone."""
-        cdef int64_t now = self.keys.clock.now_ms()
-        if (self.kept or self.parts.waiting) and abs(now - self.set_aside_ms) > IDLE_MS:
+        if (self.kept or self.parts.waiting) and abs(self.keys.clock.now_ms() - self.set_aside_ms) > IDLE_MS:
             self.kept.clear()
             self.kept_bytes = 0
             while self.parts.waiting:

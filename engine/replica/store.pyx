@@ -282,6 +282,13 @@ cdef class Store:
     def writers_look(self, bint value):
         self.maintenance.writers_look = value
 
+    def set_log_eviction(self, bint evicts):
+        """Choose whether all but the last 8 MiB of the log leave the page cache. Only for durability `always`.
+
+        It makes writes cheaper, and a reader that is further behind has to wait for the device.
+        """
+        self.log.wal.evicts = evicts
+
     @property
     def before_flush(self):
         """None, or a function that is called before memory tables are flushed, which cuts what a restart replays."""

@@ -2,6 +2,7 @@
 
 from libc.stdint cimport uint64_t
 
+from everwrite.crdt.batch cimport Bounds
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Vector
 from everwrite.crdt.partitions cimport PartitionSet
@@ -22,8 +23,8 @@ cdef class Stream:
     cdef bint everything
     cdef PartitionSet partitions        # None: of all partitions
     cdef size_t skipped                 # changes of other partitions, since the last batch
-    cdef dict told                      # what the receiver holds after all batches so far
-    cdef Buffer body
+    cdef Vector told                    # what the receiver holds after all batches so far
+    cdef Buffer body, spans             # of the batch that is being made; `spans` holds `Bounds`
     cdef Buffer group                   # of the log frame that is being read
     cdef readonly uint64_t changes      # handed out so far
     cdef readonly uint64_t body_bytes   # of their bodies before compression
@@ -47,6 +48,7 @@ cdef class Stream:
     cdef int _push_state(self, const Change* change, Buffer* group) except -1
     cdef bint _has_all(self) noexcept nogil
     cdef bint _reuse(self, RecentBatch batch, size_t max_changes, size_t max_bytes) except -1
-    cdef _share(self, bytes data, uint64_t start, tuple span, size_t count)
-    cdef dict _held(self)
+    cdef _share(self, bytes data, uint64_t start, Bounds span, size_t count)
+    cdef _tell(self)
+    cdef uint64_t _limit_with_gil(self) noexcept
     cdef uint64_t _limit(self) noexcept nogil

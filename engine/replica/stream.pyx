@@ -6,6 +6,9 @@ Memory per receiver is constant: a position, a version vector and one batch.
 from libc.stdint cimport UINT64_MAX, uint64_t
 from libc.stdlib cimport free, malloc
 
+from everwrite.crdt.batch cimport (
+    BATCH_CHANGES, BATCH_SELECTED, PACKING_FAST, PACKING_RAW, PACKING_SMALL, Bounds, Packing, pack_batch,
+)
 from everwrite.crdt.change cimport Change, Part, change_parse, dot_at, part_builds_on, part_next
 from everwrite.crdt.clock cimport (
     Dot, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load, vector_raise,
@@ -28,6 +31,7 @@ from everwrite.util.coding cimport (
     get_u8,
     get_u64,
     get_varint,
+    put_bytes,
     put_slice,
     reader_left,
     reader_of,
@@ -36,7 +40,6 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, check, fault_corrupt
 from everwrite.wal.reader cimport WalReader
 
-from everwrite.crdt.batch import CHANGES, SELECTED, encode_batch
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ClosedError, LogCutError
 
@@ -68,12 +71,10 @@ cdef list _guards(const Change* change):
 
 
 cdef void _skip(Stream stream, uint64_t limit) noexcept nogil:
-    """Move a stream whose receiver lacks nothing to `limit` without reading, where that is in the same segment."""
-    stream.store.lock()
+    """Move a stream whose receiver lacks nothing to `limit` without reading, within its segment. Needs the lock."""
     # Only a gap could matter, which may name updates that are not applied yet.
     if not stream.store.keyspace.selective and stream.reader._start == stream.store.log.wal._current.start:
         stream.reader.position = limit
-    stream.store.unlock()
 
 
 cdef uint64_t _pass_foreign(Stream stream, uint64_t limit) noexcept nogil:
@@ -101,7 +102,9 @@ cdef class Stream:
     def __cinit__(self):
         vector_init(&self.since)
         vector_init(&self.handed_out)
+        vector_init(&self.told)
         buffer_init(&self.body)
+        buffer_init(&self.spans)
         buffer_init(&self.group)
         self.wanted = NULL
         self.shown = {}
@@ -112,7 +115,7 @@ cdef class Stream:
         self.reader = reader
         vector_load(&self.since, since)
         vector_load(&self.handed_out, since)
-        self.told = vector_dict(&self.handed_out)
+        vector_load(&self.told, since)
         self.everything = store_ids is None
         self.partitions = partition_set(partitions, bits, store.keyspace.placement)
         if store_ids is not None:
@@ -127,7 +130,9 @@ cdef class Stream:
     def __dealloc__(self):
         vector_free(&self.since)
         vector_free(&self.handed_out)
+        vector_free(&self.told)
         buffer_free(&self.body)
+        buffer_free(&self.spans)
         buffer_free(&self.group)
         free(self.wanted)
 
@@ -149,6 +154,13 @@ cdef class Stream:
         # The store remembers a failure, and its commit reports it.
         self.store.keyspace.write_log(False)
         return self.store.log.wal.written
+
+    cdef uint64_t _limit_with_gil(self) noexcept:
+        """As `_limit`. It lets go of the GIL only if it has to take the store's lock."""
+        if self.eager and self.store.log.wal.written != self.store.log.wal.end:
+            with nogil:
+                return self._limit()
+        return self.store.log.wal.written if self.eager else self._limit()
 
     cdef int _take(self, Slice payload, size_t* taken) noexcept nogil:
         """Append what the receiver lacks of one log frame to the body, as one group."""
@@ -325,6 +337,7 @@ cdef class Stream:
         cdef uint64_t start = self.reader.position, read_to = start
         cdef bint shares = raw_bytes and not self.everything and self.partitions is None
         cdef RecentBatch recent
+        cdef Packing packing = PACKING_SMALL
         cdef int status = 1
         if self.closed or self.store.errors.closed:
             raise ClosedError("the stream or its store is closed")
@@ -383,45 +396,35 @@ cdef class Stream:
             check(status)
             self.pushed = False
         self.changes += count
-        before = self.told
-        after = self._held()
-        # Unfiltered, also what the batch builds on: a receiver that lacks any of it sees the gap at once.
-        spans = [
-            (origin, before.get(origin, 0), upto)
-            for origin, upto in after.items()
-            if self.everything or before.get(origin, 0) != upto
-        ]
-        kind = SELECTED if self.skipped else CHANGES
+        self._tell()
+        kind = BATCH_SELECTED if self.skipped else BATCH_CHANGES
         self.skipped = 0
-        self.told = after
         self.body_bytes += self.body.size
-        body = self.body.data[: self.body.size]
-        data = encode_batch(kind, spans, count, body, compress=self.body.size >= raw_bytes, fast=raw_bytes > 0)
+        if raw_bytes:
+            packing = PACKING_RAW if self.body.size < raw_bytes else PACKING_FAST
+        data = pack_batch(kind, &self.spans, count, buffer_slice(&self.body), packing, 0, 0)
         # A reader can only be moved within its segment.
-        if shares and self.body.size >= raw_bytes and len(spans) == 1 and start > self.reader._start:
-            self._share(data, start, spans[0], count)
+        if shares and packing == PACKING_FAST and self.spans.size == sizeof(Bounds) and start > self.reader._start:
+            self._share(data, start, (<Bounds*>self.spans.data)[0], count)
         return data
 
-    cdef _share(self, bytes data, uint64_t start, tuple span, size_t count):
+    cdef _share(self, bytes data, uint64_t start, Bounds span, size_t count):
         cdef RecentBatch batch = RecentBatch()
         batch.start, batch.end, batch.count, batch.body_bytes = start, self.reader.position, count, self.body.size
-        batch.origin, batch.after, batch.upto = span
+        batch.origin, batch.after, batch.upto = span.origin, span.after, span.upto
         batch.data = data
         self.store.recent_batches.add(batch)
 
     cdef bint _reuse(self, RecentBatch batch, size_t max_changes, size_t max_bytes) except -1:
         """Move past a batch that begins at the cursor, if it is what this stream would hand out."""
-        cdef uint64_t limit
-        with nogil:
-            limit = self._limit()
         if (
-            batch.end > limit or batch.count > max_changes or batch.body_bytes > max_bytes
+            batch.end > self._limit_with_gil() or batch.count > max_changes or batch.body_bytes > max_bytes
             or not self._wants(batch.origin) or vector_get(&self.handed_out, batch.origin) != batch.after
         ):
             return False
         if vector_raise(&self.handed_out, batch.origin, batch.upto) < 0:
             raise MemoryError("out of memory for a stream")
-        self.told = self._held()
+        self._tell()
         self.reader.position, self.last_timestamp, self.reusing = batch.end, batch.upto, True
         self.changes += batch.count
         self.body_bytes += batch.body_bytes
@@ -430,32 +433,35 @@ cdef class Stream:
     @property
     def sent(self):
         """Version vector (dict of origin to timestamp) of what the receiver holds after all batches so far."""
-        return dict(self.told)
+        return vector_dict(&self.told)
 
     @property
     def passed(self):
         """Whether changes were skipped that the spans of no batch cover yet."""
         return self.skipped != 0
 
-    cdef dict _held(self):
-        """What the receiver holds when it has all that was read of the log."""
-        held = vector_dict(&self.handed_out)
-        if self.waiting:
-            held[self.frame_origin] = self.frame_after
-        return held
+    cdef _tell(self):
+        """Raise `told` to what the receiver holds when it has all that was read, and put the difference in `spans`."""
+        cdef Bounds span
+        cdef Dot dot
+        self.spans.size = 0
+        for dot in self.handed_out.dots[: self.handed_out.size]:
+            span = Bounds(dot.origin, vector_get(&self.told, dot.origin), dot.timestamp)
+            if dot.origin == self.frame_origin and self.waiting:
+                span.upto = self.frame_after
+            # Unfiltered, also what the batch builds on: a receiver that lacks any of it sees the gap at once.
+            if (self.everything or span.after != span.upto) and (
+                put_bytes(&self.spans, &span, sizeof(span)) < 0 or vector_raise(&self.told, span.origin, span.upto) < 0
+            ):
+                raise MemoryError("out of memory for a stream")
 
     def caught_up(self):
         """Whether nothing is waiting to be handed out."""
-        cdef uint64_t limit
-        with nogil:
-            limit = self._limit()
-        return not self.waiting and self.reader.position >= limit
+        return not self.waiting and self.reader.position >= self._limit_with_gil()
 
     def pending(self):
         """About how many changes lie between the cursor and the log's end; 0 exactly when caught up."""
-        cdef uint64_t limit
-        with nogil:
-            limit = self._limit()
+        cdef uint64_t limit = self._limit_with_gil()
         if self.reader.position >= limit:
             return len(self.waiting)
         return max(1, (limit - self.reader.position) // self.store.average_change_bytes())
@@ -470,30 +476,30 @@ cdef class Stream:
         cdef bint idle
         if self.waiting or self.skipped:
             return False
-        with nogil:
-            limit = self._limit()
-            idle = self.reader.position >= limit
-            if not idle and self._has_all():
-                _skip(self, limit)
-                idle = limit - self.reader.position <= unread_max
-        return idle
+        limit = self._limit_with_gil()
+        if self.reader.position >= limit:
+            return True
+        if not self.store.keyspace.trylock():
+            with nogil:
+                self.store.lock()
+        if idle := self._has_all():
+            _skip(self, limit)
+        self.store.unlock()
+        return idle and limit - self.reader.position <= unread_max
 
     cdef bint _has_all(self) noexcept nogil:
-        """Whether the receiver has every wanted update that the store has applied."""
+        """Whether the receiver has every wanted update that the store has applied. Needs the lock."""
         cdef const Vector* applied = &self.store.keyspace.applied
         cdef const Vector* held
-        cdef bint has_all = True
         cdef Dot dot
         cdef size_t i
-        self.store.lock()
         for i in range(applied.size):
             dot = applied.dots[i]
             # Of another store's updates, the log may note a gap below what was handed out.
             held = &self.handed_out if dot.origin >> 16 == self.store.store_id else &self.since
             if self._wants(dot.origin) and not vector_covers(held, dot.origin, dot.timestamp):
-                has_all = False
-        self.store.unlock()
-        return has_all
+                return False
+        return True
 
     def set_eager(self, bint eager):
         """Choose whether changes may leave before they are durable here, which only matters with durability `always`.

@@ -54,6 +54,7 @@ cdef class LsmFiles:
     cdef unsigned long long kept_epoch
     cdef bint keeps
 
+    cdef size_t flushable_bytes(self) noexcept
     cdef void _drop_kept(self) noexcept nogil
     cdef Table* _open_table(self, object info) except? NULL
     cdef object _install(self, object info, tuple tables, object checkpoint, Exchange* change)
@@ -66,7 +67,7 @@ cdef class LsmFiles:
     # LsmFiles(files, folder, *, memtable_bytes, block_cache_bytes, mapped_reads)
     # freeze(checkpoint: bytes | None): the active table becomes immutable, a new one takes writes;
     #     `checkpoint` is the caller's description of the state up to here; None: flushed with the next that has one.
-    # frozen_count() -> int; flushable_bytes() -> int; set_aside_count() -> int: frozen since the newest checkpoint
+    # frozen_count() -> int; set_aside_count() -> int: frozen since the newest checkpoint
     # flush_frozen() -> bool: write the oldest frozen tables, up to the first with a checkpoint, to one file,
     #     install it and the checkpoint (background)
     # compact() -> bool: merge tables when there are too many (background); False when there was nothing to do

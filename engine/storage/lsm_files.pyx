@@ -187,12 +187,14 @@ cdef class LsmFiles:
         """How many of the newest frozen tables wait for a freeze with a checkpoint."""
         return self.set_aside
 
-    def flushable_bytes(self):
+    cdef size_t flushable_bytes(self) noexcept:
         """The memory of the frozen tables that `flush_frozen` would write."""
         cdef size_t total = 0
         cdef size_t i
         cdef Version* version
         cdef size_t left_out = self.set_aside
+        if not self.frozen_checkpoints:
+            return 0
         with nogil:
             version = self.versions.hold()
             for i in range(left_out, version.frozen_count):

@@ -28,6 +28,10 @@ from everwrite.util.threads cimport pthread_cond_t, pthread_mutex_t
 from everwrite.wal.commit_queue cimport CommitQueue
 from everwrite.wal.segment cimport Segment
 
+cdef enum:
+    CACHED_BYTES = 8 << 20            # of the durable log that eviction leaves, for readers that are slightly behind
+    EVICTION_STEP_BYTES = 2 << 20
+
 
 cdef class WalAppender:
     cdef readonly uint64_t start      # position of the oldest byte kept
@@ -39,6 +43,7 @@ cdef class WalAppender:
     cdef readonly uint64_t appended_bytes
     cdef readonly bint failed
     cdef public bint buffered         # small frames go by `write`, though the file may be mapped; set before appending
+    cdef public bint evicts           # `tend` drops the older part of a `buffered` log from the page cache
 
     cdef Files _files
     cdef bytes _folder
@@ -52,6 +57,7 @@ cdef class WalAppender:
     cdef size_t _older_count
     cdef size_t _older_capacity
     cdef size_t _sealed               # so many of the older ones are sealed
+    cdef uint64_t _evicted            # the log before this position was dropped from the page cache
     cdef Segment _spare               # made ahead
     cdef unsigned int _spare_number   # of its file's name
     cdef unsigned int _spares_named
@@ -83,6 +89,9 @@ cdef class WalAppender:
     # the leader from flushing.
     cdef int join(self, uint64_t wanted) noexcept nogil
     cdef void part(self) noexcept nogil
+
+    cdef inline bint _eviction_due(self) noexcept nogil:
+        return self.evicts and self.buffered and self.durable >= self._evicted + CACHED_BYTES + EVICTION_STEP_BYTES
 
     cdef int _begin(self, list starts, uint64_t end, int handle) except -1
     cdef int _fail(self, int status) noexcept nogil

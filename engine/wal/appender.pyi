@@ -3,6 +3,7 @@ from typing_extensions import disjoint_base
 @disjoint_base
 class WalAppender:
     buffered: bool
+    evicts: bool
     @property
     def start(self) -> int: ...
     @property

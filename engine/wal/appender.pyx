@@ -416,6 +416,8 @@ cdef class WalAppender:
         if status == Status.OK:
             self.syncs += 1
             ew_raise(&self.durable, target)
+            if self._eviction_due():
+                pthread_cond_signal(&self._work)
         return status
 
     cdef int _sync_names_held(self) noexcept nogil:

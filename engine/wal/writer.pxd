@@ -13,8 +13,9 @@ from everwrite.wal.appender cimport WalAppender
 cdef class WalWriter(WalAppender):
     cdef bint _folder_changed       # a segment was deleted, and may come back after a crash
 
-    # Wait up to so long for work, then do it: seal full segments, make the next one ahead.
+    # Wait up to so long for work, then do it: seal full segments, make the next one ahead, evict.
     cdef int tend_for(self, int64_t milliseconds) noexcept nogil
+    cdef void _evict(self) noexcept nogil
     # def extend(self, payloads): append each, then flush
     # def make_durable(self): sync without the GIL
     # def tend(self, milliseconds=0)

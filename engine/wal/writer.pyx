@@ -17,7 +17,7 @@ from everwrite.util.threads cimport (
     pthread_mutex_lock,
     pthread_mutex_unlock,
 )
-from everwrite.wal.appender cimport WalAppender
+from everwrite.wal.appender cimport CACHED_BYTES, WalAppender
 from everwrite.wal.commit_queue cimport CommitQueue
 from everwrite.wal.format cimport WAL_PATH_BYTES, wal_path
 from everwrite.wal.segment cimport Segment, segment_discard
@@ -37,7 +37,7 @@ cdef class WalWriter(WalAppender):
         while True:
             sealing = self._sealed < self._older_count
             making = self._spare_wanted and not self._spare_ready
-            if sealing or making or self._closed or not milliseconds:
+            if sealing or making or self._eviction_due() or self._closed or not milliseconds:
                 break
             ew_cond_wait_ms(&self._work, &self._state, milliseconds)
             milliseconds = 0
@@ -62,7 +62,27 @@ cdef class WalWriter(WalAppender):
             status = Status.OK
         if sealing:
             status = self._sync_all(0)
+        self._evict()
         return status
+
+    cdef void _evict(self) noexcept nogil:
+        """Drop what is due from the page cache, so that the next writes reuse its memory instead of taking more."""
+        cdef char path[WAL_PATH_BYTES]
+        cdef uint64_t start, end
+        cdef size_t i
+        pthread_mutex_lock(&self._state)
+        while self._eviction_due():
+            start, end, i = self._current.start, self.durable - CACHED_BYTES, self._older_count
+            while i and start > self._evicted:
+                i -= 1
+                start, end = self._older[i].start, min(end, start)
+            self._evicted = end
+            pthread_mutex_unlock(&self._state)
+            # From the segment's start, because the kernel keeps a large page that a range covers only in part.
+            if start < end and wal_path(path, self._folder_path, start) >= 0:
+                self._files.evict(path, end - start)
+            pthread_mutex_lock(&self._state)
+        pthread_mutex_unlock(&self._state)
 
     # ---- from Python ----
 
@@ -85,7 +105,7 @@ cdef class WalWriter(WalAppender):
         check(status)
 
     def tend(self, int64_t milliseconds=0):
-        """Wait up to so long for work, and do it: sync full segments, and make the next one ahead.
+        """Wait up to so long for work, and do it: sync full segments, make the next one ahead, evict.
 
         For a thread in the background; without one, call it now and then.
         """

@@ -214,7 +214,7 @@ cdef class Events:
         self.releasing = True
         try:
             while True:
-                if self.pending:
+                if self.pending_by_client:
                     self._take_pending()
                 if not (self.ready or self.requested or self.connections.departed):
                     return 0

@@ -20,6 +20,8 @@ cdef class DataPath:
     cdef public double housekeeping_at
     cdef readonly uint64_t messages     # batches, acknowledgements and forwarded requests received
 
+    cdef bint log_may_grow              # False: the last `received` has left the store as it was
+
     cdef object _machine, _store, _origin, _region, _membership, _reporter
     cdef Forwards _forwards
     cdef list _handlers

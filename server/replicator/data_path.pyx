@@ -53,11 +53,13 @@ cdef class DataPath:
 
     cpdef list received(self, double now, connection, data):
         """Bytes have arrived, in any division; None: go on with those that have arrived before."""
+        self.log_may_grow = False
         if (link := self.links.get(connection)) is None or self.failed:
             return []
         if data is not None and not _session_of(link).feed(now, data) and not _has_held(link):
             return []
         self.drain(now, link)
+        self.log_may_grow |= self.review_wanted
         return self._machine.review(now) if self.review_wanted else self._finish(now)
 
     cpdef list local_write(self, double now, awaited=None):
@@ -144,16 +146,14 @@ cdef class DataPath:
     cpdef drain(self, double now, link):
         """Handle what has arrived, up to and including one batch or pull: these take time, and pulls memory."""
         cdef Session session = _session_of(link)
-        cdef bint heavy = True
         while session.connection in self.links:
             try:
                 if _has_held(link):
-                    heavy = True
+                    message, self.log_may_grow = None, True
                     self._machine.send_held(link)
                 else:
                     if (message := session.next_message()) is None:
                         return
-                    heavy = type(message) in HEAVY
                     if not self._handle(now, link, session, message):
                         return
             except EverwriteError as error:
@@ -161,13 +161,14 @@ cdef class DataPath:
                 return
             if not (session.has_input() or _has_held(link)):
                 return
-            if heavy:
+            if message is None or type(message) in HEAVY:
                 self.effects.append(Resume(session.connection))
                 return
 
     cdef bint _handle(self, double now, link, Session session, message) except -1:
         """Returns False if the link has ended. The session has checked that the message may come on it."""
         kind = type(message)
+        self.log_may_grow |= kind is not Ack and kind is not Forward and kind is not Forwarded
         if kind is Ack:
             self._acknowledge(now, <Sender?>link, message)
         elif kind is Forward:
@@ -251,6 +252,7 @@ cdef class DataPath:
             self._reported is not None and self._reported != self._store.user_changes
             and self._reporter.due_at() is not None
         ):
+            self.log_may_grow = True
             return self._machine.finish(now, stirred=False)
         if self._committing is None:
             self.persist(False)
@@ -271,6 +273,8 @@ cdef class DataPath:
         if at != self._timer_at:
             self._timer_at = at
             self.effects.append(SetTimer(None if at == INFINITY else at))
+        if not self.effects:
+            return []
         taken = self.effects[:]
         del self.effects[:]
         return taken

@@ -19,6 +19,7 @@ from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.native_loop cimport Served, Service
 from everwrite.server.util.poller cimport Interest, PollEvent, poller_add, poller_open, poller_remove, poller_take
 from everwrite.server.util.syncer cimport Syncer
+from everwrite.server.util.tls_socket cimport TlsSocket
 from everwrite.util.threads cimport ew_monotonic_ns
 
 import os
@@ -38,8 +39,8 @@ cdef enum:
     SYNCER = -2
     BACKLOG = -3
     EVENTS_MAX = 64
+    READ_BYTES = 64 << 10
 
-cdef object READ_BYTES = 64 << 10
 cdef object Delivered = effects.Delivered, Persist = effects.Persist, Resume = effects.Resume
 cdef object SendFrame = effects.SendFrame, SetTimer = effects.SetTimer
 
@@ -131,11 +132,11 @@ cdef class Pump(Service):
 
     def forward(self, node, forward):
         """Send requests to a node of the region; the subscribers get what comes of them."""
-        self.perform(self._forwards.send(self._now(), node, forward))
+        self._perform(self._forwards.send(self._now(), node, forward), False)
 
     def answer(self, connection, number, bytes replies not None, bint more=False, refused=""):
         """Answer requests that another node has forwarded."""
-        self.perform(self._forwards.answer(connection, number, replies, more, refused))
+        self._perform(self._forwards.answer(connection, number, replies, more, refused), False)
 
     # -- reading
 
@@ -202,6 +203,7 @@ cdef class Pump(Service):
 
     cdef _read(self, PeerConnection connection):
         cdef double until = self._now() + self.turn_seconds
+        cdef TlsSocket tls = connection.tls
         while connection.watched:
             if connection.outbox.is_full():
                 self.stop_reading(connection)
@@ -209,16 +211,17 @@ cdef class Pump(Service):
                 return
             if connection.resume:
                 connection.resume, data = False, None
-            elif (data := connection.tls.read_now(READ_BYTES)) is None:
+            elif (data := tls.read_now(READ_BYTES)) is None:
                 return
             elif not data:
                 self.stop_reading(connection)
                 connection.end_input()
                 return
-            self.perform(self._path.received(self._now(), connection.number, data))
+            effects = self._path.received(self._now(), connection.number, data)
+            self._perform(effects, self._path.log_may_grow)
             if self.on_received is not None:
                 self.on_received()
-            if not (connection.resume or connection.tls.buffered):
+            if not (connection.resume or tls.has_buffered()):
                 return
             if self._now() >= until:
                 return self._defer(connection)
@@ -227,12 +230,16 @@ cdef class Pump(Service):
 
     cpdef perform(self, effects):
         """Do what the replicator asks for; from within, what it asks for besides is done by the outer call."""
+        self._perform(effects, True)
+
+    cdef _perform(self, effects, bint log_may_grow):
         cdef PeerConnection connection
         # In this order, because a watcher may perform effects that have to follow these.
         self._effects.extend(effects)
-        for watcher in self.log_watchers:
-            if watcher.watches_log:
-                watcher.log_grew()
+        if log_may_grow:
+            for watcher in self.log_watchers:
+                if watcher.watches_log:
+                    watcher.log_grew()
         if self._performing:
             return
         self._performing = True

@@ -81,6 +81,7 @@ __all__ = ["Replicator"]
 PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, SubscriptionsAck))
 # How far apart two beats may be, in heartbeat intervals.
 BEAT_JITTER: Final = 1.25
+KEEPING_UP_SECONDS: Final = 1.0
 
 # Returns whether it has consumed the message.
 Handler = Callable[[float, Receiver | Sender, Message], bool]
@@ -350,6 +351,10 @@ class Replicator:
     def drained(self) -> bool:
         """Whether every connected peer has acknowledged the whole log."""
         return all(peer.sender.behind_since() is None for peer in self.peers if peer.sender is not None)
+
+    def peers_keep_up(self, now: float) -> bool:
+        """Whether no peer lacks a change of this node that is older than `KEEPING_UP_SECONDS`."""
+        return all(peer.send_lag_seconds(now) <= KEEPING_UP_SECONDS for peer in self.peers)
 
     def hubs(self) -> dict[str, str]:
         """For each region that gets this region's changes through a hub, the first hub on the way."""

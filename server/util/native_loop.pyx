@@ -138,7 +138,7 @@ cdef class NativeLoop:
             # The other services' tasks wait in trio, so that their descriptors make its poller readable too.
             armed = False
             for i in range(count):
-                armed |= watched[i].revents and self._services[i] is not first
+                armed |= watched[i].revents != 0 and self._services[i] is not first
             if not watched[count].revents:
                 doubt_ns = 0
             elif not armed:

@@ -31,6 +31,7 @@ cdef extern from "<sys/socket.h>" nogil:
 cdef enum:
     RECEIVE_BYTES = 64 << 10
     RECORD_BYTES = 16 << 10             # the most that one read decrypts
+    COPIED_BYTES = 4 << 10              # copying so much costs less than a memoryview
 
 cdef object _COUNT = struct.Struct("i")
 # Shared by all connections, and only used under the GIL.
@@ -50,16 +51,6 @@ cdef class TlsSocket:
     `trio.ClosedResourceError` where the socket was closed, before or meanwhile.
     """
 
-    cdef readonly int descriptor        # -1 once closed
-    cdef readonly bint waiting          # bytes that were written wait for the socket
-    cdef readonly object socket
-    cdef object _received, _encrypted, _tls, _tls_read, _tls_write
-    cdef bytes _unsent
-    cdef Py_ssize_t _sent               # of `_unsent`
-    cdef bint _undecrypted              # the TLS library may have bytes for the next read
-    cdef bint _ended
-    cdef bint _more                     # the socket had as much as was asked for: there may be more in it
-
     def __init__(self, stream, context, *, bint server_side=False):
         self.socket = socket.socket(fileno=stream.socket.detach())
         self.descriptor = self.socket.fileno()
@@ -69,6 +60,7 @@ cdef class TlsSocket:
         # The object behind it has the same methods, without a Python frame around each.
         native = getattr(self._tls, "_sslobj", self._tls)
         self._tls_read, self._tls_write = native.read, native.write
+        self._put_received, self._take_encrypted = self._received.write, self._encrypted.read
         self._unsent = b""
 
     def getpeercert(self):
@@ -128,7 +120,7 @@ cdef class TlsSocket:
     cdef _send(self):
         cdef ssize_t count
         if not self.waiting:
-            self._unsent, self._sent = self._encrypted.read(), 0
+            self._unsent, self._sent = self._take_encrypted(), 0
         while self._sent < len(self._unsent):
             self._check_open()
             count = send(
@@ -140,7 +132,7 @@ cdef class TlsSocket:
                 return _raise_unless_busy(errno)
             self._sent += count
             if self.waiting and self._sent == len(self._unsent):
-                self._unsent, self._sent = self._encrypted.read(), 0
+                self._unsent, self._sent = self._take_encrypted(), 0
         self._unsent, self._sent, self.waiting = b"", 0, False
 
     # -- receiving --------------------------------------------------------------------------------
@@ -148,14 +140,14 @@ cdef class TlsSocket:
     @property
     def buffered(self):
         """Whether `read_now` may have something at once."""
-        return self._more or self._ended or self._undecrypted
+        return self.has_buffered()
 
     async def readable(self):
         """Wait until the socket has something to read."""
         self._check_open()
         await trio.lowlevel.wait_readable(self.socket)
 
-    def read_now(self, Py_ssize_t size):
+    cpdef read_now(self, Py_ssize_t size):
         """Up to `size` bytes; None while there are none, and b"" after the end."""
         while True:
             # A read without input costs an exception.
@@ -167,9 +159,11 @@ cdef class TlsSocket:
     cdef _decrypt(self, Py_ssize_t size):
         cdef list pieces = []
         cdef bytes piece
+        # The library allocates what is asked for, and most messages are short.
+        cdef Py_ssize_t asked = min(size, self._arrived, <Py_ssize_t>RECORD_BYTES) or 1
         while True:
             try:
-                piece = self._tls_read(min(size, <Py_ssize_t>RECORD_BYTES))
+                piece = self._tls_read(asked)
             except ssl.SSLWantReadError:
                 self._undecrypted = False
                 break
@@ -180,9 +174,10 @@ cdef class TlsSocket:
                 break
             pieces.append(piece)
             size -= len(piece)
-            self._undecrypted = self._received.pending or (size == 0 and self._tls.pending())
+            self._undecrypted = self._received.pending or (len(piece) == asked and self._tls.pending())
             if size == 0 or not self._undecrypted:
                 break
+            asked = min(size, <Py_ssize_t>RECORD_BYTES)
         if pieces:
             return pieces[0] if len(pieces) == 1 else b"".join(pieces)
         return b"" if self._ended else None
@@ -196,8 +191,10 @@ cdef class TlsSocket:
             _raise_unless_busy(errno)
             return False
         if count:
-            self._undecrypted = True
-            self._received.write(PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ))
+            self._undecrypted, self._arrived = True, count
+            self._put_received(
+                _ciphertext[:count] if count <= COPIED_BYTES else PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ)
+            )
         else:
             self._ended = True
             self._received.write_eof()
