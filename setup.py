@@ -85,7 +85,7 @@ def link_includes() -> None:
 
 def extensions() -> list[Extension]:
     """One extension a `.pyx`, named as it is imported."""
-    compile_args = os.environ.get("EVERWRITE_CFLAGS", "-O2 -g0 -Wno-unreachable-code").split()
+    compile_args = os.environ.get("EVERWRITE_CFLAGS", "-O2 -g0 -fno-plt -Wno-unreachable-code").split()
     link_args = os.environ.get("EVERWRITE_LDFLAGS", "").split()
     return [
         Extension(

@@ -9,6 +9,30 @@ from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy
 
 
+cdef extern from *:
+    """
+    #ifndef EW_CODING
+    #define EW_CODING
+    #include <stdint.h>
+    #include <string.h>
+    #if defined(__BYTE_ORDER__) && __BYTE_ORDER__ == __ORDER_BIG_ENDIAN__
+      #define EW_LITTLE(bits, value) __builtin_bswap##bits(value)
+    #else
+      #define EW_LITTLE(bits, value) (value)
+    #endif
+    /* Whole words: of adjacent byte stores GCC makes a vector that it assembles on the stack, which stalls. */
+    static inline void ew_store_u32(uint8_t* at, uint32_t v) { v = EW_LITTLE(32, v); memcpy(at, &v, 4); }
+    static inline void ew_store_u64(uint8_t* at, uint64_t v) { v = EW_LITTLE(64, v); memcpy(at, &v, 8); }
+    static inline uint32_t ew_load_u32(const uint8_t* at) { uint32_t v; memcpy(&v, at, 4); return EW_LITTLE(32, v); }
+    static inline uint64_t ew_load_u64(const uint8_t* at) { uint64_t v; memcpy(&v, at, 8); return EW_LITTLE(64, v); }
+    #endif
+    """
+    void store_u32 "ew_store_u32"(uint8_t* at, uint32_t value) noexcept nogil
+    void store_u64 "ew_store_u64"(uint8_t* at, uint64_t value) noexcept nogil
+    uint32_t load_u32 "ew_load_u32"(const uint8_t* at) noexcept nogil
+    uint64_t load_u64 "ew_load_u64"(const uint8_t* at) noexcept nogil
+
+
 cdef struct Slice:
     # Borrowed bytes; the owner says how long they live.
     const uint8_t* data
@@ -104,31 +128,11 @@ cdef inline int put_u8(Buffer* b, uint8_t value) noexcept nogil:
     return 0
 
 
-cdef inline void store_u32(uint8_t* at, uint32_t value) noexcept nogil:
-    at[0] = value & 0xff
-    at[1] = (value >> 8) & 0xff
-    at[2] = (value >> 16) & 0xff
-    at[3] = (value >> 24) & 0xff
-
-
 cdef inline void store_u32_big(uint8_t* at, uint32_t value) noexcept nogil:
     at[0] = value >> 24
     at[1] = (value >> 16) & 0xff
     at[2] = (value >> 8) & 0xff
     at[3] = value & 0xff
-
-
-cdef inline uint32_t load_u32(const uint8_t* at) noexcept nogil:
-    return <uint32_t>at[0] | (<uint32_t>at[1] << 8) | (<uint32_t>at[2] << 16) | (<uint32_t>at[3] << 24)
-
-
-cdef inline void store_u64(uint8_t* at, uint64_t value) noexcept nogil:
-    store_u32(at, <uint32_t>value)
-    store_u32(at + 4, <uint32_t>(value >> 32))
-
-
-cdef inline uint64_t load_u64(const uint8_t* at) noexcept nogil:
-    return <uint64_t>load_u32(at) | (<uint64_t>load_u32(at + 4) << 32)
 
 
 cdef inline int put_u16(Buffer* b, uint16_t value) noexcept nogil:

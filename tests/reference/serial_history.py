@@ -84,7 +84,16 @@ def explained(history: Sequence[Call], *, late: bool = False) -> bool:
     known = sorted((call for call in history if call.end < math.inf), key=lambda call: call.start)
     unknown = _alike(history)
     acknowledged = {call.words[1] for call in known if call.words[0] == b"SET"}
-    tried: set[tuple[int, int, bytes | None]] = set()
+    tried: dict[tuple[int, bytes | None], list[int]] = {}
+    borrows = sum(1 << each.shift + 15 for each in unknown)
+
+    def is_new(done: int, others: int, value: bytes | None) -> bool:
+        """Whether a state is worth trying: it is not if it was reached before with a subset of its unknown calls."""
+        before = tried.setdefault((done, value), [])
+        if any((others | borrows) - each & borrows == borrows for each in before):
+            return False
+        before.append(others)
+        return True
 
     def steps(first: int, done: int, others: int, value: bytes | None) -> Iterator[tuple[int, int, bytes | None]]:
         """What can come next: what is done then, and the value."""
@@ -117,8 +126,7 @@ def explained(history: Sequence[Call], *, late: bool = False) -> bool:
             stack.pop()
         elif step[0] == everything:
             return True
-        elif step not in tried:
-            tried.add(step)
+        elif is_new(*step):
             while step[0] >> first & 1:
                 first += 1
             stack.append((first, steps(first, *step)))

@@ -87,6 +87,20 @@ def test_a_replica_that_no_quorum_waits_for_gets_few_batches_and_misses_nothing(
     assert held(c) >= last
 
 
+def test_peers_keep_up_unless_one_has_lacked_a_change_for_long() -> None:
+    network, (a, b) = one_region(2)
+    a.set(b"k", b"1")
+    assert a.replicator.peers_keep_up(network.now)
+    network.cut(a.name, b.name)
+    a.set(b"k", b"2")
+    for seconds in (1.5, 2 * network.settings.dead_after):
+        network.run(seconds)
+        assert not a.replicator.peers_keep_up(network.now)
+    network.heal(a.name, b.name)
+    network.run_until(lambda: a.replicator.peers_keep_up(network.now))
+    assert b.store.applied[a.store.origin] == a.store.last_timestamp
+
+
 def test_many_relaxed_followers_wait_longer_unless_they_ask() -> None:
     network, [a, b, c, d] = one_region(4)
     for _ in range(2):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import ssl
 import threading
@@ -140,6 +141,40 @@ def test_reads_give_no_more_than_asked_for() -> None:
         assert received == b"0123456789"
 
     other.meet(use)
+
+
+@pytest.mark.parametrize("rest", [1, 2, 5000])
+def test_a_record_whose_end_comes_late_is_read_whole(rest: int) -> None:
+    payload, arrived = bytes(range(256)) * 40, threading.Event()
+
+    def send(tls: ssl.SSLSocket) -> None:
+        # The record goes to a socket pair in the connection's place, so that it can be passed on in two parts.
+        near, far = socket.socketpair()
+        with near, far, socket.socket(fileno=os.dup(tls.fileno())) as connection:
+            os.dup2(near.fileno(), tls.fileno())
+            tls.sendall(payload)
+            os.dup2(connection.fileno(), tls.fileno())
+            record = far.recv(1 << 16)
+            connection.sendall(record[:-rest])
+            sent.set()
+            arrived.wait(30)
+            connection.sendall(record[-rest:])
+            take(tls, 1)
+
+    sent, other = threading.Event(), Other(send)
+
+    async def use(tls: TlsSocket) -> None:
+        await tls.handshake()
+        await trio.to_thread.run_sync(sent.wait, 30)
+        assert tls.read_now(1 << 20) is None
+        arrived.set()
+        while (data := tls.read_now(1 << 20)) is None:
+            await tls.readable()
+        assert data == payload
+        tls.write(b"x")
+
+    other.meet(use)
+    assert other.error is None
 
 
 def test_a_certificate_of_another_authority_is_refused_and_the_other_side_told() -> None:
