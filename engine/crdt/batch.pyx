@@ -330,8 +330,8 @@ cpdef Batch decode_batch(data):
     """Check and open a batch.
 
     Raises ProtocolError when it is malformed, TooLargeError when its body is over
-    `MAX_BATCH_BODY`, FormatError when a newer release made it. Allocates only in proportion to the
-    input's size before every length has been checked.
+    `MAX_BATCH_BODY`, FormatError when a newer release made it. Only the body, which has that limit, can take
+    memory out of proportion to the input.
     """
     cdef bytes whole = data if type(data) is bytes else bytes(memoryview(data))
     cdef const uint8_t* start = whole

@@ -3,7 +3,7 @@
 Bounded, in memory only, and forgotten when nobody adds to it for long: whoever still needs it asks again.
 """
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, Part, change_parse, change_validate, full_state_covers, is_part, part_next
 from everwrite.crdt.clock cimport Dot, vector_covers

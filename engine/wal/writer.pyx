@@ -37,7 +37,7 @@ cdef class WalWriter(WalAppender):
         while True:
             sealing = self._sealed < self._older_count
             making = self._spare_wanted and not self._spare_ready
-            if sealing or making or self._eviction_due() or self._closed or not milliseconds:
+            if (not self.failed and (sealing or making or self._eviction_due())) or self._closed or not milliseconds:
                 break
             ew_cond_wait_ms(&self._work, &self._state, milliseconds)
             milliseconds = 0
@@ -62,7 +62,8 @@ cdef class WalWriter(WalAppender):
             status = Status.OK
         if sealing:
             status = self._sync_all(0)
-        self._evict()
+        if status == Status.OK:
+            self._evict()
         return status
 
     cdef void _evict(self) noexcept nogil:

@@ -217,8 +217,8 @@ cdef class Pump(Service):
                 self.stop_reading(connection)
                 connection.end_input()
                 return
-            effects = self._path.received(self._now(), connection.number, data)
-            self._perform(effects, self._path.log_may_grow)
+            caused = self._path.received(self._now(), connection.number, data)
+            self._perform(caused, self._path.log_may_grow)
             if self.on_received is not None:
                 self.on_received()
             if not (connection.resume or tls.has_buffered()):
@@ -257,7 +257,7 @@ cdef class Pump(Service):
                 if self._to_commit:
                     self._to_commit = False
                     self._commit()
-                    self._effects.extend(self._path.persisted(self._now()))
+                    self._perform(self._path.persisted(self._now()), True)
                 elif self._to_tell:
                     effect = self._to_tell.pop(0)
                     self.subscribers[type(effect)](effect)

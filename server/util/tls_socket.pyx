@@ -192,9 +192,10 @@ cdef class TlsSocket:
             return False
         if count:
             self._undecrypted, self._arrived = True, count
-            self._put_received(
-                _ciphertext[:count] if count <= COPIED_BYTES else PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ)
-            )
+            if count <= COPIED_BYTES:
+                self._put_received(_ciphertext[:count])
+            else:
+                self._put_received(PyMemoryView_FromMemory(_ciphertext, count, PyBUF_READ))
         else:
             self._ended = True
             self._received.write_eof()
