@@ -14,6 +14,7 @@ from everwrite.crdt.batch import MAX_BATCH_BODY
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import FormatError, ProtocolError, TooLargeError, shown_key
 from everwrite.replica.leaf_scan import ITEM
+from everwrite.util.quantities import plural
 
 __all__ = [
     "MESSAGE_BYTES_MAX",
@@ -226,7 +227,7 @@ def _vector(value: object, what: str) -> dict[int, int]:
 
 def _check_partitions(bits: int, partitions: bytes) -> None:
     if not BITS_MIN <= bits <= BITS_MAX or len(partitions) * 8 != 1 << bits:
-        raise _refuse(f"{len(partitions)} bytes for partitions of {bits} bits")
+        raise _refuse(f"{plural(len(partitions), 'byte')} for partitions of {bits} bits")
 
 
 def _digests(bits: object, prefixes: object, counts: object, sums: object, items: object) -> Digests:
@@ -296,4 +297,4 @@ def decode_message(data: bytes) -> Message:
             return States(_batch(batch), _keys(wanted), _keys(left))
         case [1, 6, batch, fetch]:
             return Push(_batch(batch), _keys(fetch))
-    raise _refuse(f"version {fields[0]}, kind {fields[1]} with {len(fields)} fields")
+    raise _refuse(f"version {fields[0]}, kind {fields[1]} with {plural(len(fields), 'field')}")

@@ -12,6 +12,7 @@ from everwrite.integrity.invariants import check_frames
 from everwrite.integrity.report import Damage, Report
 from everwrite.storage.manifest import TableInfo
 from everwrite.storage.table_verify import verify_table
+from everwrite.util.quantities import plural
 from everwrite.wal.reader import WalReader, segment_starts
 
 __all__ = ["Meter", "check_file", "check_log", "check_table", "fault_of", "place", "table_name"]
@@ -73,7 +74,9 @@ def check_table(files: Files, path: str, info: TableInfo) -> list[Damage]:
         with files.open_file(path, "read") as file:
             size = file.size()
         if size != info.size:
-            return [Damage(path, min(size, info.size), f"has {size} bytes, not {info.size}", WITHOUT_DIRECTORY)]
+            return [
+                Damage(path, min(size, info.size), f"has {plural(size, 'byte')}, not {info.size}", WITHOUT_DIRECTORY)
+            ]
         found = verify_table(files, path, info.number, size)
     except CorruptionError as error:
         return [Damage(path, error.offset, fault_of(error), WITHOUT_DIRECTORY)]

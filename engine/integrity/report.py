@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from everwrite.util.quantities import plural
+
 __all__ = ["Damage", "Report"]
 
 
@@ -55,9 +57,9 @@ class Report:
         return {"ok": self.ok, **asdict(self)}
 
     def __str__(self) -> str:
-        keys = "keys not counted" if self.keys is None else f"{self.keys} keys"
-        seen = f"{self.files} files, {self.bytes} bytes, {keys}"
-        lines = [f"{self.path}: {'no damage' if self.ok else f'{len(self.damages)} damaged places'} ({seen})"]
+        keys = "keys not counted" if self.keys is None else plural(self.keys, "key")
+        seen = f"{plural(self.files, 'file')}, {plural(self.bytes, 'byte')}, {keys}"
+        lines = [f"{self.path}: {'no damage' if self.ok else plural(len(self.damages), 'damaged place')} ({seen})"]
         lines += [f"  damage: {damage}" for damage in self.damages]
         lines += [f"  note: {note}" for note in self.notes]
         return "\n".join(lines)

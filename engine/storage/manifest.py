@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from everwrite.errors import CorruptionError, FormatError
 from everwrite.fs.files import Files
 from everwrite.util.checksum import checksum
+from everwrite.util.quantities import plural
 
 __all__ = ["Manifest", "TableDamage", "TableInfo", "decode", "encode", "load", "save"]
 
@@ -84,7 +85,7 @@ class _Body:
 
     def take(self, size: int) -> bytes:
         if size > len(self.data) - self.at:
-            raise _damaged(self.path, self.at, f"a field of {size} bytes doesn't fit")
+            raise _damaged(self.path, self.at, f"a field of {plural(size, 'byte')} doesn't fit")
         self.at += size
         return self.data[self.at - size : self.at]
 
@@ -118,7 +119,7 @@ def decode(data: bytes, path: str) -> Manifest:
             "open it with the release that wrote it, or a newer one"
         )
     if size != len(data) - _HEADER.size:
-        raise _damaged(path, 16, f"the body should have {size} bytes")
+        raise _damaged(path, 16, f"the body should have {plural(size, 'byte')}")
     body = _Body(data, path)
     next_number, checkpoint_size = body.unpack(_FIXED)
     checkpoint = body.take(checkpoint_size)

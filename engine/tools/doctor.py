@@ -35,6 +35,7 @@ from everwrite.replica.identity import Identity, PlacementState, decode_identity
 from everwrite.storage import manifest as manifests
 from everwrite.storage.table_scan import TableScan
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table
+from everwrite.util.quantities import plural
 from everwrite.wal.reader import segment_starts
 from everwrite.wal.recovery import open_log
 
@@ -83,10 +84,10 @@ class Salvaged:
         }
 
     def __str__(self) -> str:
-        lines = [f"{self.path}: {self.keys} keys salvaged{', all there was' if self.complete else ''}"]
+        lines = [f"{self.path}: {plural(self.keys, 'key')} salvaged{', all there was' if self.complete else ''}"]
         lines += [f"  lost: {each}" for each in self.lost]
         if self.uncertain_count:
-            lines.append(f"  {self.uncertain_count} keys may be stale or incomplete:")
+            lines.append(f"  {plural(self.uncertain_count, 'key')} may be stale or incomplete:")
             lines += [f"    {key}" for key in self.uncertain[:20]]
             if self.uncertain_count > 20:
                 lines.append("    ... (the JSON report names more)")
@@ -248,7 +249,7 @@ class _Patient:
                     torn = db.stats()["log_torn_bytes"]
                     if torn:
                         self.report.notes.append(
-                            f"the log ends with {torn} bytes that a crash has torn: the next opening cuts them off"
+                            f"the log ends with a torn write of {plural(torn, 'byte')}, which the next open truncates"
                         )
                     found = db.verify()
                     self.report.frames, self.report.entries, self.report.keys = found.frames, found.entries, found.keys

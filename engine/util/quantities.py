@@ -1,4 +1,4 @@
-"""Sizes and durations as people write them: `256MB`, `1GiB`, `2s`, `1h30m`."""
+"""Sizes, durations and counts as people write them: `256MB`, `1GiB`, `2s`, `1h30m`, `1 key`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fractions import Fraction
 from functools import partial
 from typing import Final, NamedTuple, SupportsFloat
 
-__all__ = ["Duration", "Unit", "parse_duration", "parse_size", "to_seconds", "unit_of"]
+__all__ = ["Duration", "Unit", "parse_duration", "parse_size", "plural", "to_seconds", "unit_of"]
 
 # Seconds, a timedelta, or text with a unit.
 Duration = float | timedelta | str
@@ -36,6 +36,17 @@ _NUMBER: Final = r"[0-9]{1,20}(?:_[0-9]{3}){0,6}(?:\.[0-9]{1,20})?"
 _SIZE: Final = re.compile(rf"({_NUMBER})\s*([a-z]*)")
 _TERM: Final = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
 _TERMS: Final = re.compile(rf"(?:{_TERM.pattern}){{1,6}}")
+
+
+def plural(count: int, singular: str, irregular: str | None = None) -> str:
+    """Format a count with its noun, for messages. `irregular` is the plural form, unless that only adds an "s".
+
+    >>> from everwrite.util.quantities import plural
+    >>> plural(1, "key"), plural(1200, "key"), plural(2, "write was", "writes were")
+    ('1 key', '1,200 keys', '2 writes were')
+    """
+    noun = singular if count == 1 else irregular or f"{singular}s"
+    return f"{count:,} {noun}"
 
 
 def parse_size(text: str) -> int:

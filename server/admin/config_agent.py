@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from everwrite.server.peers.membership import Membership
     from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.util.cadence import next_beat
+from everwrite.util.quantities import plural
 
 __all__ = ["ConfigAgent", "Wish", "newest_in", "refused"]
 
@@ -231,7 +232,7 @@ class ConfigAgent:
         for origin, number in self._logged_votes().items():
             if number > (known := saves.get(origin, 0)):
                 raise StaleStoreError(
-                    f"as {origin:016x} this node has saved votes for the configuration of all regions {number} times, "
+                    f"as {origin:016x} this node has saved configuration votes {plural(number, 'time')}, "
                     f"and its file config-votes knows of {known}: the data directory is an older copy of itself; keep "
                     "it, and start with an empty one"
                 )

@@ -26,7 +26,7 @@ from everwrite.server.cmdline.node_api import NodeAddress, node_session, tls_pre
 from everwrite.server.cmdline.options import Seconds, echo_line, output_option
 from everwrite.server.cmdline.progress import ProgressLine
 from everwrite.server.util.addresses import normalize_address
-from everwrite.util.quantities import parse_duration, parse_size
+from everwrite.util.quantities import parse_duration, parse_size, plural
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -182,7 +182,7 @@ class _Reporter:
         shown = _described(Entry(outcome.backup, Archive.of(outcome.backup)))
         text = f"backup {shown['id']}: {_size(shown['bytes'])} from {', '.join(shown['nodes'])}"
         text += f"; {_size(outcome.stored_bytes)} newly stored"
-        text += f"; verified, {outcome.keys:,} keys" if outcome.keys is not None else ""
+        text += f"; verified, {plural(outcome.keys, 'key')}" if outcome.keys is not None else ""
         shown |= {"stored_bytes": outcome.stored_bytes, "verified_keys": outcome.keys, "pruned": outcome.pruned}
         self.result(shown, text, *(f"deleted backup {name}" for name in outcome.pruned))
 
@@ -392,8 +392,8 @@ def _tell_restored(reporter: _Reporter, entry: Entry, at_ms: int, result: Result
         [name.decode(errors="backslashreplace") for name in each] for each in (result.users, result.users_kept)
     )
     notes = {"kept as they were": keys.kept, "expired since": keys.expired, "deleted": keys.deleted}
-    lines = [f"restored {keys.restored:,} keys as of {iso_time(at_ms)}, from backup {entry.backup.id}"]
-    lines += [f"{label}: {count:,} keys" for label, count in notes.items() if count]
+    lines = [f"restored {plural(keys.restored, 'key')} as of {iso_time(at_ms)}, from backup {entry.backup.id}"]
+    lines += [f"{label}: {plural(count, 'key')}" for label, count in notes.items() if count]
     added = {"settings": result.settings, "home regions": result.homes, "users": users}
     added["users that differ from the backup and were kept"] = kept
     lines += [f"{label}: {', '.join(names)}" for label, names in added.items() if names]
@@ -409,7 +409,7 @@ def _tell_offline(info: BackupInfo, to: Path | None, output: str) -> None:
     if output == "json":
         click.echo(json.dumps({"path": str(to), "files": files, "bytes": size, "moment_ms": info.moment_ms}))
     else:
-        click.echo(f"{to}: {files} files, {size} bytes")
+        click.echo(f"{to}: {plural(files, 'file')}, {plural(size, 'byte')}")
 
 
 @click.group()
@@ -485,7 +485,7 @@ def verify_backups(
     intact = {name: keys for name, keys in intact.items() if name not in damaged}
     reporter.result(
         {"ok": not damaged, "keys": intact, "damaged": damaged},
-        *(f"backup {name}: intact, {keys:,} keys" for name, keys in intact.items()),
+        *(f"backup {name}: intact, {plural(keys, 'key')}" for name, keys in intact.items()),
         *(f"backup {name}: damaged: {problem}" for name, problem in damaged.items()),
     )
     ctx.exit(EXIT_DAMAGED if damaged else 0)

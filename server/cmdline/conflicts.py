@@ -13,6 +13,7 @@ from everwrite.errors import ConfigError, ServerError
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import echo_line, output_option, shown_time
 from everwrite.util.choices import parse_choice
+from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
 __all__ = ["bucket", "conflicts", "why"]
@@ -200,7 +201,7 @@ def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, ou
     else:
         differ = sum(row[1] != row[2] for row in rows[1:])
         click.echo(columns([rows[0], *(row for row in rows[1:] if row[1] != row[2])]))
-        echo_line(f"{differ} of {len(rows) - 1} conflicts would have been resolved differently")
+        echo_line(f"{differ} of {plural(len(rows) - 1, 'conflict')} would have been resolved differently")
     if applies:
         body = json.dumps({"prefix": prefix, "policy": name, "resolver": resolver}).encode()
         call_node(address, "POST", "/v1/buckets", body)

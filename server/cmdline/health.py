@@ -10,6 +10,7 @@ import click
 
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import echo_line, output_option, shown_time
+from everwrite.util.quantities import plural
 
 __all__ = ["health"]
 
@@ -68,6 +69,8 @@ def _tell_event(event: Any, output: str) -> None:
     # One that was heard a moment ago still sends what it has.
     if lag >= HEARD_SECONDS:
         behind = f"; its writes of the last {lag:.1f} s may be missing until it recovers"
-    lacking = [f"{each['node']} lacks {each['changes']} changes" for each in event.get("lag", ()) if each["changes"]]
+    lacking = [
+        f"{each['node']} lacks {plural(each['changes'], 'change')}" for each in event.get("lag", ()) if each["changes"]
+    ]
     behind += f" ({', '.join(lacking)})" if lacking else ""
     echo_line(f"{shown_time(event['at_ms'])} {event['region']} is {event['after']}: {why}{behind}")

@@ -13,6 +13,7 @@ from everwrite.server.cmdline.login import current_login, login_options
 from everwrite.server.cmdline.logs import log_to_stderr
 from everwrite.server.cmdline.options import output_option, stop_on_signal
 from everwrite.server.cmdline.progress import ProgressLine
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.client import Client
@@ -78,9 +79,11 @@ def kafka_sink(
     log_to_stderr()
     stop_on_signal(sink.stop)
     try:
-        sink.run(lambda: progress.show(f"published {sink.published:,} events"))
+        sink.run(lambda: progress.show(f"published {plural(sink.published, 'event')}"))
     finally:
         progress.clear()
     click.echo(
-        json.dumps({"published": sink.published}) if output == "json" else f"published {sink.published:,} events"
+        json.dumps({"published": sink.published})
+        if output == "json"
+        else f"published {plural(sink.published, 'event')}"
     )

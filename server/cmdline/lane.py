@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from everwrite.server.cmdline.options import echo_line, output_option
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -68,7 +69,9 @@ def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incom
             echo_line(_line(addition))
             written += not addition.by_hand
             left += bool(addition.by_hand)
-    click.echo(f"{written} keys {'written' if replay else 'to write with --replay'}, {left} to resolve manually")
+    click.echo(
+        f"{plural(written, 'key')} {'written' if replay else 'to write with --replay'}, {left} to resolve manually"
+    )
 
 
 def _parts(stores: Sequence[Database]) -> list[Part]:

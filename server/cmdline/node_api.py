@@ -13,6 +13,7 @@ import click
 from everwrite.errors import AuthenticationError, ConfigError, EverwriteError, ServerError, UnreachableError
 from everwrite.server.cmdline.login import LOGIN_HINT, current_login, login_options
 from everwrite.server.util.addresses import normalize_address, split_address
+from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
 if TYPE_CHECKING:
@@ -148,4 +149,4 @@ def _refusal(address: str, node: Endpoint, status: int, content: bytes) -> Everw
 
 
 def _foreign_answer(address: str, status: int, content: bytes) -> EverwriteError:
-    return EverwriteError(f"{address} is not an Everwrite node: status {status}, {len(content)} bytes")
+    return EverwriteError(f"{address} is not an Everwrite node: status {status}, {plural(len(content), 'byte')}")

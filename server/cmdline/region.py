@@ -15,6 +15,7 @@ import click
 from everwrite.errors import ServerError, UnreachableError
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import echo_line, output_option, shown_time
+from everwrite.util.quantities import plural
 
 __all__ = ["region"]
 
@@ -82,7 +83,7 @@ def _follow_drain(address: str, found: Any, name: str, to: str, again: str) -> N
     while found["state"] == "running":
         line = (
             f"{', '.join(found['nodes_left'])} still to hand over rights of bounded counters: "
-            f"{found['counters']} counters so far"
+            f"{plural(found['counters'], 'counter')} so far"
         )
         if found["nodes_left"] and line != shown:
             echo_line(line, err=True)
@@ -199,7 +200,7 @@ def converged(address: str, output: str) -> None:
         return
     echo_line(f"{', '.join(found['regions'])} converged up to {shown_time(found['as_of_ms'])}")
     if found["keys_differed"]:
-        echo_line(f"{found['keys_differed']} keys differed at first, usually because of concurrent writes")
+        echo_line(f"{plural(found['keys_differed'], 'key')} differed at first, usually because of concurrent writes")
 
 
 def _prove(address: str) -> Any:
@@ -287,11 +288,12 @@ def _circumstances(found: Any) -> list[str]:
         return []
     name, majority = found["region"], found["majority"]
     lines = [
-        f"{each['node']} lacks {each['changes']} changes of {name}, {each['seconds']:.1f} s" for each in found["lag"]
+        f"{each['node']} lacks {plural(each['changes'], 'change')} of {name}, {each['seconds']:.1f} s"
+        for each in found["lag"]
     ] or [f"no node of another region reports its lag behind {name}"]
     enough = "enough" if majority["enough"] else "too few"
     lines.append(
-        f"without {name} {majority['left']} of {majority['regions']} regions can be reached: {enough} for "
+        f"without {name} {majority['left']} of {plural(majority['regions'], 'region')} can be reached: {enough} for "
         f"GLOBAL_QUORUM and SERIAL, which need {majority['required']}"
     )
     if found["away"]:
@@ -300,13 +302,14 @@ def _circumstances(found: Any) -> list[str]:
 
 
 def _tell_missed(found: Any) -> None:
-    name, count = found["region"], f"{'' if found['exact'] else 'at least '}{found['writes']}"
+    name, count, bound = found["region"], found["writes"], "" if found["exact"] else "at least "
+    writes_have = bound + plural(count, "unreplicated write has", "unreplicated writes have")
     ended = f"{name} failed at {shown_time(found['ended_ms'])}"
     state = {
         "away": "its unreplicated writes will be known when it recovers",
-        "arriving": f"{count} unreplicated writes have arrived so far, and more may follow",
-        "complete": f"{count} unreplicated writes have now arrived" if count != "0" else "all writes were replicated",
-        "given up": f"it was expelled; {count} writes had arrived late",
+        "arriving": f"{writes_have} arrived so far, and more may follow",
+        "complete": f"{writes_have} now arrived" if count or bound else "all writes were replicated",
+        "given up": f"it was expelled; {bound}{plural(count, 'write')} had arrived late",
     }[found["state"]]
     echo_line(f"{ended}: {state}")
     for each in found["keys"][:KEYS_SHOWN]:

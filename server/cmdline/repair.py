@@ -10,6 +10,7 @@ import click
 
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option
+from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
 __all__ = ["repair"]
@@ -34,7 +35,7 @@ def repair(address: str, output: str, dry_run: bool, thorough: bool) -> None:
     while found["state"] == "running":
         left = sum(node["partitions_left"] for node in found["nodes"].values())
         if left != shown:
-            click.echo(f"{left} partition comparisons left", err=True)
+            click.echo(f"{plural(left, 'partition comparison')} left", err=True)
             shown = left
         time.sleep(LOOK_SECONDS)
         found = call_node(address, "GET", "/v1/repair")
@@ -53,7 +54,10 @@ def _text(found: Any) -> str:
             notes.append(f"differed from {name}: {', '.join(node['examples'])}")
         notes += [f"why {name} may differ: {why}" for why in node.get("why", ())]
         if node["partitions_left"]:
-            notes.append(f"{name} is unreachable: {node['partitions_left']} partitions were not compared with it")
+            notes.append(
+                f"{name} is unreachable: "
+                f"{plural(node['partitions_left'], 'partition was', 'partitions were')} not compared with it"
+            )
     notes += [
         f"no node of region {region} is connected with this one: ask another node, too"
         for region in found["regions_left_out"]

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from everwrite.server.cmdline.options import output_option
+from everwrite.util.quantities import plural
 
 __all__ = ["repair_clock"]
 
@@ -50,6 +51,8 @@ def repair_clock(
             click.echo(json.dumps(asdict(each) | {"repaired": bool(each.ahead_ms) and not dry_run}))
         elif each.ahead_ms:
             outcome = "not repaired (dry run)" if dry_run else "repaired"
-            click.echo(f"{each.path}: {each.ahead_ms / 1000:.1f} s ahead, {each.keys} keys affected: {outcome}")
+            click.echo(
+                f"{each.path}: {each.ahead_ms / 1000:.1f} s ahead, {plural(each.keys, 'key')} affected: {outcome}"
+            )
         else:
             click.echo(f"{each.path}: not ahead, nothing to repair")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from everwrite.errors import ConfigError, EverwriteError
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.server.services.resolver_worker import Handler, Sibling
@@ -42,7 +43,7 @@ def check(name: str, examples: tuple[str, ...], count: int) -> None:
         raise ConfigError(f"{name} can't be loaded: {type(error).__name__}: {error}") from error
     broken = _search(handler, [example.encode() for example in examples], count)
     if broken is None:
-        click.echo(f"{name}: no counterexample in {count} cases")
+        click.echo(f"{name}: no counterexample in {plural(count, 'case')}")
         return
     law, siblings, one, other = broken
     shown = "\n".join(f"  {each.value!r} of {each.region} at {each.at_ms}" for each in siblings)

@@ -14,6 +14,7 @@ from everwrite.errors import UnreachableError
 from everwrite.server.cmdline.migrate import migrate
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.server.placement.ring import RingNode
@@ -206,7 +207,7 @@ def _ring_text(found: Any) -> str:
                 _or_dash(node["partitions_led"] if leased else None), _or_dash(node["epoch"]), state,
             )
         )  # fmt: skip
-    what = f"{found['partitions']} partitions, {found['replication_factor']} replicas"
+    what = f"{plural(found['partitions'], 'partition')}, {plural(found['replication_factor'], 'replica')}"
     lines = [f"region {found['region']}: ring {found['epoch']}, {what}", columns(rows)]
     if placement := found.get("placement"):  # release 0.1.0 does not report it
         pinned = "".join(f", pinned {prefix!r}" for prefix in placement["pinned"])
@@ -232,8 +233,9 @@ def _ring_text(found: Any) -> str:
 def _progress(found: Any) -> str:
     change = found["change"]
     return (
-        f"ring {found['epoch']}: rebalancing to {', '.join(change['target'])}: {change['partitions_left']} partitions "
-        f"left, {change['replicas_left']} replicas to copy, {len(change['moving'])} partitions moving"
+        f"ring {found['epoch']}: rebalancing to {', '.join(change['target'])}: "
+        f"{plural(change['partitions_left'], 'partition')} left, "
+        f"{plural(change['replicas_left'], 'replica')} to copy, {plural(len(change['moving']), 'partition')} moving"
     )
 
 
@@ -245,8 +247,8 @@ def _plan_text(found: Any) -> str:
         (node["name"], str(node["partitions"]), str(node["gains"]), str(node["loses"]), _or_dash(node["bytes"]))
         for node in found["nodes"]
     ]
-    total = "" if found["bytes"] is None else f", about {found['bytes']} bytes"
-    moves = f"{found['replicas']} replicas of {found['partitions']} partitions move{total}"
+    total = "" if found["bytes"] is None else f", about {plural(found['bytes'], 'byte')}"
+    moves = f"{plural(found['replicas'], 'replica')} of {plural(found['partitions'], 'partition')} to move{total}"
     return "\n".join([f"region {found['region']}, from ring {found['epoch']}: {moves}", columns(rows)])
 
 

@@ -12,6 +12,7 @@ import click
 from everwrite.errors import UnreachableError
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import Seconds, echo_line, output_option
+from everwrite.util.quantities import plural
 
 __all__ = ["status"]
 
@@ -67,9 +68,9 @@ def _problems(found: Any) -> Iterator[str]:
         if region["state"] != "healthy":
             yield ": ".join(filter(None, [f"region {name} is {region['state']}", "; ".join(region["reasons"])]))
         if ring and ring["partitions_without_leader"]:
-            yield f"region {name} has no leader for {ring['partitions_without_leader']} partitions"
+            yield f"region {name} has no leader for {plural(ring['partitions_without_leader'], 'partition')}"
         if ring and ring["change"]:
-            yield f"region {name} is rebalancing: {ring['change']['partitions_left']} partitions left"
+            yield f"region {name} is rebalancing: {plural(ring['change']['partitions_left'], 'partition')} left"
     reporting = {node["region"] for node in found["nodes"] if node["reachable"]}
     for link in found["links"]:
         if not link["connected"] and {link["from"], link["to"]} <= reporting:

@@ -20,6 +20,7 @@ from everwrite.server.auth.passwords import read_password_file
 from everwrite.server.cmdline.login import LOGIN_HINT, Login, current_login, login_options
 from everwrite.server.cmdline.options import echo_line, output_option, stop_on_signal
 from everwrite.server.cmdline.progress import ProgressLine
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.server.transfer.connection import Endpoint
@@ -102,16 +103,16 @@ def import_(
     lines = []
     if not options.verify_only:
         lines.append(
-            f"imported {report.keys:,} keys and {report.functions:,} function libraries"
-            + f", replayed {report.commands:,} commands" * bool(report.commands)
-            + f", copied {report.recopied:,} changed keys" * bool(report.recopied)
-            + f"; {report.expired:,} keys had expired" * bool(report.expired)
+            f"imported {_contents(report)}"
+            + f", replayed {plural(report.commands, 'command')}" * bool(report.commands)
+            + f", copied {plural(report.recopied, 'changed key')}" * bool(report.recopied)
+            + f"; {plural(report.expired, 'key')} had expired" * bool(report.expired)
             + f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
         )
     if options.verify or options.verify_only:
         lines.append(
-            f"verified {report.verified:,} keys: {report.different:,} differ"
-            + f"; {report.only_in_target:,} are only in the target" * bool(report.only_in_target)
+            f"verified {plural(report.verified, 'key')}: {plural(report.different, 'differs', 'differ')}"
+            + f"; {plural(report.only_in_target, 'is', 'are')} only in the target" * bool(report.only_in_target)
         )
     _finish(report, output, lines)
 
@@ -144,7 +145,7 @@ def export(path: Path, source: str, server: str | None, force: bool, output: str
     with _progress(output) as report:
         version = export_file(_node(source, "--from"), path, _FORMATS.get(server or ""), report)
     oldest = next(name for name, newest in _FORMATS.items() if newest >= version)
-    line = f"exported {report.keys:,} keys and {report.functions:,} function libraries to {path}"
+    line = f"exported {_contents(report)} to {path}"
     line += f" (RDB version {version}: {oldest} or later)" + f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
     _finish(report, output, [line], path=str(path), rdb_version=version)
 
@@ -185,13 +186,13 @@ def _endpoint(
 def _status_line(state: dict[str, Any]) -> str:
     phase = state["phase"]
     if state["lag_seconds"] is not None and phase != "verifying":
-        size = "" if state["lag_bytes"] is None else f", {state['lag_bytes']:,} bytes"
+        size = "" if state["lag_bytes"] is None else f", {plural(state['lag_bytes'], 'byte')}"
         down = " (disconnected)" * (state["method"] == "psync" and not size)
-        counts = f"{state['commands']:,} commands, {state['recopied']:,} keys copied again"
+        counts = f"{plural(state['commands'], 'command')}, {plural(state['recopied'], 'key')} copied again"
         return f"{phase}{down}: lag {state['lag_seconds']:.1f} s{size}; {counts}"
     share = "" if state["fraction"] is None else f", {state['fraction']:.0%}"
     count = state["verified" if phase == "verifying" else "keys"]
-    return f"{phase}: {count:,} keys{share}" if count else phase
+    return f"{phase}: {plural(count, 'key')}{share}" if count else phase
 
 
 @contextmanager
@@ -224,12 +225,16 @@ def _progress(output: str) -> Iterator[Report]:
     try:
         yield report
     except KeyboardInterrupt:
-        notify(f"interrupted after {report.keys:,} keys; the command can be repeated")
+        notify(f"interrupted after {plural(report.keys, 'key')}; the command can be repeated")
         raise
     finally:
         done.set()
         ticker.join()
         line.clear()
+
+
+def _contents(report: Report) -> str:
+    return f"{plural(report.keys, 'key')} and {plural(report.functions, 'function library', 'function libraries')}"
 
 
 def _finish(report: Report, output: str, lines: list[str], **more: object) -> None:

@@ -37,6 +37,7 @@ from everwrite.errors import ProtocolError, StorageError
 from everwrite.server.conf.global_settings import Settings, Value
 from everwrite.server.placement.register import Register
 from everwrite.server.placement.ring import quorum_of
+from everwrite.util.quantities import plural
 
 __all__ = ["Change", "Council", "Document", "Letter", "Roll", "voter"]
 
@@ -165,7 +166,9 @@ class _Step:
         try:
             after = msgspec.msgpack.decode(document, type=Document)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise ProtocolError(f"the configuration document of {len(document)} bytes is invalid: {error}") from None
+            raise ProtocolError(
+                f"the configuration document of {plural(len(document), 'byte')} is invalid: {error}"
+            ) from None
         before = self.document
         founds = not before.epoch
         same = after.history == before.history

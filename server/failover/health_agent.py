@@ -45,6 +45,7 @@ from everwrite.server.peers.request_kinds import HEALTH
 from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.util.cadence import next_beat
 from everwrite.server.util.failure_detector import SILENT_SECONDS
+from everwrite.util.quantities import plural
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:
@@ -305,9 +306,9 @@ class HealthAgent:
             pass  # it has just started, and is yet to be connected
         elif alive < quorum:
             finding = Finding.DOWN
-            reasons.append(f"{alive} of {replicas} nodes of the region are alive, and a quorum needs {quorum}")
+            reasons.append(f"the region has {alive} of {plural(replicas, 'node')} alive, and a quorum needs {quorum}")
         elif alive < replicas:
-            reasons.append(f"{replicas - alive} of {replicas} nodes of the region are down")
+            reasons.append(f"the region has {replicas - alive} of {plural(replicas, 'node')} down")
         reasons += self._evidence.reasons()
         behind = self._evidence.behind()
         if self._evidence.stores:
@@ -337,7 +338,7 @@ class HealthAgent:
                 self._late.discard(region)
             else:
                 self._late.add(region)
-                known = f", {changes} changes or more" if changes else ""
+                known = f", {plural(changes, 'change')} or more" if changes else ""
                 reasons.append(f"writes made in {region} in the last {seconds:.0f} s{known}, may be missing")
         return reasons
 

@@ -17,6 +17,7 @@ from everwrite.server.failover.health import Finding
 from everwrite.server.failover.plan import Action, Obstacle, Situation, failing_obstacles, plan
 from everwrite.server.failover.rpo import Missed
 from everwrite.server.failover.rpo_agent import MissedAgent
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -143,7 +144,8 @@ class Failing:
     def _complete(self, missed: Missed) -> None:
         more = "" if missed.exact else "at least "
         text = (
-            f"{more}{missed.count} writes were unreplicated when it failed: `everwrite region missed {missed.region}`"
+            f"{more}{plural(missed.count, 'write was', 'writes were')} unreplicated when it failed: "
+            f"`everwrite region missed {missed.region}`"
         )
         if missed.exact and not missed.count:
             text = "no write was unreplicated when it failed"

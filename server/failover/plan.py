@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from everwrite.server.failover.failed_regions import Failure
 from everwrite.server.failover.health import State
 from everwrite.server.placement.ring import quorum_of
+from everwrite.util.quantities import plural
 
 __all__ = ["Action", "Obstacle", "Situation", "failing_obstacles", "plan"]
 
@@ -141,5 +142,5 @@ def _restoring(region: str, _to: str | None, now: Situation) -> list[str]:
         )
         seconds, changes = now.behind
         if changes or seconds:
-            effects.append(f"it is {seconds:.1f} s and {changes} changes behind other regions")
+            effects.append(f"it is {seconds:.1f} s and {plural(changes, 'change')} behind other regions")
     return effects or [f"nothing: {region} is neither drained nor declared failed"]

@@ -26,6 +26,7 @@ from everwrite.errors import (
 )
 from everwrite.server.labs.control import LabStatus, call
 from everwrite.server.labs.process import get_json
+from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
 __all__ = ["play"]
@@ -93,7 +94,7 @@ async def play(data: Path, region: str | None) -> None:
     if tally.problem:
         raise LabError(tally.problem)
     lost = await _missing(regions, tally)
-    tally.tell(f"every region has been checked for all {len(tally.acknowledged)} acknowledged writes")
+    tally.tell(f"every region has been checked for all {plural(len(tally.acknowledged), 'acknowledged write')}")
     failed = "; ".join(f"{count}, {reason}" for reason, count in tally.failed.most_common()) or "none"
     click.echo(
         f"\nlongest wait of a client: {tally.waited:.1f} s\n"
@@ -112,7 +113,9 @@ async def _kill_and_start(data: Path, home: str, witness: int, tally: _Tally) ->
     await _lab(data, "kill", home)
     await _until(witness, home, "healthy", "unhealthy", tally)
     await trio.sleep(AWAY_SECONDS)
-    tally.tell(f"{len(tally.acknowledged)} writes are acknowledged so far; {home} is started again")
+    tally.tell(
+        f"{plural(len(tally.acknowledged), 'write is', 'writes are')} acknowledged so far; {home} is started again"
+    )
     await _lab(data, "start", home)
     await _until(witness, home, "unhealthy", "healthy", tally)
 

@@ -31,6 +31,7 @@ from everwrite.server.labs.process import Child, get_json
 from everwrite.server.labs.proxy import Link
 from everwrite.server.labs.regions import LabRegions
 from everwrite.server.placement.steering import UNKNOWN
+from everwrite.util.quantities import plural
 
 __all__ = ["Lab", "LabOptions", "View"]
 
@@ -437,7 +438,7 @@ class Lab:
                     for node in self._nodes.values():
                         polls.start_soon(node.poll)
                 return Answer(status=self._status())
-        raise LabError(f"unknown request {request.command!r} with {len(request.arguments)} arguments")
+        raise LabError(f"unknown request {request.command!r} with {plural(len(request.arguments), 'argument')}")
 
     def _set_cut(self, one: str, other: str, *, cut: bool) -> Answer:
         if self._plan.region_of(one) == self._plan.region_of(other):

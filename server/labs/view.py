@@ -15,6 +15,7 @@ from everwrite.server.placement.steering import UNKNOWN
 
 if TYPE_CHECKING:
     from rich.console import Group
+from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape, escape_lines
 
 __all__ = [
@@ -63,13 +64,9 @@ def _ended(region: RegionStatus) -> str:
     if region.lacking_seconds is None:
         return "-"
     if region.late_writes is not None:
-        return f"{_number(region.late_writes, 'write')} came late"
-    known = f", {_number(region.lacking_changes, 'change')}" if region.lacking_changes else ""
+        return f"{plural(region.late_writes, 'write') if region.late_writes else 'no writes'} came late"
+    known = f", {plural(region.lacking_changes, 'change')}" if region.lacking_changes else ""
     return f"others lack {region.lacking_seconds:.1f} s{known}"
-
-
-def _number(count: int, what: str) -> str:
-    return f"{count or 'no'} {what}{'' if count == 1 else 's'}"
 
 
 def _duration(seconds: float | None) -> str:
@@ -92,7 +89,7 @@ def link_row(link: LinkStatus) -> tuple[str, ...]:
     """The cells of `LINK_COLUMNS`."""
     lag = "-"
     if link.lag_seconds is not None:
-        changes = "" if link.lag_changes is None else f", {link.lag_changes} changes"
+        changes = "" if link.lag_changes is None else f", {plural(link.lag_changes, 'change')}"
         lag = f"{link.lag_seconds:.3f} s{changes}"
     return (link_name(link), f"{link.round_trip_ms} ms", link_state(link), lag)
 

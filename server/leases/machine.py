@@ -27,6 +27,7 @@ from everwrite.server.peers.messages import LeaseGrant, LeaseRequest, Message
 from everwrite.server.peers.peer import Peer
 from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.util.quantities import plural
 
 __all__ = ["Leases"]
 
@@ -274,12 +275,14 @@ class Leases:
             self._resigning &= ~begun
             self._changed_at = now
             self._counters["elections_won"] += 1
-            self._log(logging.INFO, "leading", f"elected leader of {begun.bit_count()} partitions")
+            self._log(logging.INFO, "leading", f"elected leader of {plural(begun.bit_count(), 'partition')}")
         lapsed = holder.tenure & ~holder.valid
         rivals = sum(self._claims.direct(now, RECENT * self._interval).values()) if lapsed else 0
         if lost := (lapsed & rivals) | self._election.abandoned(now, lapsed):
             self._counters["leases_lost"] += 1
-            self._log(logging.WARNING, "lease_lost", f"the lease on {lost.bit_count()} partitions has expired")
+            self._log(
+                logging.WARNING, "lease_lost", f"the lease on {plural(lost.bit_count(), 'partition')} has expired"
+            )
             holder.keep(~lost)
         self._begin_handover(now, sets, alive)
         takeover.keep(holder.tenure)
@@ -325,7 +328,7 @@ class Leases:
         safe = majority(sets.writes, holding, self._resigning) == self._resigning
         if (safe and not (patient and alive - holding.keys())) or waited >= self._duration:
             self._counters["handovers"] += 1
-            self._log(logging.INFO, "handover", f"handed over {self._resigning.bit_count()} partitions")
+            self._log(logging.INFO, "handover", f"handed over {plural(self._resigning.bit_count(), 'partition')}")
             self._holder.keep(~self._resigning)
             self._election.released(self._resigning)
             self._resigning = 0

@@ -22,6 +22,7 @@ from everwrite.server.placement.ring import (
     place,
     quorum_of,
 )
+from everwrite.util.quantities import plural
 
 __all__ = ["Change", "Move", "Plan", "advance", "changed_nodes", "left_to_move", "plan", "retarget"]
 
@@ -146,7 +147,7 @@ def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:
     holders = sum("data" in node.roles for node in wanted.values())
     if holders < replicas:
         raise ValueError(
-            f"{holders} nodes that store data would be left for the {replicas} replicas of each partition: "
+            f"{plural(holders, 'data node')} would be left for the {plural(replicas, 'replica')} of each partition: "
             "add others first, or replace the nodes instead"
         )
     # Who holds partitions stays until they have moved.

@@ -20,6 +20,7 @@ from typing import Annotated, Final, Generic, Protocol, Self, TypeVar
 import msgspec
 
 from everwrite.errors import ProtocolError
+from everwrite.util.quantities import plural
 
 __all__ = ["Decree", "Register"]
 
@@ -208,7 +209,9 @@ class Register(Generic[D]):
         try:
             vote = _decoder.decode(payload)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise ProtocolError(f"{len(payload)} bytes are not a valid ring vote: {error}") from None
+            raise ProtocolError(
+                f"{plural(len(payload), 'byte is', 'bytes are')} not a valid ring vote: {error}"
+            ) from None
         # Who is behind, or ahead, has been or will be told the document itself.
         if self._base is None or vote.epoch != self._base.epoch + 1 or vote.base != self._base_digest:
             return

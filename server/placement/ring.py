@@ -24,6 +24,7 @@ import msgspec
 
 from everwrite.errors import ProtocolError
 from everwrite.server.util.addresses import NAME_PATTERN, split_address
+from everwrite.util.quantities import plural
 
 __all__ = [
     "MOVES_MAX",
@@ -296,10 +297,10 @@ class Ring:
             wire = _decoder.decode(document)
             ring = _from_wire(wire)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise ProtocolError(f"a ring document of {len(document)} bytes isn't valid: {error}") from None
+            raise ProtocolError(f"a ring document of {plural(len(document), 'byte')} isn't valid: {error}") from None
         # One ring, one digest: what isn't in its one form could be agreed on twice.
         if ring.encode() != document:
-            raise ProtocolError(f"a ring document of {len(document)} bytes isn't in its canonical form")
+            raise ProtocolError(f"a ring document of {plural(len(document), 'byte')} isn't in its canonical form")
         return ring
 
     def digest(self) -> bytes:
@@ -448,7 +449,9 @@ def fault_of_node(node: RingNode) -> str | None:
 
 def _check_numbers(partitions: int, replication_factor: int) -> None:
     if not PARTITIONS_MIN <= partitions <= PARTITIONS_MAX or partitions & (partitions - 1):
-        raise ValueError(f"{partitions} partitions: must be a power of two from {PARTITIONS_MIN} to {PARTITIONS_MAX}")
+        raise ValueError(
+            f"{plural(partitions, 'partition')}: must be a power of two from {PARTITIONS_MIN} to {PARTITIONS_MAX}"
+        )
     if not 1 <= replication_factor <= REPLICAS_MAX:
         raise ValueError(f"replication factor {replication_factor}: must be from 1 to {REPLICAS_MAX}")
     if partitions * replication_factor > ROWS_BYTES_MAX:
@@ -479,7 +482,7 @@ def _check(ring: Ring) -> None:
         for names in (each.current, each.next) if each.phase is not Phase.STABLE else (each.current,):
             if not 1 <= len(names) <= ring.replication_factor or len(set(names)) < len(names):
                 raise ValueError(
-                    f"partition {partition} has {len(names)} replicas, {len(set(names))} of them different: "
+                    f"partition {partition} has {plural(len(names), 'replica')}, {len(set(names))} of them different: "
                     f"must have 1 to {ring.replication_factor}, each once"
                 )
         if each.phase is not Phase.STABLE and set(each.current) == set(each.next):
@@ -498,7 +501,9 @@ def _from_wire(wire: _RingOnWire) -> Ring:
     partitions, width = 1 << wire.bits, wire.replication_factor
     _check_numbers(partitions, width)
     if len(wire.current) != partitions * width:
-        raise ValueError(f"{len(wire.current)} bytes of replicas: {partitions} partitions have {partitions * width}")
+        raise ValueError(
+            f"{plural(len(wire.current), 'byte')} of replicas: {partitions} partitions have {partitions * width}"
+        )
     names = [node.name for node in wire.nodes]
 
     def named(indices: bytes) -> tuple[str, ...]:

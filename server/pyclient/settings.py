@@ -17,7 +17,7 @@ from everwrite.client.router import Router
 from everwrite.client.tls import FILE_OPTIONS, Tls
 from everwrite.client.wire import Identity
 from everwrite.errors import ClosedError, ConfigError, DeadlineError, Outcome
-from everwrite.util.quantities import Duration, to_seconds
+from everwrite.util.quantities import Duration, plural, to_seconds
 from everwrite.util.tls import File
 
 __all__ = ["SCAN_PAGE", "Settings", "all_in_use", "closed_error"]
@@ -118,7 +118,7 @@ class Settings:
 def all_in_use(connections: int, seconds: float) -> DeadlineError:
     """The error of a call for which no connection became free in time."""
     error = DeadlineError(
-        f"all {connections} connections of the client were in use for {seconds:g} s: "
+        f"the client's {plural(connections, 'connection was', 'connections were')} in use for {seconds:g} s: "
         "raise connections_max, or make fewer calls at once"
     )
     error.outcome = Outcome.NOT_APPLIED

@@ -25,6 +25,7 @@ from everwrite.server.transfer.loader import Loader
 from everwrite.server.transfer.replica import PsyncRefused, ReplicaLink
 from everwrite.server.transfer.report import Report
 from everwrite.server.transfer.scanner import Scanner
+from everwrite.util.quantities import plural
 
 __all__ = ["Options", "import_file", "import_server"]
 
@@ -218,7 +219,8 @@ class _ServerImport:
         self._report.resumed = True
         self._report.skipped = position.skipped
         if position.skipped:
-            self._report.warn(f"earlier runs of this import have skipped {position.skipped} keys or commands")
+            skipped = plural(position.skipped, "key or command", "keys or commands")
+            self._report.warn(f"earlier runs of this import have skipped {skipped}")
         self._checkpoint.save(position)
 
     def _begin_following(self) -> None:

@@ -82,7 +82,7 @@ def test_a_node_that_is_ahead_says_so_and_is_repaired(tmp_path: Path) -> None:
 
         assert east.background.stop(signal.SIGTERM) == 0
         repair = processes.everwrite("repair-clock", "data", cwd=east.folder)
-        assert "1 keys affected: repaired" in repair.stdout
+        assert "1 key affected: repaired" in repair.stdout
         assert "clock_ahead" not in repair.stderr
         with east.start().wait_ready().client() as client:
             assert client.set("after", "1")

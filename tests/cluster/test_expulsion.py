@@ -165,7 +165,7 @@ def test_a_region_that_shares_its_keys_out_gives_up_what_each_node_has(tmp_path:
         assert "name the directories of all its nodes" in done.stderr
         written = everwrite("lane", *map(str, old), *into, "--replay", cwd=tmp_path).stdout
         assert "key:0: '110' -> '111'\n" in written
-        assert "40 keys written, 0 left" in written
+        assert "40 keys written, 0 to resolve manually" in written
         there.start()
         shown = [b"111", *[b"11"] * 39, *[None] * 20]
         eventually(lambda: counted(there) == shown == counted(here), what="all of it is in both regions")

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
+from everwrite.util.quantities import plural
 from tests.cluster.processes import HOST, REGIONS, Lab, client, everwrite, http_get, running_lab
 from tests.support import eventually
 
@@ -119,4 +120,5 @@ def test_what_had_not_left_a_region_is_known_once_it_is_back(tmp_path: Path) -> 
         assert expected
         assert [each["key"]["text"] for each in found["keys"]] == expected[:1000]
         assert (found["writes"], found["exact"]) == (len(expected), True)
-        assert f"{len(expected)} unreplicated writes have now arrived" in region(lab, "missed", THIRD)
+        writes_have = plural(len(expected), "unreplicated write has", "unreplicated writes have")
+        assert f"{writes_have} now arrived" in region(lab, "missed", THIRD)

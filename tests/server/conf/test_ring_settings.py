@@ -96,8 +96,8 @@ def test_settings_that_name_no_nodes_leave_them() -> None:
 @pytest.mark.parametrize(
     ("pairs", "said"),
     [
-        ("nodes.eu/a.address=", "2 nodes that store data would be left"),
-        ("nodes.us/x.address= nodes.us/y.address=", "0 nodes that store data would be left"),
+        ("nodes.eu/a.address=", "2 data nodes would be left"),
+        ("nodes.us/x.address= nodes.us/y.address=", "0 data nodes would be left"),
         ("nodes.eu/a.address=other:1", "only the weight of"),
         ("nodes.eu/a.weight=0", "must be from"),
         ("nodes.eu/d.weight=2", "no such node"),

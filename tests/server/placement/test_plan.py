@@ -383,8 +383,8 @@ def test_who_takes_a_place_takes_it_as_it_is() -> None:
         (Change(add=(RingNode("d", "d"),)), "must be HOST:PORT"),
         (Change(weights=(("x", 1.0),)), "x can't be given another weight"),
         (Change(weights=(("a", 0.0),)), "weight 0.0"),
-        (Change(remove=("a",)), "2 nodes that store data would be left for the 3 replicas"),
-        (Change(replace=(("a", RingNode("d", roles=("api",))),)), "2 nodes that store data"),
+        (Change(remove=("a",)), "2 data nodes would be left for the 3 replicas"),
+        (Change(replace=(("a", RingNode("d", roles=("api",))),)), "2 data nodes"),
     ],
 )
 def test_a_change_that_cant_be_made_is_refused(change: Change, complaint: str) -> None:

@@ -123,7 +123,7 @@ def test_the_command_waits_for_the_end(
         cli.main()
     assert caught.value.code == 0
     shown, progress = capsys.readouterr()
-    assert progress.splitlines() == ["2 partition comparisons left", "1 partition comparisons left"]
+    assert progress.splitlines() == ["2 partition comparisons left", "1 partition comparison left"]
     if output == "json":
         assert json.loads(shown)["state"] == "done"
     else:

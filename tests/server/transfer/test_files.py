@@ -189,11 +189,10 @@ def test_the_commands(transfer, tmp_path, monkeypatch):
     result = CliRunner().invoke(commands.import_, [str(FILES / "redis-8.8-foreign.rdb"), "--to", url, "--output=json"])
     assert (result.exit_code, json.loads(result.stdout)["skipped"]) == (1, 2)
     result = CliRunner().invoke(commands.export, [out, "--from", url])
-    assert (result.exit_code, result.stdout.partition(" to ")[0]) == (0, "exported 1 keys and 0 function libraries")
+    assert (result.exit_code, result.stdout.partition(" to ")[0]) == (0, "exported 1 key and 0 function libraries")
     assert "--force" in str(CliRunner().invoke(commands.export, [out, "--from", url]).exception)
     assert (
-        CliRunner().invoke(commands.import_, [out, "--to", url, "--verify-only"]).stdout
-        == "verified 1 keys: 0 differ\n"
+        CliRunner().invoke(commands.import_, [out, "--to", url, "--verify-only"]).stdout == "verified 1 key: 0 differ\n"
     )
     for source, message in (("redis://u:secret@127.0.0.1:1/2", "without a database"), (url, "the same server")):
         error = str(CliRunner().invoke(commands.import_, [source, "--to", url]).exception)

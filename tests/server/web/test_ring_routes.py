@@ -122,7 +122,7 @@ def test_a_change_is_made_as_the_body_says() -> None:
         (b'{"add": [{"name": "d", "address": ""}]}', 400, "length >= 1"),
         (b'{"weights": {"a": "x"}}', 400, "Expected `float`"),
         (b'{"remove": ["x"]}', 409, "x can't be removed: the nodes are a, b, c"),
-        (b'{"remove": ["a", "b"]}', 409, "1 nodes that store data would be left"),
+        (b'{"remove": ["a", "b"]}', 409, "1 data node would be left"),
         (b'{"add": [{"name": "d", "address": "d"}]}', 409, "must be HOST:PORT"),
         (b'{"weights": {"a": 0}}', 409, "weight 0.0"),
         (b" " * (BODY_BYTES_MAX + 1), 400, "at most 65536 bytes"),
