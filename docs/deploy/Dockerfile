@@ -5,7 +5,7 @@ WORKDIR /src
 COPY LICENSE README.md pyproject.toml setup.py ./
 COPY engine engine
 COPY server server
-RUN python3 -m venv /opt/everwrite && /opt/everwrite/bin/pip install --no-cache-dir .
+RUN python3 -m venv /opt/everwrite && /opt/everwrite/bin/pip install --no-cache-dir '.[kafka,s3,geoip]'
 
 FROM python:3.12-slim-bookworm
 RUN useradd --uid 10001 --user-group --no-create-home everwrite \

@@ -67,6 +67,9 @@ def test_the_wheels_install_on_a_host_and_run_there(tmp_path):
         start_cluster(site, {"eu": 1})
         assert ask(site, "eu-0", "EVAL", "return redis.call('incr', 'n')", 0) == 1
         site.shell.run(
+            f"ssh eu-0{DOMAIN} '/opt/everwrite/bin/python -c \"import confluent_kafka, maxminddb, obstore\"'"
+        )
+        site.shell.run(
             f"ssh eu-0{DOMAIN} '{program('systemd-analyze', 'systemd')} verify /etc/systemd/system/everwrite.service'"
         )
 
