@@ -66,7 +66,7 @@ def _ended(region: RegionStatus) -> str:
     if region.late_writes is not None:
         return f"{plural(region.late_writes, 'write') if region.late_writes else 'no writes'} came late"
     known = f", {plural(region.lacking_changes, 'change')}" if region.lacking_changes else ""
-    return f"others lack {region.lacking_seconds:.1f} s{known}"
+    return f"RPO {region.lacking_seconds:.1f} s{known}"
 
 
 def _duration(seconds: float | None) -> str:

@@ -60,7 +60,7 @@ def test_the_table_tells_the_end_of_a_region_and_its_return() -> None:
     assert told.row(*REGIONS) == ("us-east", "33%", "unknown", "-", "-")
     assert told.row() == ("us-east", "33%", "healthy", "90 s", "-")
     told.states["us-east"], told.seconds, told.events = "unhealthy", 240.0, [END]
-    assert told.row("us-east") == ("us-east", "none", "unhealthy", "4 min", "others lack 2.1 s, 4 changes")
+    assert told.row("us-east") == ("us-east", "none", "unhealthy", "4 min", "RPO 2.1 s, 4 changes")
     assert [each.clients for each in told.status("us-east")] == [0.0, 0.5, 0.5]
     told.states["us-east"], told.behind = "recovering", 7.25
     assert told.row()[1:3] == ("none", "recovering (7.2 s behind)")
@@ -101,7 +101,7 @@ def test_plain_output_has_a_line_for_each_change_of_a_region() -> None:
 
     assert show() == []
     told.states["us-east"], told.events = "unhealthy", [END]
-    assert show() == ["region us-east: unhealthy, and gets no clients (others lack 2.1 s, 4 changes)"]
+    assert show() == ["region us-east: unhealthy, and gets no clients (RPO 2.1 s, 4 changes)"]
     assert show() == []
     told.states["us-east"], told.events = "healthy", [END, BACK]
     assert show() == ["region us-east: healthy"]
