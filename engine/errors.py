@@ -342,7 +342,8 @@ KEY_SHOWN = 64
 def shown_key(key: bytes, size: int | None = None) -> str:
     """A key as text for a message, shortened when it is long. `size`: how many bytes it has, if `key` is its start."""
     size = len(key) if size is None else size
-    return repr(key) if size <= KEY_SHOWN else f"{key[:KEY_SHOWN]!r}... ({size:,} bytes)"
+    quoted = repr(bytes(key[:KEY_SHOWN])).removeprefix("b")
+    return quoted if size <= KEY_SHOWN else f"{quoted}... ({size:,} bytes)"
 
 
 def first_of(group: BaseExceptionGroup[EverwriteError]) -> EverwriteError:

@@ -458,7 +458,7 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         self.commit_log()
         if need is not None:
             raise ProtocolError(
-                f"the batch changes key {need.namespace_key[1:]!r} on top of updates that this store lacks, "
+                f"the batch changes key {shown_key(need.namespace_key[1:])} on top of updates that this store lacks, "
                 "although its spans follow: it was not made by `changes` for this store"
             )
 

@@ -11,7 +11,7 @@ from typing import ClassVar, Literal, SupportsIndex, overload
 
 from everwrite.api.register_views import View
 from everwrite.bindings import access, ordered_access, rank_access
-from everwrite.errors import OverflowError
+from everwrite.errors import OverflowError, shown_key
 from everwrite.replica.store import Store
 
 __all__ = ["BoundedCounter", "SequenceView", "SortedSet"]
@@ -179,7 +179,7 @@ class SortedSet(View):
         """
         found = rank_access.sorted_set_at(self._store, self.key, *_from_end(rank))
         if found is None:
-            raise IndexError(f"sorted set {self.key!r} has no member with the rank {rank}")
+            raise IndexError(f"sorted set {shown_key(self.key)} has no member with the rank {rank}")
         return found
 
     def ranks(
@@ -207,7 +207,7 @@ class SortedSet(View):
         """
         found = rank_access.sorted_set_pop_at(self._store, self.key, *_from_end(rank))
         if found is None:
-            raise IndexError(f"sorted set {self.key!r} has no member with the rank {rank}")
+            raise IndexError(f"sorted set {shown_key(self.key)} has no member with the rank {rank}")
         return found
 
     def discard_ranks(self, start: int | None = None, stop: int | None = None) -> int:
@@ -228,7 +228,7 @@ class SortedSet(View):
     def _pop(self, from_end: bool) -> tuple[bytes, float]:
         found = ordered_access.sorted_set_pop(self._store, self.key, from_end, 1)
         if not found:
-            raise KeyError(f"sorted set {self.key!r} is empty")
+            raise KeyError(f"sorted set {shown_key(self.key)} is empty")
         return found[0]
 
 
@@ -397,7 +397,7 @@ class SequenceView(View, Sequence[bytes]):
             return [value for _, value in rank_access.sequence_slice(self._store, self.key, index)]
         found = ordered_access.sequence_at(self._store, self.key, *_from_end(index))
         if found is None:
-            raise IndexError(f"sequence {self.key!r} has no item {index}")
+            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
         return found[1]
 
     def __iter__(self) -> Iterator[bytes]:
@@ -429,7 +429,7 @@ class SequenceView(View, Sequence[bytes]):
         """The position of the item with this index. Raises IndexError when there is none."""
         found = ordered_access.sequence_at(self._store, self.key, *_from_end(index))
         if found is None:
-            raise IndexError(f"sequence {self.key!r} has no item {index}")
+            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
         return found[0]
 
     def index_of(self, position: bytes) -> int:
@@ -500,7 +500,7 @@ class SequenceView(View, Sequence[bytes]):
         """Remove the item with this index and return its value. Raises IndexError when there is none."""
         found = ordered_access.sequence_pop(self._store, self.key, *_from_end(index))
         if found is None:
-            raise IndexError(f"sequence {self.key!r} has no item {index}")
+            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
         return found[1]
 
     def popleft(self) -> bytes:
@@ -511,7 +511,7 @@ class SequenceView(View, Sequence[bytes]):
         if isinstance(index, slice):
             raise TypeError("a slice can't be replaced as a whole: delete it, and insert_all at its start")
         if not ordered_access.sequence_set_at(self._store, self.key, *_from_end(index), _bytes(value)):
-            raise IndexError(f"sequence {self.key!r} has no item {index}")
+            raise IndexError(f"sequence {shown_key(self.key)} has no item {index}")
 
     def __delitem__(self, index: int | slice[int | None, int | None, int | None]) -> None:
         if isinstance(index, slice):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from everwrite.errors import CorruptionError, FormatError, LogCutError, StorageError
+from everwrite.errors import CorruptionError, FormatError, LogCutError, StorageError, shown_key
 from everwrite.fs.files import Files
 from everwrite.integrity.invariants import check_frames
 from everwrite.integrity.report import Damage, Report
@@ -63,8 +63,8 @@ def fault_of(error: CorruptionError) -> str:
 def _range(first: bytes | None, following: bytes | None) -> str:
     if first is None and following is None:
         return ""
-    start = "the first key" if not first else f"entry {first[:100]!r}"
-    end = "the end" if following is None else f"before {following[:100]!r}"
+    start = "the first key" if not first else f"entry {shown_key(first)}"
+    end = "the end" if following is None else f"before {shown_key(following)}"
     return f"the entries from {start} to {end} of this table"
 
 

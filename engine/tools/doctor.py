@@ -24,7 +24,7 @@ from everwrite.api.database import Database, open_database
 from everwrite.bindings import access
 from everwrite.crdt.batch import CLAIM, decode_batch
 from everwrite.crdt.placement import PlacementRule
-from everwrite.errors import BackupError, ConfigError, CorruptionError, FormatError
+from everwrite.errors import BackupError, ConfigError, CorruptionError, FormatError, shown_key
 from everwrite.fs.copying import copy_file
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.backup import copy_node_state
@@ -411,8 +411,8 @@ class _Rescue:
             self._lose(f"{path}, from byte {end} on", following, beyond)
 
     def _lose(self, what: str, first: bytes, following: bytes | None) -> None:
-        end = "the end" if following is None else f"before {following[:60]!r}"
-        self.result.lost.append(f"{what}: entries from {first[:60]!r} to {end}")
+        end = "the end" if following is None else f"before {shown_key(following)}"
+        self.result.lost.append(f"{what}: entries from {shown_key(first)} to {end}")
         self.ranges.append((first, following))
 
     def _lose_log(self, what: str, end: int | None) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Self
 import anyio
 
 from everwrite.client.locks import Holder, Steps
-from everwrite.errors import EverwriteError
+from everwrite.errors import EverwriteError, shown_key
 from everwrite.util.quantities import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class AsyncLock:
 
     async def __aenter__(self) -> Self:
         if not await self.acquire(self._wait):
-            raise TimeoutError(f"the lock {self._holder.key[:64]!r} wasn't free within {self._wait:g} s")
+            raise TimeoutError(f"the lock {shown_key(self._holder.key)} wasn't free within {self._wait:g} s")
         return self
 
     async def __aexit__(self, *error: object) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from everwrite.client import commands
 from everwrite.client.commands import Command
-from everwrite.errors import EverwriteError, LockLostError, Outcome, ReadTimeout
+from everwrite.errors import EverwriteError, LockLostError, Outcome, ReadTimeout, shown_key
 from everwrite.util.quantities import Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -97,11 +97,11 @@ class Holder:
     def lost(self) -> LockLostError:
         if self.inherited:
             return LockLostError(
-                f"the lock {self.key[:64]!r} belongs to process {self._pid}; a forked child does not inherit it"
+                f"the lock {shown_key(self.key)} belongs to process {self._pid}; a forked child does not inherit it"
             )
         return LockLostError(
-            f"the lock {self.key[:64]!r} is no longer held: its TTL of {self.ttl:g} s expired, and another client may "
-            "have acquired it; use a longer ttl, or call extend() before it expires"
+            f"the lock {shown_key(self.key)} is no longer held: its TTL of {self.ttl:g} s expired, and another "
+            "client may have acquired it; use a longer ttl, or call extend() before it expires"
         )
 
 
@@ -131,7 +131,7 @@ class Lock:
 
     def __enter__(self) -> Self:
         if not self.acquire(self._wait):
-            raise TimeoutError(f"the lock {self._holder.key[:64]!r} wasn't free within {self._wait:g} s")
+            raise TimeoutError(f"the lock {shown_key(self._holder.key)} wasn't free within {self._wait:g} s")
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -41,6 +41,7 @@ from everwrite.errors import (
     Unavailable,
     WriteTimeout,
     WrongTypeError,
+    shown_key,
 )
 from everwrite.replica.read_repair import question_about
 from everwrite.replica.store import take_timestamp
@@ -409,8 +410,8 @@ class GlobalQuorum:
         states = self._states.beyond(question_about(key, {}))
         if (size := sum(map(len, states))) > STATE_BYTES_MAX:
             raise TooLargeError(
-                f"the state of {key[:64]!r} has {size} bytes, and at most {STATE_BYTES_MAX} may go to other regions at "
-                "once: use the level LOCAL_QUORUM"
+                f"the state of {shown_key(key)} has {size} bytes, and at most {STATE_BYTES_MAX} may go to other "
+                "regions at once: use the level LOCAL_QUORUM"
             )
         return states
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from everwrite.errors import EverwriteError, SiblingsError, WrongTypeError
+from everwrite.errors import EverwriteError, SiblingsError, WrongTypeError, shown_key
 from everwrite.server.conf.policies import CUSTOM, Policies
 from everwrite.server.redis.command_table import keys_of
 from everwrite.server.redis.resp import Error, encode
@@ -145,10 +145,12 @@ class Resolvers:
             return known
         policy = self._policies.policy_of(key)
         if policy.name != CUSTOM:
-            raise SiblingsError(f"key {key[:64]!r} has {len(siblings.values)} values that were written concurrently")
+            raise SiblingsError(
+                f"key {shown_key(key)} has {len(siblings.values)} values that were written concurrently"
+            )
         writes, until = self._failed.get(key, ((), 0.0))
         if writes == _writes(siblings) and trio.current_time() < until:
-            raise SiblingsError(f"key {key[:64]!r}: its resolver gave no answer a moment ago")
+            raise SiblingsError(f"key {shown_key(key)}: its resolver gave no answer a moment ago")
         names = self._names()
         question = Question(
             policy.resolver,
@@ -166,7 +168,7 @@ class Resolvers:
                     self._failed.clear()
                 self._failed[key] = _writes(siblings), trio.current_time() + FAILED_SECONDS
             logger.warning("%s gives no value: %s [event=resolver_failed]", policy.resolver, answer.reason)
-            raise SiblingsError(f"key {key[:64]!r}: its resolver gave no answer: {answer.reason}")
+            raise SiblingsError(f"key {shown_key(key)}: its resolver gave no answer: {answer.reason}")
         self._keep(key, siblings, answer.value)
         return answer.value
 

@@ -106,7 +106,7 @@ def test_data_of_the_first_release_keeps_its_rule_until_it_is_migrated(tmp_path:
         shutil.rmtree(folders["local-0"])
         (tmp_path / "copy").rename(folders["local-0"])
         done = run_cli(*command, *map(str, folders.values()), cwd=tmp_path)
-        assert done.stdout.count("places keys by hash-tags (pinned: b'table:')") == 5
+        assert done.stdout.count("places keys by hash-tags (pinned: 'table:')") == 5
         assert all(len(sets) == 1 for sets in replica_sets(folders, groups).values())
 
         region.start()

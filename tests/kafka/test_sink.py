@@ -78,10 +78,10 @@ def test_a_secured_sink_publishes_a_snapshot_and_resumes(broker, tmp_path):
         writer.set("order:1", "changed")
         writer.delete("order:2")
         writer.set("order:large", b"x" * 2_000_000)
-        assert "b'order:large' has 2,000," in run(status=1)
+        assert "key 'order:large' has 2,000," in run(status=1)
         assert run("--omit-oversized") == 3
         assert run() == 0
-        assert "has the prefix b''" in run("--prefix=order:", status=2)
+        assert "has the prefix ''" in run("--prefix=order:", status=2)
         reader = stack.enter_context(closing(Reader(broker, "orders")))
         reader.until(lambda: len(reader.records) >= 6)
         assert reader.records == [

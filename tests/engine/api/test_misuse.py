@@ -139,11 +139,11 @@ REFUSED = {
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_is_refused_is_named(db, name):
     kind, use = REFUSED[name]
-    with pytest.raises(kind, match=r"b'key \\x00\\xff'") as raised:
+    with pytest.raises(kind, match=r" 'key \\x00\\xff'") as raised:
         use(db, b"key \0\xff")
     assert len(str(raised.value)) < 300
     # A long one is shortened, and no other operation is said to have been about it.
-    with pytest.raises(kind, match=r"b'x{64}'\.\.\. \(20,000 bytes\)") as raised:
+    with pytest.raises(kind, match=r" 'x{64}'\.\.\. \(20,000 bytes\)") as raised:
         use(db, b"x" * 20_000)
     assert len(str(raised.value)) < 400
     with pytest.raises(everwrite.TooLargeError, match=r"'\.\.\. \(65,537 bytes\)"):
@@ -161,9 +161,9 @@ def test_the_key_that_is_named_is_the_thread_s_own(db):
 
     with ThreadPoolExecutor(2) as pool:
         asked = [
-            pool.submit(refused, lambda: db[b"set"], "b'set'"),
-            pool.submit(refused, lambda: db.set(b"text").add(b"e"), "b'text'"),
-            pool.submit(refused, lambda: db.counter(b"text").increment(), "b'text'"),
+            pool.submit(refused, lambda: db[b"set"], " 'set'"),
+            pool.submit(refused, lambda: db.set(b"text").add(b"e"), " 'text'"),
+            pool.submit(refused, lambda: db.counter(b"text").increment(), " 'text'"),
         ]
         for each in asked:
             each.result()

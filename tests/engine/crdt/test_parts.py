@@ -279,7 +279,7 @@ def test_a_state_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     assert ap.digest_leaves() == rebuild(ap)
     monkeypatch.setattr("everwrite.crdt.parts.WAITING_BYTES", 3 * PART_BYTES // 2)
     assert ap.supply_state(need, parts[0]) is False
-    with pytest.raises(everwrite.TooLargeError, match="b'large' has over"):
+    with pytest.raises(everwrite.TooLargeError, match="key 'large' has over"):
         ap.supply_state(need, parts[1])
     ap[b"other"] = b"goes on"
     assert ap.apply_batch(batch) == need
