@@ -460,7 +460,7 @@ def verify_backups(
 
     Reads the backup and its archived log, rebuilds the data, and checks it.
 
-    Ends with status 5 if anything is missing or damaged.
+    Exits with status 5 if anything is missing or damaged.
     """
     from everwrite.server.backup.image import verify
     from everwrite.server.backup.repository import Catalog

@@ -29,7 +29,7 @@ expect_option = click.option(
 def config() -> None:
     """Show and change cluster-wide settings.
 
-    `show` prints the settings of a single node. docs/configuration.md describes both kinds.
+    `show` prints the settings of a single node. docs/settings.md lists both kinds.
     """
 
 
@@ -44,7 +44,7 @@ config.add_command(haproxy)
 def get(paths: tuple[str, ...], address: str, output: str) -> None:
     """Show the current settings.
 
-    Shows all of them, or those at or below PATHS.
+    Shows all of them, or those at or below each PATH.
     """
     found = call_node(address, "GET", "/v1/config")
     if output == "json" and not paths:

@@ -90,7 +90,13 @@ def conflicts() -> None:
 
 def _filters(command: Any) -> Any:
     for option in (
-        click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True),
+        click.option(
+            "--limit",
+            type=click.IntRange(1, 10_000),
+            default=100,
+            show_default=True,
+            help="Maximum number of conflicts.",
+        ),
         click.option("--until", "until_ms", type=int, metavar="MS", help="Resolved before this Unix time in ms."),
         click.option("--since", "since_ms", type=int, metavar="MS", help="Resolved since this Unix time in ms."),
         click.option("--rule", type=click.Choice(RULES, case_sensitive=False), help="Resolved by this rule."),
@@ -176,9 +182,11 @@ def restore(names: tuple[str, ...], address: str) -> None:
 
 @conflicts.command()
 @click.option("--bucket", "prefix", required=True, help="The bucket's key prefix.")
-@click.option("--policy", required=True, metavar="lww|siblings|custom:MODULE:FUNCTION")
+@click.option("--policy", required=True, metavar="lww|siblings|custom:MODULE:FUNCTION", help="The policy to try.")
 @click.option("--apply", "applies", is_flag=True, help="Also set the policy for the bucket.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=1000, show_default=True)
+@click.option(
+    "--limit", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Maximum number of conflicts."
+)
 @node_option
 @output_option
 def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, output: str) -> None:

@@ -94,7 +94,7 @@ def apply(address: str, output: str, wait: bool, **changes: tuple[str, ...]) -> 
 def recover(
     path: Path, region: str, members: tuple[str, ...], partitions: int, replication_factor: int, force: bool
 ) -> None:
-    """Rebuild a ring that no node of the region has.
+    """Rebuild a region's lost ring.
 
     STORE is the data directory of a stopped node. Backups of release 0.1.0 lack the ring. Name every member as of the
     backup. A node that replaced another needs slot=NAME with the name of the first node in that place. The other nodes
