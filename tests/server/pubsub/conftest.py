@@ -8,6 +8,12 @@ from tests.support import eventually
 from tests.support.differential import Both, decode
 
 
+@pytest.fixture(autouse=True)
+def no_embedded_reaper(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on a real node, the store's own thread must not remove expired keys before they are announced."""
+    monkeypatch.setattr("everwrite.api.expiry._is_node", lambda _store: True)
+
+
 @pytest.fixture
 def both(both: Both) -> Both:
     """As in the parent directory, once both servers have noticed that earlier subscribers are gone."""
