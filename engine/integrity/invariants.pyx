@@ -74,6 +74,8 @@ from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES
 from everwrite.wal.reader cimport WalReader
 
+from everwrite.errors import shown_key
+
 cdef enum:
     ENTRIES_AT_ONCE = 1000       # before others get the lock
     FAULTS_MAX = 100             # that are listed one by one
@@ -274,8 +276,8 @@ cdef class _Census:
 
     cdef void blame(self, Slice key, int fault) noexcept with gil:
         if len(self.faults) < FAULTS_MAX:
-            name = key.data[: min(key.size, <size_t>200)] if key.size else b""
-            self.faults.append(f"key {name!r}: {_FAULTS[fault]}")
+            name = key.data[: key.size] if key.size else b""
+            self.faults.append(f"key {shown_key(name)}: {_FAULTS[fault]}")
 
     cdef int check_head(self, Slice key, Slice value) noexcept nogil:
         cdef int i

@@ -24,7 +24,7 @@ from everwrite.util.status cimport Status
 import struct
 
 from everwrite.crdt.parts import as_body, split_state
-from everwrite.errors import ProtocolError, TooLargeError
+from everwrite.errors import ProtocolError, TooLargeError, shown_key
 from everwrite.replica import exchange
 
 cdef enum:
@@ -85,7 +85,7 @@ def question(Store store not None, keys):
     try:
         for key in keys:
             if len(key) > MAX_KEY:
-                raise TooLargeError(f"key {key[:64]!r} has {len(key)} bytes; the limit is {MAX_KEY}")
+                raise TooLargeError(f"key {shown_key(key[:64])}... has {len(key)} bytes; the limit is {MAX_KEY}")
             name = slice_of(<const uint8_t*><bytes>key, len(key))
             with nogil:
                 store.lock()

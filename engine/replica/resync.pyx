@@ -18,7 +18,7 @@ from everwrite.util.status cimport Status
 from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch, encode_horizon
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import as_body, split_state
-from everwrite.errors import ProtocolError
+from everwrite.errors import ProtocolError, shown_key
 
 cdef enum Tuning:
     RESYNC_BATCH = 1 << 20       # bytes of states a resync batch
@@ -218,7 +218,7 @@ cdef object key_state(Keyspace keys, bytes key):
     cdef int status
     cdef Slice name = slice_of(<const uint8_t*>key, len(key))
     if len(key) < 1 or key[0] not in (SPACE_SYSTEM, SPACE_USER):
-        raise ProtocolError(f"malformed key {key!r}: it must begin with the byte 1 or 2")
+        raise ProtocolError(f"malformed key {shown_key(key)}: it must begin with the byte 1 or 2")
     none.origin = 0
     none.timestamp = 0
     buffer_init(&state)

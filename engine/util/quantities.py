@@ -43,10 +43,10 @@ def plural(count: int, singular: str, irregular: str | None = None) -> str:
 
     >>> from everwrite.util.quantities import plural
     >>> plural(1, "key"), plural(1200, "key"), plural(2, "write was", "writes were")
-    ('1 key', '1,200 keys', '2 writes were')
+    ('1 key', '1200 keys', '2 writes were')
     """
     noun = singular if count == 1 else irregular or f"{singular}s"
-    return f"{count:,} {noun}"
+    return f"{count} {noun}"
 
 
 def parse_size(text: str) -> int:

@@ -40,6 +40,7 @@ from everwrite.server.placement.ring import (
     partitions_in,
     quorum_of,
 )
+from everwrite.util.quantities import plural
 
 __all__ = ["Link", "Membership", "NodeState", "RingSetup"]
 
@@ -477,4 +478,5 @@ class Membership:
 
 
 def _shown(ring: Ring) -> str:
-    return f"{', '.join(ring.data_nodes())} with {ring.partitions} partitions, {ring.replication_factor} replicas each"
+    replicas = plural(ring.replication_factor, "replica")
+    return f"{', '.join(ring.data_nodes())} with {ring.partitions} partitions, {replicas} each"

@@ -32,6 +32,7 @@ from everwrite.server.peers.system_entries import FilledEntry
 from everwrite.server.placement.exchange_file import ExchangeFile, Header
 from everwrite.server.placement.file import RingFile, decode_rings
 from everwrite.server.placement.ring import PARTITIONS, bitmap_of, partitions_in
+from everwrite.util.quantities import plural
 
 __all__ = ["Migrated", "Migration", "migrate"]
 
@@ -145,7 +146,8 @@ class Migration:
         others = set(range(self._partitions)) - self._held
         if strays := [each for each in others if any(store.partition_digest(each, self._bits))]:
             raise ConfigError(
-                f"{store.path}: it has keys of {len(strays)} partitions that the ring does not assign to {self.node}, "
+                f"{store.path}: it has keys of {plural(len(strays), 'partition')} that the ring does not assign to "
+                f"{self.node}, "
                 "and a migration would drop them; check the ring"
             )
 

@@ -15,7 +15,7 @@ from everwrite.server.util.failure_detector cimport FailureDetector
 
 from collections import deque
 
-from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError
+from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError, shown_key
 from everwrite.server.peers import messages
 from everwrite.server.peers.codec import FRAME_BYTES_MAX
 from everwrite.server.peers.messages import Heartbeat, KeyState, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want
@@ -343,8 +343,8 @@ cdef class Receiver:
         asked = self._asked[0]
         if message.key != asked.namespace_key:
             raise PeerError(
-                f"{self.session.who} sent the state of the key {message.key[:64]!r}, but "
-                f"{asked.namespace_key[:64]!r} was asked for",
+                f"{self.session.who} sent the state of the key {shown_key(message.key)}, but "
+                f"{shown_key(asked.namespace_key)} was asked for",
                 cause="illegal_message",
             )
         if not self._store.supply_state(asked, message.state):

@@ -5,7 +5,7 @@ import pytest
 from everwrite.util.quantities import plural
 
 
-@pytest.mark.parametrize(("count", "text"), [(0, "0 keys"), (1, "1 key"), (2, "2 keys"), (1001, "1,001 keys")])
+@pytest.mark.parametrize(("count", "text"), [(0, "0 keys"), (1, "1 key"), (2, "2 keys"), (1001, "1001 keys")])
 def test_only_one_is_singular(count: int, text: str) -> None:
     assert plural(count, "key") == text
 

@@ -432,7 +432,7 @@ def test_a_node_tells_how_far_it_is_behind(tmp_path: Path) -> None:
             node.health.heard(trio.current_time(), Report("eu", "eu-0", True, Finding.WELL, (), 0.0, {}, {}))
             evidence.seconds = seconds
             node.look()
-            why = f"writes made in eu in the last {seconds:.0f} s, 198,000 changes or more, may be missing"
+            why = f"writes made in eu in the last {seconds:.0f} s, 198000 changes or more, may be missing"
             reasons = (why,) if late else ()
             assert node.found == (Finding.PARTIAL if late else Finding.WELL, reasons)
         evidence.seconds = 600.0
