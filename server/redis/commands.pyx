@@ -1,7 +1,7 @@
 """Command lookup, key extraction and dispatch; see commands.pxd."""
 
 from cpython.pycapsule cimport PyCapsule_GetName, PyCapsule_GetPointer
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
 
@@ -12,7 +12,9 @@ from everwrite.replica.store cimport Store
 from everwrite.server.redis.replies cimport is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity
 from everwrite.server.redis.resp cimport ReplyFailure, reply_error, reply_raw
 from everwrite.util.arguments cimport bytes_slice, bytes_slices
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes, slice_of, store_u64,
+)
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
 
@@ -38,7 +40,15 @@ cdef inline uint64_t _upper(uint64_t word) noexcept nogil:
 
 
 cdef inline void _words(Slice name, uint64_t* words) noexcept nogil:
+    cdef uint64_t word = 0
+    cdef size_t i
     words[0] = words[1] = words[2] = 0
+    if name.size <= 8:
+        # In a register: loading a word that memcpy has just stored in pieces stalls the CPU.
+        for i in range(name.size):
+            word |= <uint64_t>name.data[i] << 8 * i
+        store_u64(<uint8_t*>words, _upper(word))
+        return
     memcpy(words, name.data, name.size)
     words[0] = _upper(words[0])
     words[1] = _upper(words[1])

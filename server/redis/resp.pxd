@@ -1,7 +1,7 @@
 """The Redis serialization protocol, RESP2 and RESP3: an incremental parser and a reply encoder.
 
 Sans-I/O. The caller keeps the received bytes of one connection contiguous from the start of
-the command that isn't complete yet; `parser_next` never looks at a byte twice, and
+the command that isn't complete yet; `parser_next` takes time linear in its input, and
 allocates in proportion to what was received, never to what a length announces.
 """
 

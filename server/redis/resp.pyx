@@ -16,6 +16,7 @@ from libc.string cimport memchr, memcpy, strlen
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 
+from everwrite.server.redis.plain_requests cimport PLAIN_ARGUMENTS_MAX, plain_bulk, plain_request
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, put_u8, slice_of
 
 from everwrite.util.decimals cimport parse_integer, write_decimal
@@ -60,7 +61,7 @@ cdef int _add(Parser* p, size_t offset, size_t size) noexcept nogil:
     cdef size_t capacity
     cdef Slice* grown
     if p.count == p.capacity:
-        capacity = p.capacity * 2 if p.capacity else 8
+        capacity = p.capacity * 2 if p.capacity else <size_t>PLAIN_ARGUMENTS_MAX
         grown = <Slice*>realloc(p.args, capacity * sizeof(Slice))
         if grown == NULL:
             return Parsed.PARSE_MEMORY
@@ -248,12 +249,20 @@ cdef void parser_restart(Parser* p) noexcept nogil:
 
 
 cdef int parser_next(Parser* p, const uint8_t* data, size_t size, size_t* consumed) noexcept nogil:
+    if p.remaining == 0 and p.count:
+        parser_restart(p)
+    if p.scanned == 0 and p.capacity >= PLAIN_ARGUMENTS_MAX:
+        consumed[0] = p.scanned = plain_request(data, size, p.args, &p.count)
+        if p.scanned:
+            return Parsed.PARSE_COMMAND
+    return _parse_incrementally(p, data, size, consumed)
+
+
+cdef int _parse_incrementally(Parser* p, const uint8_t* data, size_t size, size_t* consumed) noexcept nogil:
     cdef size_t start = 0, end = 0
     cdef int status
     cdef int64_t value = 0
     consumed[0] = 0
-    if p.remaining == 0 and p.count:
-        parser_restart(p)
     while True:
         if start == size:
             return Parsed.PARSE_MORE
@@ -309,9 +318,14 @@ cdef void reply_error(Reply* r, const char* text) noexcept nogil:
 cdef int _reply_element(ReplyScan* scan, const uint8_t* data, size_t size) noexcept nogil:
     """Pass one element, or the head of an aggregate. PARSE_COMMAND: it is passed."""
     cdef uint8_t type_byte = data[scan.at]
-    cdef const void* found = memchr(data + scan.at, c'\r', size - scan.at)
-    cdef size_t end
+    cdef const void* found
+    cdef Slice bulk
+    cdef size_t end, used = plain_bulk(data + scan.at, size - scan.at, &bulk)
     cdef int64_t value = 0
+    if used:
+        scan.at += used
+        return Parsed.PARSE_COMMAND
+    found = memchr(data + scan.at, c'\r', size - scan.at)
     if found == NULL:
         return Parsed.PARSE_MORE
     end = <const uint8_t*>found - data

@@ -82,6 +82,21 @@ def test_parser_agrees_with_its_twin(data: bytes, sizes: list[int]) -> None:
     assert pieces == expected.commands if error is None else pieces == expected.commands[: len(pieces)]
 
 
+def test_the_fast_path_agrees_with_the_twin_on_every_near_miss() -> None:
+    # The first command allocates the argument table, without which the fast path is not taken.
+    first, valid = multibulk(b"PING"), multibulk(b"SET", b"", b"0123456789ab")
+    cases = [multibulk(*[b"x"] * count) for count in range(12)]
+    cases += [multibulk(b"x" * size) for size in (9, 10, 999_999, 1_000_000)]
+    for at in range(len(valid)):
+        cases += [valid[:at], valid[:at] + valid[at + 1 :]]
+        cases += [valid[:at] + bytes([byte]) + valid[at + cut :] for byte in b"/019:-+*$ \r\n" for cut in (0, 1)]
+    for data in cases:
+        expected = parse_requests(first + data + first)
+        commands, error = feed_all([first, data, first])
+        assert error == expected.error, data
+        assert commands == expected.commands[: None if error is None else len(commands)], data
+
+
 @given(STREAMS)
 def test_incomplete_commands_are_kept_and_nothing_else(data: bytes) -> None:
     expected = parse_requests(data)
