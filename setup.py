@@ -22,6 +22,8 @@ LINKS = Path("build") / "links"
 INCLUDES = Path("build") / "includes"
 ROOTS = {"everwrite": "engine", "everwrite.server": "server", "everwrite.client": "server/pyclient"}
 CHECKED = bool(os.environ.get("EVERWRITE_CHECKED"))
+# SLP vectorization copies two-word structs through the stack, which stalls store forwarding.
+CFLAGS = "-O2 -g0 -fno-plt -fno-tree-slp-vectorize -Wno-unreachable-code"
 DIRECTIVES = {
     "language_level": 3,
     "cdivision": True,
@@ -85,7 +87,7 @@ def link_includes() -> None:
 
 def extensions() -> list[Extension]:
     """One extension a `.pyx`, named as it is imported."""
-    compile_args = os.environ.get("EVERWRITE_CFLAGS", "-O2 -g0 -fno-plt -Wno-unreachable-code").split()
+    compile_args = os.environ.get("EVERWRITE_CFLAGS", CFLAGS).split()
     link_args = os.environ.get("EVERWRITE_LDFLAGS", "").split()
     return [
         Extension(
