@@ -76,6 +76,9 @@ cdef class SendWindow:
                 self._draining = True
         elif 2 * (self.sent - self._received) >= self.size:
             self.size = min(WINDOW_BYTES_MAX, self.size + delivered)
+        elif self.size < CHUNKS_PER_WINDOW * CHUNK_BYTES_MAX and delivered * QUEUE_SECONDS > self.size * max(gap, rtt):
+            # The link drains a whole window in time, and larger chunks need fewer fragments and probes.
+            self.size += delivered
         self._received, self._received_at = position, now
         if not self._probes:
             self._draining = False

@@ -167,3 +167,16 @@ def test_the_window_recovers_when_the_path_becomes_longer() -> None:
 
 def test_a_busy_peer_does_not_shrink_the_window() -> None:
     assert saturate(20 * MB, lambda _: 0.001, 30.0, turn=0.3)[0] > 0.9
+
+
+@pytest.mark.parametrize(
+    ("rtt", "pause", "chunk"), [(0.001, 0.0, 256 << 10), (0.06, 0.0, 64 << 10), (0.001, 1.0, 64 << 10)]
+)
+def test_an_underused_window_grows_only_on_a_link_that_has_proved_fast(rtt: float, pause: float, chunk: int) -> None:
+    window, now = SendWindow(), 0.0
+    for _ in range(100):
+        window.sent += window.chunk_bytes()
+        window.receipt(now + rtt, window.probe(now))
+        now += rtt + pause
+    assert window.chunk_bytes() == chunk
+    assert window.size < 5 * chunk
