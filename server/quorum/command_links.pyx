@@ -57,9 +57,9 @@ cdef class CommandLinks:
         self.serving[token] = target
         if not self._frontend.is_draining and self._frontend.serve_forward(
             token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
-            flags=forward.flags,
+            flags=forward.flags, expires=True,
         ):
-            # At once, even in a write stall: a write must not run after its deadline.
+            # At once, even in a write stall, which could outlast the deadline.
             self._frontend.serve()
         else:
             self._served(token, b"", False, "this node accepts no requests now", 0)

@@ -228,7 +228,7 @@ class Remote:
         self._serving[token] = take
         timeout_ns = max(1_000_000, int(seconds * 1e9))  # 0 would be the default
         if not self._frontend.serve_forward(
-            token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags, user=user
+            token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags, user=user, expires=True
         ):
             del self._serving[token]
             done(_NO_MEMORY, False, 0)

@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport DATABASES
 from everwrite.server.reactor.caching cimport BYPASS_NONE, BYPASS_ONCE
-from everwrite.server.reactor.connection cimport ConnectionState, monotonic_ns
+from everwrite.server.reactor.connection cimport ConnectionState, capped_wait, monotonic_ns
 from everwrite.util.coding cimport put_bytes
 
 from everwrite.server.redis.command_table import TABLE as _TABLE
@@ -158,6 +158,7 @@ cdef class Client:
         if self.connection == NULL:
             return usual
         self.connection.limit_ns = 0
+        usual = capped_wait(self.connection, <int64_t>(usual * 1e9)) / 1e9
         return seconds or min(self.connection.each_ns / 1e9 or usual, usual)
 
     @property

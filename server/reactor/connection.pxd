@@ -157,6 +157,7 @@ cdef struct Connection:
     Buffer user                 # empty: the default user
     bint served                 # in the list of connections whose replies are to be handed out
     int64_t timeout_ns          # how long its commands may wait, 0: as long as any
+    int64_t expires_ns          # monotonic deadline of a forwarded batch as a whole; 0: none
     int64_t limit_ns            # how long its next command may wait, 0: as long as any
     int64_t each_ns             # how long its client waits for each command, 0: it hasn't said
     bint stamped                # the kernel tells when what it sends has come
@@ -210,6 +211,11 @@ cdef inline void buffer_reset(Buffer* buffer) noexcept nogil:
     buffer.size = 0
     if buffer.capacity > KEPT_BUFFER_BYTES:
         buffer_free(buffer)
+
+
+cdef inline int64_t capped_wait(const Connection* c, int64_t nanoseconds) noexcept nogil:
+    """A timeout, shortened to the deadline of the connection's batch."""
+    return min(nanoseconds, max(c.expires_ns - monotonic_ns(), 1)) if c.expires_ns else nanoseconds
 
 
 cdef Connection* connection_new(int descriptor, uint64_t id) noexcept nogil        # NULL: out of memory

@@ -8,7 +8,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.reactor.client cimport Client
-from everwrite.server.reactor.connection cimport Connection, ConnectionList, ConnectionState, Source, list_push
+from everwrite.server.reactor.connection cimport Connection, ConnectionList, ConnectionState, Slot, Source, list_push
 from everwrite.server.reactor.latency cimport Latency
 from everwrite.server.redis.resp cimport Reply
 
@@ -47,6 +47,8 @@ cdef class Connections:
     cdef ConnectionList served          # those without a socket that may have replies to hand out
     cdef size_t without_socket
     cdef size_t slots_waiting           # commands that other nodes run
+    cdef Slot* spare_slots              # for reuse, linked by `next`: malloc is slow for hundreds at a time
+    cdef size_t spare_slot_count
     cdef size_t returning               # clients that were answered after a wait, and have sent nothing since
     cdef Reply reply_writer
     cdef Traffic traffic

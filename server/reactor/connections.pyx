@@ -5,6 +5,7 @@ Thread safety: none; everything is called from the thread of the trio loop.
 
 cimport cython
 from libc.errno cimport EMFILE, ENFILE, errno
+from libc.stdlib cimport free
 from libc.string cimport strlen
 from posix.fcntl cimport O_CLOEXEC, O_RDONLY, open as open_file
 from posix.unistd cimport close, write
@@ -98,6 +99,10 @@ cdef class Connections:
     def __dealloc__(self):
         cdef Connection* c = self.first
         cdef Connection* after
+        cdef Slot* slot
+        while self.spare_slots != NULL:
+            slot, self.spare_slots = self.spare_slots, self.spare_slots.next
+            free(slot)
         while c != NULL:
             after = c.next
             if c.state != ConnectionState.CONNECTION_DEAD and c.source.descriptor >= 0:

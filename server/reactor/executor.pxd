@@ -68,6 +68,7 @@ cdef class Executor:
     cdef uint64_t round_timestamp       # of the store, when it was locked
     cdef int64_t ends_ns                # monotonic, when it has no time for more commands
     cdef bint over
+    cdef int prefetched                 # commands of the pipeline, from the current one on
     cdef bint took_long                 # the last command may have
 
     # Begin a round that runs commands until the monotonic time `ends_ns`.
@@ -94,6 +95,7 @@ cdef class Executor:
     cdef bint _overdue(self, Connection* c) noexcept nogil
     cdef void _refuse(self, Connection* c, const char* why) noexcept nogil
     cdef bint _needs_steps(self, const Connection* c, const Command* command) noexcept nogil
+    cdef bint _is_late_write(self, const Connection* c, const Command* command) noexcept nogil
     cdef void _refused(self, Connection* c) noexcept nogil
     cdef bint _may_run(
         self, Connection* c, const Command* command, int level, const uint8_t* data, size_t size

@@ -20,7 +20,7 @@ from everwrite.server.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forw
 from everwrite.server.reactor.held_replies cimport HeldReplies
 from everwrite.server.reactor.leaders cimport ROLE_LEADER
 from everwrite.server.reactor.levels cimport is_data_command
-from everwrite.server.reactor.lookahead cimport Lookahead, look_ahead
+from everwrite.server.reactor.lookahead cimport look_ahead
 from everwrite.server.reactor.python_commands cimport PythonCommands
 from everwrite.server.reactor.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.reactor.quorums cimport LEVEL_ALL
@@ -53,6 +53,9 @@ cdef enum:
 cdef const char* CROSSES_SETS = (
     b"CROSSSLOT Keys in request don't hash to the same slot: they are in different replica sets; nothing was done: "
     b"give them the same {hash tag}, or pin their bucket or database to one replica set"
+)
+cdef const char* TOO_LATE = (
+    b"UNAVAILABLE the deadline passed before this write could start; nothing was done: try again (required 1, alive 0)"
 )
 cdef const char* CROSSES_HOMES = (
     b"CROSSSLOT Keys in request have different home regions; nothing was done: give their buckets the same home"
@@ -150,8 +153,7 @@ cdef class Executor:
         cdef int turns = 0, look_at = 0, parsed
         cdef bint buffered = data == c.input.data, stopped = False, chained
         cdef const char* excess
-        cdef Lookahead ahead
-        ahead.executed = ahead.seen = ahead.at = 0
+        self.prefetched = 0
         self.connections.touch(c)
         c.brief = False
         self.stats.since_ns = monotonic_ns()
@@ -199,8 +201,7 @@ cdef class Executor:
                     if not _chains(self.policy, c, consumed):
                         break
                     c.deferred = False
-                if at + consumed < size and self.locked and c.database == 0:
-                    look_ahead(&ahead, self.store, data, size, at + consumed)
+                self.prefetched -= 1
                 taken = self._dispatch(c, slice_of(data + at, consumed), size - at, not c.readmitted)
                 c.deferred |= chained   # still owed, even if this command was shed
                 if taken == 0:
@@ -263,6 +264,8 @@ cdef class Executor:
             self.blocking.begin(c, text)
         if refusal != NULL:
             self._refuse(c, refusal)
+        elif c.expires_ns and not (c.refusal and level) and self._is_late_write(c, command):
+            self._refuse(c, TOO_LATE)
         elif (c.stamped and c.credit == 0 and self._overdue(c)) or self._is_scattered(c, command):
             pass
         elif is_sweep(command) and self._needs_steps(c, command):
@@ -273,6 +276,8 @@ cdef class Executor:
             # Its reply has to come through a slot, even from this node.
             self._forward(c, command, text)
         elif self.quorums.alone or self._may_run(c, command, level, text.data, available):
+            if self.prefetched <= 0 and available > text.size and self.locked and c.database == 0:
+                self.prefetched = look_ahead(self.store, text.data, available)
             self._execute(c, command, level, text)
             ran = True
         if c.asking:
@@ -416,6 +421,13 @@ cdef class Executor:
         self.counters.commands_overdue += 1
         self._refused(c)
         return True
+
+    cdef bint _is_late_write(self, const Connection* c, const Command* command) noexcept nogil:
+        """Whether a write has missed its batch's deadline, so that it could overwrite its client's later writes."""
+        if command == NULL or not (command.family == Family.FAMILY_WRITE or command.creates):
+            return False
+        self._lock()    # first, because it may block
+        return monotonic_ns() >= c.expires_ns
 
     cdef void _refused(self, Connection* c) noexcept nogil:
         """Count a command that was answered without being run."""

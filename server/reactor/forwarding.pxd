@@ -109,7 +109,7 @@ cdef class Forwarder:
     cdef bint _is_marked(self, const Slot* slot) noexcept nogil
     cdef void _note_overtaken(self, Batch* batch) noexcept nogil
     cdef void _refuse_batch(self, Batch* batch, const char* text) noexcept nogil
-    cdef int _take_replies(self, Batch* batch) noexcept nogil
+    cdef int _take_replies(self, Batch* batch, Slice replies) noexcept nogil
     cdef bint _expire_batch(self, Batch* batch, int64_t now) noexcept nogil
     cdef void _move_reads(self) noexcept nogil
     cdef void _retry_parked(self) noexcept nogil

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcmp, memmove, memset, strlen
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.auth.policy cimport ALLOWED, Policy
 from everwrite.server.reactor.access cimport judge_command
@@ -29,7 +29,9 @@ from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, PAR
 from everwrite.server.reactor.routes cimport (
     TARGET_GONE, TARGET_HERE, TARGET_LATER, TARGET_NO_QUORUM, TARGET_SPLIT, Routes,
 )
-from everwrite.server.reactor.slots cimport add_slot, answer, deliver, flush_waiting, new_slot, run_begins
+from everwrite.server.reactor.slots cimport (
+    add_slot, answer, deliver, flush_waiting, new_slot, prefetch_slot, run_begins,
+)
 from everwrite.server.reactor.transactions cimport Transactions
 from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.reactor.waves cimport GATHER_NS, Waves
@@ -48,6 +50,7 @@ cdef enum:
     RETRY_NS = 20_000_000               # until what nobody would run is tried again
     PAIR_BYTES = 4                      # of the header of an array of two
     GATHER_COMMANDS = 256               # a batch of this many writes is not held back
+    SLOTS_AHEAD = 4                     # prefetch distance
     MEMBER_GONE = -1                    # of a batch whose member is none any more
 
 cdef const char* GONE = (
@@ -162,13 +165,12 @@ cdef class Forwarder:
     def answered(self, uint64_t number, bytes replies not None, bint more, str refused):
         """Take replies to a batch; see `Frontend.forwarded`."""
         cdef Batch* batch = batch_find(self.batches, number)
+        cdef Slice received = bytes_slice(replies)
         cdef int status
         if batch == NULL:
             return
-        status = put_bytes(&batch.replies, PyBytes_AS_STRING(replies), PyBytes_GET_SIZE(replies))
-        if status == 0:
-            with nogil:
-                status = self._take_replies(batch)
+        with nogil:
+            status = self._take_replies(batch, received)
         if status == 0 and not more and (batch.replies.size or (not refused and batch.answered < batch.count)):
             status = -1
         if status == 0 and more:
@@ -356,7 +358,7 @@ cdef class Forwarder:
             if begun == CACHED_BREAK:
                 break
             if begun != CACHED_REPLIED:
-                slot = new_slot(c, command, level, partition, deadline_ns)
+                slot = new_slot(self.connections, c, command, level, partition, deadline_ns)
                 if slot != NULL and wraps and not self.caching.lease:
                     slot.flags |= FLAG_CONTEXT
                     slot.in_session = c.in_session and is_data_command(command, &self.scout)
@@ -424,7 +426,7 @@ cdef class Forwarder:
         """Give the replies of `_queue` their place in the run."""
         cdef Slot* slot
         if self.queued.size and c.state != ConnectionState.CONNECTION_DEAD:
-            slot = new_slot(c, command_at(0), 0, PARTITION_ANY, 0)
+            slot = new_slot(self.connections, c, command_at(0), 0, PARTITION_ANY, 0)
             if slot == NULL:
                 self.connections.drop(c)
             else:
@@ -517,6 +519,12 @@ cdef class Forwarder:
         cdef int64_t left = batch.deadline_ns - monotonic_ns()
         cdef int flags = batch.flags & ~FLAG_RELAY
         cdef Connection* c
+        if left <= 0:
+            self._expire_batch(batch, monotonic_ns())
+            self.connections.wake_up()  # to hand out the replies of virtual connections
+            batch_unlink(&self.batches, batch)
+            self._again(batch, False, False)
+            return 0
         batch.state = BATCH_SENT
         batch.sent_ns = now
         # The target gives up first: it can say more than that it hasn't answered.
@@ -528,6 +536,7 @@ cdef class Forwarder:
             )
             if c != NULL:
                 c.loops = True
+                c.expires_ns = monotonic_ns() + left
             else:
                 self._refuse_batch(batch, NO_MEMORY)
             return 0
@@ -553,13 +562,19 @@ cdef class Forwarder:
                 answer(self.connections, slot, text)
         self._free_batch(batch)
 
-    cdef int _take_replies(self, Batch* batch) noexcept nogil:
+    cdef int _take_replies(self, Batch* batch, Slice replies) noexcept nogil:
         """Give the whole replies that have come to their slots. Negative: these are no replies to the batch."""
         cdef size_t at = 0
         cdef int status
         cdef Slot* slot
-        while at < batch.replies.size:
-            status = reply_scan(&batch.scan, batch.replies.data + at, batch.replies.size - at)
+        if batch.replies.size:
+            if put_bytes(&batch.replies, replies.data, replies.size) < 0:
+                return -1
+            replies = buffer_slice(&batch.replies)
+        while at < replies.size:
+            if batch.answered + SLOTS_AHEAD < batch.count:
+                prefetch_slot(batch.slots[batch.answered + SLOTS_AHEAD])
+            status = reply_scan(&batch.scan, replies.data + at, replies.size - at)
             if status == Parsed.PARSE_MORE:
                 break
             if status != Parsed.PARSE_COMMAND or batch.answered == batch.count:
@@ -567,20 +582,22 @@ cdef class Forwarder:
             slot = batch.slots[batch.answered]
             batch.slots[batch.answered] = NULL
             batch.answered += 1
-            if slot != NULL and slot.in_doubt and _was_not_run(batch.replies.data + at, batch.scan.at):
+            if slot != NULL and slot.in_doubt and _was_not_run(replies.data + at, batch.scan.at):
                 slot.tried |= <uint64_t>1 << batch.member
                 self._route_again(batch, slot)
             elif slot != NULL:
                 if slot.lease or (slot.writes and self.caching.active):
-                    self.caching.answered(batch, slot, slice_of(batch.replies.data + at, batch.scan.at))
-                if not slot.in_session or batch.replies.data[at] == b"-":
-                    deliver(self.connections, slot, batch.replies.data + at, batch.scan.at)
-                elif not self._take_session_reply(batch, slot, slice_of(batch.replies.data + at, batch.scan.at)):
+                    self.caching.answered(batch, slot, slice_of(replies.data + at, batch.scan.at))
+                if not slot.in_session or replies.data[at] == b"-":
+                    deliver(self.connections, slot, replies.data + at, batch.scan.at)
+                elif not self._take_session_reply(batch, slot, slice_of(replies.data + at, batch.scan.at)):
                     batch.answered -= 1
                     batch.slots[batch.answered] = slot
                     return -1
             at += batch.scan.at
             memset(&batch.scan, 0, sizeof(batch.scan))
+        if batch.replies.size == 0:
+            return put_bytes(&batch.replies, replies.data + at, replies.size - at)
         if at:
             memmove(batch.replies.data, batch.replies.data + at, batch.replies.size - at)
             batch.replies.size -= at

@@ -512,7 +512,7 @@ cdef class Frontend:
         self._settle()
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
-                      bint roams=False, bint bypass=False, int flags=0, bytes user not None=b""):
+                      bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -522,12 +522,15 @@ cdef class Frontend:
         With `roams` commands of keys elsewhere are forwarded; else they, and those after them, are refused. With
         `bypass` nothing is answered from the cache. `flags`: see util/request_flags.py. Returns False when nothing can
         be taken on now. A `tick` does the work: call it soon. The rules of `user` apply to commands inside these.
+        With `expires`, `timeout_ns` limits the batch as a whole: writes that have not started by then fail.
         """
         if flags & FLAG_BLOCKING:
             self.blocking.serve(token, level, flags, text)
             return True
         if not self.forwarder.serve(token, level, protocol, flags, timeout_ns, text, roams, bypass):
             return False
+        if expires and timeout_ns:
+            self.connections.first.expires_ns = monotonic_ns() + timeout_ns
         if put_bytes(&self.connections.first.user, <const char*>user, len(user)) < 0:
             self.connections.drop(self.connections.first)
             raise MemoryError("out of memory")

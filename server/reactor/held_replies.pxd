@@ -51,7 +51,8 @@ cdef class HeldReplies:
     cdef Syncer syncer                  # None unless the durability is `always`: then rounds commit inline
     cdef Source source                  # of the syncer, for the poller
     cdef uint64_t synced                # this node's writes up to this timestamp need no further commit
-    cdef bint wants_sync                # a reply of this round waits for one
+    cdef uint64_t sync_wanted           # the newest timestamp for which one was requested
+    cdef bint wants_sync                # this round has to request one
     cdef bint store_failed
     cdef uint64_t replies_held
     cdef uint64_t read_timeouts

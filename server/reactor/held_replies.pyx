@@ -89,6 +89,9 @@ cdef class HeldReplies:
         follows = span.leased and c.repeatable.size
         if not follows and (span.level == LEVEL_ONE or not self.quorums.sharded) and self._is_durable(&span):
             return
+        if newest > max(self.synced, self.sync_wanted):
+            # Even if no reply waits for it: until `synced` passes a background write, each read costs a second lookup.
+            self.sync_wanted, self.wants_sync = newest, True
         span.start = start
         span.end = c.output.size
         span.text = c.repeatable.size

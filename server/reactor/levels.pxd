@@ -4,7 +4,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.server.reactor.connection cimport Connection
+from everwrite.server.reactor.connection cimport Connection, capped_wait
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE
 from everwrite.server.redis.commands cimport FAMILY_READ, Command, arity_fits, command_of
 from everwrite.server.redis.resp cimport Parser
@@ -56,7 +56,7 @@ cdef class Levels:
 
     cdef inline int64_t patience(self, const Connection* c) noexcept nogil:
         """How long a command of the connection may wait that says nothing else."""
-        cdef int64_t most = c.timeout_ns if c.timeout_ns else self.timeout_ns
+        cdef int64_t most = capped_wait(c, c.timeout_ns if c.timeout_ns else self.timeout_ns)
         return min(most, c.each_ns) if c.each_ns else most
 
     cdef inline int shared_level(

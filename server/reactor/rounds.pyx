@@ -32,6 +32,8 @@ cdef enum:
     # cost an fsync per batch there, so their batches are larger.
     SHARE_READS_NS = 250000
     SHARE_WRITES_NS = 1000000
+    # With this many forwarded commands in flight, a batch of reads does not wait for more clients.
+    AMPLE_COMMANDS = 128
 
 
 cdef inline int64_t _read(Connection* c, void* data) noexcept nogil:
@@ -75,6 +77,8 @@ cdef class Rounds:
                 if not served or self.connections.served.size:
                     return False
                 if self._has_pending() and not self.connections.returning:
+                    return False
+                if self.connections.slots_waiting >= AMPLE_COMMANDS and self._share_ns() == SHARE_READS_NS:
                     return False
                 if not poller_pause(self.connections.poller, PAUSE_NS):
                     self.connections.returning = 0

@@ -12,11 +12,21 @@ from libc.stdint cimport int64_t, uint8_t
 from everwrite.server.reactor.connection cimport Connection, Slot
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.redis.commands cimport Command
+from everwrite.util.prefetch cimport prefetch_line
+
+
+cdef inline void prefetch_slot(const Slot* slot) noexcept nogil:
+    if slot != NULL:
+        prefetch_line(slot)
+        prefetch_line(&slot.reply)
+
 
 # How many slots the run that begins may have.
 cdef int run_begins(Connection* c) noexcept nogil
 # A slot for a command of the connection, which isn't in its run yet; NULL: out of memory.
-cdef Slot* new_slot(Connection* c, const Command* command, int level, int partition, int64_t deadline_ns) noexcept nogil
+cdef Slot* new_slot(
+    Connections connections, Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
+) noexcept nogil
 cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil
 # Put a reply in its place, and go on with the connection when it was the last one that lacked.
 cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size_t size) noexcept nogil

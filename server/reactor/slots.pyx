@@ -25,15 +25,6 @@ cdef enum:
     RUN_COMMANDS_MAX = 1024
     SPARE_SLOTS_MAX = 4096
 
-cdef extern from *:
-    """
-    static __thread void* ew_spare_slots;
-    static __thread size_t ew_spare_slot_count;
-    """
-    # Slots for reuse, linked by `next`: malloc is slow for hundreds at a time. By thread, as frontends are.
-    void* _spares "ew_spare_slots"
-    size_t _spare_count "ew_spare_slot_count"
-
 cdef const char* REPLY_NO_MEMORY = b"-OOM out of memory for the reply of another node; the command was run\r\n"
 
 
@@ -45,13 +36,13 @@ cdef int run_begins(Connection* c) noexcept nogil:
 
 
 cdef Slot* new_slot(
-    Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
+    Connections connections, Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
 ) noexcept nogil:
-    global _spares, _spare_count
-    cdef Slot* slot = <Slot*>_spares
+    cdef Slot* slot = connections.spare_slots
     if slot != NULL:
-        _spares = slot.next
-        _spare_count -= 1
+        connections.spare_slots = slot.next
+        connections.spare_slot_count -= 1
+        prefetch_slot(slot.next)
     else:
         slot = <Slot*>malloc(sizeof(Slot))
     if slot != NULL:
@@ -68,15 +59,14 @@ cdef Slot* new_slot(
     return slot
 
 
-cdef void _recycle(Slot* slot) noexcept nogil:
-    global _spares, _spare_count
-    if _spare_count == SPARE_SLOTS_MAX:
+cdef void _recycle(Connections connections, Slot* slot) noexcept nogil:
+    if connections.spare_slot_count == SPARE_SLOTS_MAX:
         slot_free(slot)
         return
     buffer_free(&slot.reply)
-    slot.next = <Slot*>_spares
-    _spares = slot
-    _spare_count += 1
+    slot.next = connections.spare_slots
+    connections.spare_slots = slot
+    connections.spare_slot_count += 1
 
 
 cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil:
@@ -112,7 +102,7 @@ cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size
     while True:
         c.first_slot = slot.next
         c.slot_bytes -= slot.reply.capacity
-        _recycle(slot)
+        _recycle(connections, slot)
         slot = c.first_slot
         if slot == NULL or not slot.done:
             break

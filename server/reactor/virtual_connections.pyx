@@ -6,7 +6,10 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.reactor.connection cimport Connection, ConnectionState, connection_free, connection_new, must_wait
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.util.coding cimport Slice, put_bytes
+from everwrite.util.coding cimport Slice, buffer_reserve, put_bytes
+
+cdef enum:
+    RESERVED_OUTPUT_BYTES_MAX = 64 << 10
 
 
 cdef Connection* open_virtual(
@@ -17,6 +20,8 @@ cdef Connection* open_virtual(
         if c != NULL:
             connection_free(c)
         return NULL
+    # Saves most reallocations. A failure shows when a reply is written.
+    buffer_reserve(&c.output, min(4 * text.size, <size_t>RESERVED_OUTPUT_BYTES_MAX))
     c.token = token
     c.level = level
     c.protocol = protocol

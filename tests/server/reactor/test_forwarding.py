@@ -315,6 +315,18 @@ def test_replies_that_are_none_lose_the_batch(node: Node, replies: bytes) -> Non
         assert node.count("forwards_waiting") == 0
 
 
+@pytest.mark.parametrize("piece", [1, 2, 7, 11, 19, 30])
+def test_replies_may_be_split_anywhere(node: Node, piece: int) -> None:
+    replies = [b"$3\r\none\r\n", b"$0\r\n\r\n", b"$-1\r\n", b"*2\r\n$4\r\n\r\n\r\n\r\n:7\r\n", b"+OK\r\n"] * 2
+    data = b"".join(replies)
+    with node.host.connect() as peer:
+        peer.send(request("GET", "k") * len(replies))
+        node.tick(lambda: node.sent)
+        for at in range(0, len(data), piece):
+            node.frontend.forwarded(node.sent[0].number, data[at : at + piece], more=at + piece < len(data))
+        assert [peer.reply() for _ in replies] == replies
+
+
 def test_serves_other_nodes_as_clients(node: Node) -> None:
     node.route(set(range(PARTITIONS)), [[0, 1]] * PARTITIONS)
     text = request("SET", "k", "v") + request("GET", "k") + request("EW.WHY", "k") + b"INCR n\r\n"

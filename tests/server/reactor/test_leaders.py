@@ -241,6 +241,26 @@ def test_an_fsync_stalls_only_the_replies_that_depend_on_it() -> None:
             host.frontend.close_all()
 
 
+def test_any_read_requests_the_commit_of_a_background_write(tmp_path: Path) -> None:
+    with ticking(tmp_path, "always") as host, host.connect() as peer:
+        node = Leased(host)
+        node.lead()
+
+        def is_read_without_waiting() -> bool:
+            host.store.put(b"background", b"v")
+            node.acknowledge()
+            held = node.count("replies_held")
+            for key, reply in (("other", b"$-1\r\n"), ("background", b"$1\r\nv\r\n")):
+                peer.send(request("GET", key))
+                node.tick(lambda: not silent(peer))
+                assert peer.reply() == reply
+                select.select([host.frontend.fileno()], [], [], 0.05)  # for the syncer
+                node.tick()
+            return node.count("replies_held") == held
+
+        eventually(is_read_without_waiting)
+
+
 def test_no_command_skips_its_quorum_read_when_the_question_is_full(node: Leased) -> None:
     node.lead(catching_up=ALL)
     large = b"".join(request("GET", b"%d" % number + bytes(60_000)) for number in range(5))
