@@ -104,7 +104,8 @@ cdef int _find_plain(
     plain.place = digest_key(plain.name)
     plain.leaf = keys.leaf_to_write(plain.name, plain.place)
     prefetch_line(&keys.leaves[plain.leaf])
-    memtable_prefetch_room(keys.lsm.active, plain.key_hash)
+    if not keys.lsm.is_hot():
+        memtable_prefetch_room(keys.lsm.active, plain.key_hash)
     keys.lsm.set_cached_only(True)
     keys.lsm.set_overwriting(True)
     found = keys.lsm.find(plain.name, plain.key_hash, plain.place.first, &plain.entry, &keys.pin, &stored)

@@ -24,6 +24,10 @@ cdef struct LsmIterator      # opaque
 
 cdef enum:
     UNFILTERED = -1          # in place of a time: only deletion markers are dead
+    # `hit_score` rises while more than 3 of 4 lookups end in the active memtable.
+    MISS_PENALTY = 3
+    HIT_SCORE_HOT = 32
+    HIT_SCORE_MAX = 64
 
 
 cdef void pin_init(Pin* pin) noexcept nogil
@@ -33,6 +37,11 @@ cdef void pin_release(Pin* pin) noexcept nogil
 cdef class Lsm(LsmFiles):
     cdef unsigned long long noted_epoch        # of the versions when the cache was last told of their tables
     cdef uint64_t ahead[64]                    # fixed hashes of keys that are being fetched, by their seeded hashes
+    cdef int hit_score
+
+    cdef inline bint is_hot(self) noexcept nogil:
+        """Whether recent lookups ended in the active memtable, so that prefetching for a miss would be wasted."""
+        return self.hit_score >= HIT_SCORE_HOT
 
     # 1 found, 0 absent, negative error. *value stays valid until the pin is released, but,
     # when it lies in the active memory table, only until the next put or remove of the same key or the next freeze.

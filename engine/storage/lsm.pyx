@@ -56,6 +56,12 @@ cdef struct LsmIterator:
     Pin pin
 
 
+cdef inline int _take_hit(Lsm lsm, const Entry* e, Slice* value) noexcept nogil:
+    lsm.hit_score += lsm.hit_score < HIT_SCORE_MAX
+    value[0] = entry_value(e)
+    return not entry_removed(e)
+
+
 cdef void pin_init(Pin* pin) noexcept nogil:
     pin.block = NULL
 
@@ -101,6 +107,10 @@ cdef class Lsm(LsmFiles):
         cdef Version* version
         cdef int found
         cdef size_t i
+        if self.is_hot():
+            e[0] = memtable_find(self.active, key_hash, key)
+            if e[0] != NULL:
+                return _take_hit(self, e[0], value)
         memtable_prefetch_slot(self.active, key_hash)
         version = self._take_filled()
         if version != NULL:
@@ -114,9 +124,9 @@ cdef class Lsm(LsmFiles):
                     table_prefetch(version.tables[i], fixed_hash)
         e[0] = memtable_find(self.active, key_hash, key)
         if e[0] != NULL:
-            found = not entry_removed(e[0])
-            value[0] = entry_value(e[0])
+            found = _take_hit(self, e[0], value)
         else:
+            self.hit_score = max(self.hit_score - MISS_PENALTY, 0)
             found = 0 if version == NULL else self._find_below(version, key, key_hash, fixed_hash, pin, value)
         if version != NULL:
             self._return_version(version)
@@ -219,7 +229,7 @@ cdef class Lsm(LsmFiles):
         cdef uint64_t fixed_hash
         cdef size_t i
         memtable_prefetch_slot(self.active, key_hash)
-        if self.empty_epoch == ew_load(&self.versions.epoch):
+        if self.is_hot() or self.empty_epoch == ew_load(&self.versions.epoch):
             return key_hash
         version = self._take_version()
         if version.table_count:
@@ -234,7 +244,7 @@ cdef class Lsm(LsmFiles):
         cdef Version* version
         cdef size_t i
         memtable_prefetch_entry(self.active, key_hash)
-        if self.empty_epoch == ew_load(&self.versions.epoch):
+        if self.is_hot() or self.empty_epoch == ew_load(&self.versions.epoch):
             return
         version = self._take_version()
         for i in range(version.table_count):

@@ -337,3 +337,19 @@ def test_close_waits_and_is_idempotent() -> None:
     for call in (lsm.flush_frozen, lsm.compact, lsm.items().__next__, lambda: lsm.freeze(b"")):
         with pytest.raises(errors.ClosedError):
             call()
+
+
+def test_lookups_reach_every_level_after_a_run_of_memtable_hits() -> None:
+    lsm = Lsm(MemoryFiles(), "lsm", block_cache_bytes=100_000)
+    lsm[b"table"] = lsm[b"removed"] = lsm[b"hot"] = b"old"
+    lsm.freeze(b"1")
+    lsm.flush_frozen()
+    lsm[b"frozen"] = b"old"
+    lsm.freeze(b"2")
+    lsm[b"hot"] = b"new"
+    del lsm[b"removed"]
+    assert {lsm[b"hot"] for _ in range(100)} == {b"new"}
+    assert lsm[b"table"] == lsm[b"frozen"] == b"old"
+    assert b"removed" not in lsm
+    assert b"absent" not in lsm
+    lsm.close()
