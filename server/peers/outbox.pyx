@@ -47,9 +47,9 @@ cdef class Outbox:
     cdef bint bypass(self, int64_t size, bint urgent) noexcept:
         """Whether a frame may be written now instead of queued, as `take` would return it next; it is counted then."""
         cdef SendWindow window = self._window
-        if self.size or not self._greeted or size > (SHORT_BYTES if urgent else _write_bytes):
+        if self.size or not self._greeted or size > _write_bytes:
             return False
-        if urgent or window is None:
+        if (urgent and size <= SHORT_BYTES) or window is None:
             return True
         if not window.is_open() or window.sent + size - window._probed >= window.chunk_bytes():
             return False

@@ -66,10 +66,14 @@ cdef class HeldReplies:
     ) noexcept nogil:
         cdef uint64_t newest = self.store.keyspace.last_timestamp()
         cdef size_t before = c.spans.size
-        cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
+        cdef KeyWalk walk
         cdef int failed = 0
         cdef bint by_key, follows, whole
         cdef Span span
+        if command.family != FAMILY_WRITE and newest <= self.synced and not (
+            self.quorums.sharded or c.repeatable.size or command.everywhere or newest > self.quorums.quorum_held
+        ):
+            return  # the usual read: every write so far is durable
         memset(&span, 0, sizeof(span))
         span.leased = self.leaders.governs(level, c.flags)
         span.writes = command.family == FAMILY_WRITE
@@ -98,6 +102,7 @@ cdef class HeldReplies:
         whole = not command.keyed or (span.level == LEVEL_ONE and not by_key)
         if whole:
             failed = put_bytes(&c.spans, &span, sizeof(span))
+        walk = keys_begin(command, c.parser.args, c.parser.count)
         while not whole and keys_next(&walk):
             if span.level > LEVEL_ONE:
                 span.partition = self.leaders.partition_of(walk.key)
