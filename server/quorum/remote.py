@@ -226,7 +226,7 @@ class Remote:
 
         token = self._commands.next_token()
         self._serving[token] = take
-        timeout_ns = max(1_000_000, int(seconds * 1e9))  # 0 would be the default
+        timeout_ns = max(1, int(seconds * 1e9))  # 0 would be the default
         if not self._frontend.serve_forward(
             token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags, user=user, expires=True
         ):
@@ -260,7 +260,7 @@ class Remote:
             with _Reply(answer) as reply:
                 reply.data = self.instant_servers[forward.kind](forward.requests)
         elif self._nursery is not None and forward.kind in self.servers:
-            self._nursery.start_soon(self._serve_call, forward, answer)
+            self._nursery.start_soon(self._serve_call, forward, answer, trio.current_time())
         else:
             answer(b"", False, "this node is starting")
 
@@ -281,8 +281,10 @@ class Remote:
     def _serve_commands(self, token: int, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
         self._commands.serve(token, forward, lambda replies, more, refused, _wrote_at: answer(replies, more, refused))
 
-    async def _serve_call(self, forward: Forward, answer: Callable[[bytes, bool, str], object]) -> None:
-        seconds = forward.timeout_ms / 1000
+    async def _serve_call(
+        self, forward: Forward, answer: Callable[[bytes, bool, str], object], arrived_at: float
+    ) -> None:
+        seconds = max(0.0, forward.timeout_ms / 1000 - (trio.current_time() - arrived_at))
         with _Reply(answer) as reply, trio.move_on_after(seconds):
             reply.data = await self.servers[forward.kind](forward.requests, seconds)
 

@@ -1,6 +1,6 @@
 """Commands that go to another node together; batches.pxd says what holds."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 
 from everwrite.server.reactor.connection cimport Slot, monotonic_ns, slot_free
@@ -19,6 +19,11 @@ cdef uint64_t next_batch_number() noexcept nogil:
     return newest_number
 
 
+cdef inline int64_t _tolerance_ns(const Batch* batch) noexcept nogil:
+    """How much of its timeout a command may lose by joining a batch."""
+    return min(<int64_t>SAME_DEADLINE_NS, max(batch.deadline_ns - batch.opened_ns, 0) // 4)
+
+
 cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) noexcept nogil:
     cdef int state = BATCH_OPEN if member >= 0 else BATCH_PARKED
     cdef Batch* batch = first[0]
@@ -27,7 +32,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
             batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
             and batch.flags == slot.flags
             # The target goes by the batch's deadline, and must not run a command after its own.
-            and 0 <= slot.deadline_ns - batch.deadline_ns < SAME_DEADLINE_NS
+            and 0 <= slot.deadline_ns - batch.deadline_ns <= _tolerance_ns(batch)
             # One connection's commands stay together: at the target those of two batches may overtake each other.
             and (batch.text.size + size <= BATCH_BYTES_MAX or batch.newest == slot.connection)
         )):

@@ -54,8 +54,9 @@ cdef const char* CROSSES_SETS = (
     b"CROSSSLOT Keys in request don't hash to the same slot: they are in different replica sets; nothing was done: "
     b"give them the same {hash tag}, or pin their bucket or database to one replica set"
 )
+# `Blocking.resume` keeps a client blocked after an error that begins with "UNAVAILABLE no node".
 cdef const char* TOO_LATE = (
-    b"UNAVAILABLE the deadline passed before this write could start; nothing was done: try again (required 1, alive 0)"
+    b"UNAVAILABLE no node started this write before its deadline; nothing was done: try again (required 1, alive 0)"
 )
 cdef const char* CROSSES_HOMES = (
     b"CROSSSLOT Keys in request have different home regions; nothing was done: give their buckets the same home"

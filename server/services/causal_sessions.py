@@ -301,11 +301,11 @@ class Sessions:
                 self._frontend.reply(client.id, encode(Error(f"OVERLOADED {BUSY}")))
                 return
             run = partial(self._reply_in_turn, client, keys_of(args), run)
-        self._nursery.start_soon(self._answer, client.id, args[:1], run, seconds)
+        self._nursery.start_soon(self._answer, client.id, args[:1], run, trio.current_time() + seconds)
 
-    async def _answer(self, number: int, name: list[bytes], run: _Run, seconds: float) -> None:
+    async def _answer(self, number: int, name: list[bytes], run: _Run, deadline: float) -> None:
         try:
-            reply = await run(seconds)
+            reply = await run(max(0.0, deadline - trio.current_time()))
         except Exception:
             logger.exception("command %s of a session failed [event=internal]", name)
             reply = encode(Error("ERR internal error: see the node's log"))

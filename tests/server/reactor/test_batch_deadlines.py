@@ -13,7 +13,7 @@ from tests.support import eventually
 from tests.support.leased import Leased
 from tests.support.serving import request, ticking
 
-EXPIRED = b"-UNAVAILABLE the deadline passed"
+EXPIRED = b"-UNAVAILABLE no node started this write"
 HOUR_NS = 3600 * 10**9
 
 

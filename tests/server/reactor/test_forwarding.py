@@ -242,10 +242,10 @@ def test_without_anyone_to_reach_commands_are_refused_at_once(node: Node) -> Non
 
 def test_deadlines_hold_whatever_the_target_does(node: Node) -> None:
     with node.host.connect() as peer:
-        peer.send(request("EW.DEADLINE", 20) + request("GET", "k") + request("SET", "k", "v"))
+        peer.send(request("EW.DEADLINE", 200) + request("GET", "k") + request("SET", "k", "v"))
         node.tick(lambda: node.count("forwards_waiting") == 2)
         assert peer.reply() == b"+OK\r\n"
-        assert [batch.timeout_ns <= 20_000_000 for batch in node.sent] == [True]
+        assert [batch.timeout_ns <= 200_000_000 for batch in node.sent] == [True]
 
         def expired() -> bool:
             node.frontend.expire()
