@@ -1,18 +1,20 @@
-"""Snapshot the public surface of a release: `python -m tests.compat.surface [MODULE ...]`.
+"""Snapshot the public surface of a release: `python -m tests.compat.surface COMMIT [MODULE ...]`.
 
 Run it once, at the release commit. The snapshot covers the exports of the main and client packages, the modules that
-define them, each MODULE, the CLI, the settings, the HTTP routes and the Redis commands. It is never overwritten.
+define them, the modules of earlier snapshots, each MODULE, the CLI, the settings, the HTTP routes and the Redis
+commands. It is never overwritten.
 """
 
 from __future__ import annotations
 
+import argparse
 import enum
 import inspect
 import json
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from importlib import import_module, metadata
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -132,9 +134,11 @@ def python_api(extra_modules: Sequence[str]) -> Entries:
     exported = [getattr(package, name) for package in (everwrite, client) for name in package.__all__]
     paths = {everwrite.__name__, client.__name__, *(value.__module__ for value in exported), *extra_modules}
     entries: Entries = {}
-    for module in map(import_module, paths):
+    # The import path of a moved module differs from its `__name__`.
+    for import_path in paths:
+        module = import_module(import_path)
         for name in public_names(module):
-            path, value = f"{module.__name__}:{name}", getattr(module, name)
+            path, value = f"{import_path}:{name}", getattr(module, name)
             if is_ours(value) and value.__module__ in paths and path_of(value) != path:
                 entries[path] = {"same_as": path_of(value)}
                 continue
@@ -142,7 +146,9 @@ def python_api(extra_modules: Sequence[str]) -> Entries:
             # Server classes stay importable, but their attributes are internal.
             if inspect.isclass(value) and "server" not in module.__name__.split("."):
                 entries[path]["bases"] = [
-                    path_of(base) for base in value.__mro__[1:-1] if base in exported or not is_ours(base)
+                    path_of(base)
+                    for base in value.__mro__[1:-1]
+                    if base in exported or not (is_ours(base) or base.__name__.startswith("_"))
                 ]
                 entries |= {f"{path}.{member}": entry for member, entry in members(value)}
     return entries
@@ -200,12 +206,23 @@ def redis_commands() -> Entries:
 SECTIONS = {"exports": exports, "cli": cli_commands, "settings": settings, "http": http_routes, "redis": redis_commands}
 
 
+def released_modules() -> set[str]:
+    """The modules that the existing snapshots cover."""
+    snapshots = [json.loads(path.read_text(encoding="ascii")) for path in FOLDER.glob("surface-*.json")]
+    return {path.partition(":")[0] for snapshot in snapshots for path in snapshot["python"]}
+
+
 def main() -> None:
-    """Write the snapshot of the installed version, one entry per line."""
-    target = FOLDER / f"surface-{metadata.version('everwrite')}.json"
+    """Write the snapshot of the installed build, one entry per line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit", help="the abbreviated release commit, which names the snapshot")
+    parser.add_argument("modules", nargs="*", help="further modules that the docs tell users to import")
+    arguments = parser.parse_args()
+    target = FOLDER / f"surface-{arguments.commit}.json"
     if target.exists():
         sys.exit(f"{target.name} exists: the snapshot of a release is never regenerated")
-    sections = {"python": python_api(sys.argv[1:])} | {name: collect() for name, collect in SECTIONS.items()}
+    modules = [*released_modules(), *arguments.modules]
+    sections = {"python": python_api(modules)} | {name: collect() for name, collect in SECTIONS.items()}
     blocks = []
     for name, entries in sections.items():
         lines = ",\n".join(f" {json.dumps(key)}: {json.dumps(entries[key])}" for key in sorted(entries))
