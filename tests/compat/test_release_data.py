@@ -1,22 +1,46 @@
-"""The current code reads the node directories, backups, batches and session tokens of every release."""
+"""The current code reads the node directories, backups, batches, tokens, cursors and checkpoints of every release."""
 
 from __future__ import annotations
 
 import json
+import sys
 import zipfile
 from collections import Counter
+from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import everwrite
 from everwrite.crdt.tokens import decode_token
+from everwrite.replica.identity import decode_identity, encode_identity, place_of
+from everwrite.server.conf import certs
+from everwrite.server.sink.coordination import Topics
+from tests.cluster.processes import HOST, Node, client, http_get, running_node
+from tests.cluster.processes import everwrite as run_cli
 from tests.golden.make import FOLDER, NOW_MS, show
-from tests.golden.make_release import REPLICAS, TOKEN_KEY, golden_region, read_keys, ring_summary
+from tests.golden.make_release import (
+    REPLICAS,
+    TOKEN_KEY,
+    changed_keys,
+    golden_region,
+    key_count,
+    placement_of,
+    read_keys,
+    ring_summary,
+)
+from tests.golden.tool_state import SOURCE_OPTIONS, bundle_settings, migrate
+from tests.golden.transcripts import Transcript, mismatches, send
+from tests.support.differential import redis_server
 
 ARCHIVES = sorted(FOLDER.glob("release-*.zip"))
+# For the formats that the first release did not have.
+since_81c85918 = pytest.mark.parametrize(
+    "expected", [path for path in ARCHIVES if path.stem != "release-0.1.0"], ids=lambda path: path.stem, indirect=True
+)
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.stem)
@@ -38,8 +62,9 @@ def test_node_directories_open_with_all_data(expected: dict[str, Any], tmp_path:
             assert show(db) == contents
             assert db.verify().ok
         replicas.update(list(contents["keys"]))
-    live = [command.split()[1] for command, reply in expected["replies"].items() if reply is not None]
-    assert replicas == dict.fromkeys(live, REPLICAS)
+    live = {command.split()[1] for command, reply in expected["replies"].items() if reply is not None}
+    assert live <= set(replicas)
+    assert list(replicas.values()) == [REPLICAS] * expected.get("key_count", len(live))
 
 
 def test_backup_is_restored(expected: dict[str, Any], tmp_path: Path) -> None:
@@ -50,7 +75,7 @@ def test_backup_is_restored(expected: dict[str, Any], tmp_path: Path) -> None:
 
 
 def test_batches_are_applied(expected: dict[str, Any], tmp_path: Path) -> None:
-    with everwrite.open(tmp_path / "receiver", now_ms=NOW_MS + 1000) as db:
+    with everwrite.open(tmp_path / "receiver", now_ms=expected.get("written_at_ms", NOW_MS) + 1000) as db:
         for path in sorted((tmp_path / "batches").iterdir()):
             db.apply(path.read_bytes())
         assert show(db)["keys"] == expected["batches"]
@@ -62,23 +87,136 @@ def test_tokens_are_decoded(expected: dict[str, Any], version: str) -> None:
     assert decode_token(expected["tokens"][version].encode(), [key]) == dict(expected["token_positions"])
 
 
+def keep_identity(data: Path) -> None:
+    """Make an extracted directory open as the original store, as in an upgrade in place, instead of as a copy."""
+    (data / "LOCK").touch()
+    path = data / "IDENTITY"
+    path.write_bytes(encode_identity(replace(decode_identity(path.read_bytes(), str(path)), place=place_of(str(data)))))
+
+
+def check_features(node: Node, expected: dict[str, Any], transcript: Transcript) -> None:
+    """Check the keys of all databases, the scripts, the users and the cluster setting."""
+    assert mismatches(node, transcript) == []
+    assert key_count(node) == expected["key_count"]
+    assert json.loads(http_get(node.http_port, "/v1/config")[1])["settings"]["buckets"]["cart:"]["policy"] == "siblings"
+
+
+def check_feeds(node: Node, expected: dict[str, Any]) -> None:
+    """Check that each cursor resumes with the keys that changed after it."""
+    for feed in expected["feeds"]:
+        assert changed_keys(node, feed["database"], feed["cursor"])[0] == feed["keys"]
+
+
+def check_consumer_group(node: Node) -> None:
+    """Check that a group delivers the remaining entries once, and still has its pending ones."""
+    for key in ("table:db0:stream", "wal:db0:stream"):
+        delivered, acknowledged = send(
+            node, f"XREADGROUP GROUP billing third STREAMS {key} >", f"XACK {key} billing 2-1 3-1 4-1"
+        )
+        assert ([entry for entry, _ in delivered[key]], acknowledged) == (["5-1", "7-1"], 2)
+
+
+def check_import_resumes(node: Node, expected: dict[str, Any], source_folder: Path) -> None:
+    """Check that an import replays the commands after its checkpoint, and copies nothing again."""
+    [checkpoint] = [reply for command, reply in expected["replies"].items() if "everwrite:import:" in command]
+    with redis_server(source_folder, *SOURCE_OPTIONS) as server, client(server.port) as source, node.client() as target:
+        # The key names the source's port, which differs in each run.
+        key = f"everwrite:import:{HOST}:{server.port}"
+        target.mset({key: checkpoint, "imported": 100})
+        assert source.incr("imported") == 3
+        run_cli("import", f"redis://{HOST}:{server.port}", f"--to=redis://{HOST}:{node.redis_port}", cwd=node.folder)
+        assert target.mget(key, "imported") == [None, b"101"]
+
+
 @pytest.mark.xdist_group("cluster")
 def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Path) -> None:
     region = golden_region(tmp_path)
     for node in region.nodes:
         (tmp_path / "region" / node.name / "data").rename(node.folder / "data")
         node.options.append("--request-timeout-ms=30000")
+        if "feeds" in expected:
+            # Copies refill their partitions from each other, which expires the cursors.
+            keep_identity(node.folder / "data")
     replies = expected["replies"]
     try:
         region.start()
         for node, token in zip(region.nodes, cycle(["NONE", *expected["tokens"].values()])):
             assert ring_summary(node) == expected["ring"]
-            with node.client(single_connection_client=True, decode_responses=True) as client:
-                client.execute_command("EW.TOKEN", token)
-                assert read_keys(client, list(replies)) == replies
+            with node.client(single_connection_client=True, decode_responses=True) as connection:
+                connection.execute_command("EW.TOKEN", token)
+                assert read_keys(connection, list(replies)) == replies
+        if "transcript" in expected:
+            assert all(expected["placement"].items() <= placement_of(node).items() for node in region.nodes)
+            check_features(region.nodes[0], expected, expected["transcript"])
+            check_feeds(region.nodes[1], expected)
+            check_consumer_group(region.nodes[2])
         for count, node in enumerate(region.nodes, int(replies["GET table:0:counter"]) + 1):
-            with node.client() as client:
-                client.incr("table:0:counter")
-                assert int(client.get("table:0:counter")) == count
+            with node.client() as connection:
+                connection.incr("table:0:counter")
+                assert int(connection.get("table:0:counter")) == count
     finally:
         region.end()
+
+
+@since_81c85918
+@pytest.mark.xdist_group("cluster")
+def test_repository_is_restored_and_the_import_resumes(expected: dict[str, Any], tmp_path: Path) -> None:
+    # A restore leaves out the cache of the scripts that EVAL has seen.
+    transcript = [step for step in expected["transcript"] if " seen" not in str(step[1])]
+    with running_node(tmp_path, "--durability=os") as node:
+        run_cli("restore", "repository", f"--node={HOST}:{node.wait_ready().http_port}", "--config", cwd=tmp_path)
+        with node.client(decode_responses=True) as connection:
+            assert read_keys(connection, list(expected["replies"])) == expected["replies"]
+        check_features(node, expected, transcript)
+        check_consumer_group(node)
+        check_import_resumes(node, expected, tmp_path / "source")
+
+
+@since_81c85918
+def test_node_backup_is_restored_with_the_node_state(expected: dict[str, Any], tmp_path: Path) -> None:
+    everwrite.restore(tmp_path / "node-backup", tmp_path / "restored")
+    for name in ("ring", "ring-votes", "config-votes", "features", "bootstrap"):
+        assert (tmp_path / "restored" / name).read_bytes() == (tmp_path / "region/local-0/data" / name).read_bytes()
+    with everwrite.open(tmp_path / "restored") as db:
+        assert show(db) == expected["nodes"]["local-0"]
+        assert db.verify().ok
+
+
+@since_81c85918
+def test_interrupted_migration_is_finished(expected: dict[str, Any], tmp_path: Path) -> None:
+    folder = tmp_path / "migration"
+    contents = {key: shown for node in expected["nodes"].values() for key, shown in node["keys"].items()}
+    *waiting, _finished = sorted(expected["migration"])
+    migrate(folder, [folder / name for name in waiting])
+    for name, keys in expected["migration"].items():
+        with everwrite.open(folder / name) as db:
+            assert show(db)["keys"] == {key: contents[key] for key in keys}
+            assert db.verify().ok
+
+
+@since_81c85918
+def test_sink_reads_its_checkpoint(expected: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    kafka, record, end = mock.Mock(), mock.Mock(), mock.Mock()
+    record.error.return_value, record.value.return_value = None, expected["sink_checkpoint"].encode()
+    end.error().code.return_value = kafka.KafkaError._PARTITION_EOF
+    kafka.Consumer().get_watermark_offsets.return_value = (0, 1)
+    kafka.Consumer().poll.side_effect = [record, end]
+    for name in ("confluent_kafka", "confluent_kafka.admin"):
+        monkeypatch.setitem(sys.modules, name, kafka)
+    checkpoint = Topics({}, "changes").read_checkpoint()
+    # `check_feeds` resumes from this cursor.
+    [cursor] = [feed["cursor"] for feed in expected["feeds"] if feed["database"] == 1]
+    assert (checkpoint.cursor, checkpoint.prefix, checkpoint.database) == (cursor, b"wal:", 1)
+
+
+@since_81c85918
+def test_cluster_directory_keeps_its_founders(expected: dict[str, Any], tmp_path: Path) -> None:
+    # The archive has no secrets: its certificate authority would expire.
+    certs.init_authority(tmp_path / "shop", cluster="shop")
+    certs.add_token_key(tmp_path / "shop")
+    (tmp_path / "shop" / "password").write_text("password of the test\n", encoding="ascii")
+    run_cli("cluster", "init", "shop.toml", cwd=tmp_path)
+    settings = bundle_settings(tmp_path / "shop")
+    assert [name for name, each in settings.items() if each.get("join")] == ["eu-2"]
+    for name, released in expected["bundles"].items():
+        assert {setting: settings[name].get(setting) for setting in released} == released

@@ -1,11 +1,20 @@
-"""Write the golden data of a release: `python -m tests.golden.make_release`.
+"""Write the golden data of a release: `python -m tests.golden.make_release COMMIT`.
 
-Run it once, at the release commit. The archive is never overwritten. It contains:
+Run it once, with the build of the release commit and a redis-server. The archive is never overwritten. It contains:
 
     region/NODE/data/   the data directories of four nodes with three replicas, after a ring change
     backup/             a backup of an embedded store with every type
     batches/            the replication batches of another such store
     expected.json       the contents of all these, and session tokens of versions 1 and 2
+
+From 81c85918 on, the region has hash tags, pins, the data of `transcripts` and a cluster setting, and there are also:
+
+    node-backup/        an offline backup of the first node
+    repository/         an online backup of the region, with an archived log
+    migration/          the same nodes in the middle of `ring migrate`, and their exchange files
+    source/dump.rdb     the Redis that an import followed, at the checkpoint that the region holds
+    shop.toml, shop/    a cluster file and its founders file
+    expected.json       also feed cursors and a checkpoint of the Kafka sink
 
 The ring files hold the loopback addresses of the generating run. Configured peer addresses take precedence, so the
 nodes start on any ports. Certificates are not stored: each test run issues its own.
@@ -13,11 +22,12 @@ nodes start on any ports. Certificates are not stored: each test run issues its 
 
 from __future__ import annotations
 
+import argparse
 import json
 import sys
 import tempfile
+import time
 import zipfile
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -26,21 +36,33 @@ import redis
 import everwrite
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
 from everwrite.server.conf.config import NodeConfig
-from tests.cluster.processes import HOST, Node, Region, http_get
+from tests.cluster.processes import HOST, Node, Region, http_get, running_node
 from tests.cluster.processes import everwrite as run_cli
-from tests.golden.make import FOLDER, NOW_MS, fill, make, show
+from tests.golden import tool_state
+from tests.golden.make import FOLDER, fill, make, show
+from tests.golden.transcripts import DATABASES, EXPIRES_AT_MS, mismatches, send, write_features, write_types
 from tests.support import eventually
 
 NODES = 4
 REPLICAS = 3
 TOKEN_SECRET = bytes(range(32))
 TOKEN_KEY = TokenKey.of(TOKEN_SECRET, NodeConfig().cluster)
-EXPIRES_AT_MS = 7_258_118_400_000  # 2200-01-01
+PINS = ("--pinned-buckets=pinned:", "--pinned-databases=1")
+SETTING = "buckets.cart:.policy"
+ARCHIVED = (
+    "region/*/data/**/*",
+    "backup/**/*",
+    "batches/*",
+    "repository/**/*",
+    "source/dump.rdb",
+    "shop.toml",
+    "shop/founders.json",
+)
 
 
-def golden_region(folder: Path, nodes: int = NODES) -> Region:
+def golden_region(folder: Path, nodes: int = NODES, *options: str) -> Region:
     """A region, not yet started, that accepts unsigned tokens and those signed with TOKEN_KEY."""
-    region = Region(folder, nodes, "--partitions=16", f"--replication-factor={REPLICAS}")
+    region = Region(folder, nodes, "--partitions=16", f"--replication-factor={REPLICAS}", *options)
     (folder / "certs" / "tokens.key").write_text(f"{TOKEN_SECRET.hex()}\nunsigned\n", encoding="ascii")
     return region
 
@@ -49,6 +71,11 @@ def ring_summary(node: Node) -> dict[str, Any]:
     """The epoch of a node's ring, and the number of partitions of each member."""
     ring = json.loads(http_get(node.http_port, "/v1/ring")[1])
     return {"epoch": ring["epoch"], "partitions": {each["name"]: each["partitions"] for each in ring["nodes"]}}
+
+
+def placement_of(node: Node) -> dict[str, Any]:
+    """A node's placement rule, with its pins."""
+    return json.loads(http_get(node.http_port, "/v1/ring")[1])["placement"]
 
 
 def write_keys(client: redis.Redis, prefix: str) -> dict[str, Any]:
@@ -88,19 +115,42 @@ def read_keys(client: redis.Redis, commands: list[str]) -> dict[str, Any]:
     return {command: sorted(reply) if isinstance(reply, set | list) else reply for command, reply in replies.items()}
 
 
+def changed_keys(node: Node, database: int, cursor: str) -> tuple[list[str], str]:
+    """The keys that have changed in a database since a cursor, or none without one, and the next cursor."""
+    keys: set[str] = set()
+    caught_up = False
+    while not caught_up:
+        _, reply = send(node, f"SELECT {database}", f"EW.CHANGES CURSOR {cursor}" if cursor else "EW.CHANGES")
+        assert isinstance(reply, list), f"{node.name}: {reply}"
+        cursor, events, caught_up = reply
+        for event in map(json.loads, events):
+            assert "key" in event, f"{node.name} did not resume exactly: {event}"
+            keys.add(event["key"])
+    return sorted(keys), cursor
+
+
+def key_count(node: Node) -> int:
+    """The number of keys in all databases of the region."""
+    return sum(send(node, f"SELECT {database}", "DBSIZE")[1] for database in DATABASES)
+
+
 def make_region(folder: Path) -> dict[str, Any]:
-    """Write the node directories. Returns their expected contents and the session tokens."""
-    folder.mkdir()
-    region = golden_region(folder, NODES - 1)
+    """Write the node directories and what is derived from the running region. Returns their expected contents."""
+    (folder / "region").mkdir()
+    region = golden_region(folder / "region", NODES - 1, *PINS)
     try:
         first = region.start().nodes[0]
+        region.wait_leaders()
         with first.client() as client:
             replies = write_keys(client, "table")
+        transcript = write_features(first, "table")
+        imported = tool_state.make_import(first, folder)
+        replies |= {f"GET {key}": value for key, value in imported.items()}
+        keys = key_count(first)
         # A weight that is in no configuration: only the ring files give the resulting placement.
         joined = region.join(f"local-{NODES - 1}")
         added = f"--add={joined.name}={HOST}:{joined.peer_port},weight=0.5"
         run_cli("ring", "apply", f"--node={HOST}:{first.http_port}", "--wait", added, cwd=folder)
-        keys = len({command.split()[1] for command, reply in replies.items() if reply is not None})
         eventually(
             lambda: sum(status["store"]["keys"] for status in region.statuses()) == REPLICAS * keys,
             seconds=120,
@@ -110,8 +160,15 @@ def make_region(folder: Path) -> dict[str, Any]:
             with everwrite.open(path) as db:
                 db.compact(keep_log=True)
 
-        region.start()
-        with joined.client(single_connection_client=True, decode_responses=True) as client:
+        region.start().wait_leaders()
+        setting = ["config", "set", f"--node={HOST}:{first.http_port}", f"{SETTING}=siblings"]
+        eventually(lambda: run_cli(*setting, cwd=folder, check=False).returncode == 0, what="the setting is accepted")
+        cursors = {database: changed_keys(first, database, "")[1] for database in DATABASES}
+        with (
+            tool_state.archiving(first, folder),
+            joined.client(single_connection_client=True, decode_responses=True) as client,
+        ):
+            transcript += write_features(joined, "wal")
             client.execute_command("EW.CONSISTENCY", "ALL")
             client.execute_command("EW.TOKEN", "")
             replies |= write_keys(client, "wal")
@@ -122,7 +179,12 @@ def make_region(folder: Path) -> dict[str, Any]:
             assert read_keys(client, list(replies)) == replies
             signed = client.execute_command("EW.TOKEN")
         eventually(region.quiet)
-        ring = ring_summary(first)
+        assert not mismatches(first, transcript)
+        feeds = [
+            {"database": database, "cursor": cursor, "keys": changed_keys(first, database, cursor)[0]}
+            for database, cursor in cursors.items()
+        ]
+        ring, placement, keys = ring_summary(first), placement_of(first), key_count(first)
         # Two nodes shut down cleanly; the others are killed and need crash recovery.
         for node in region.nodes[2:]:
             node.end()
@@ -132,39 +194,64 @@ def make_region(folder: Path) -> dict[str, Any]:
         region.end()
     positions = decode_token(signed.encode(), [TOKEN_KEY])
     tokens = {"1": encode_token(positions).decode(), "2": signed}
-    return {"replies": replies, "ring": ring, "tokens": tokens, "token_positions": sorted(positions.items())}
+    return {
+        "replies": replies,
+        "ring": ring,
+        "tokens": tokens,
+        "token_positions": sorted(positions.items()),
+        "placement": placement,
+        "key_count": keys,
+        "transcript": transcript,
+        "feeds": feeds,
+        "sink_checkpoint": tool_state.make_sink_checkpoint(cursors[1], b"wal:", 1),
+    }
 
 
 def make_batches(folder: Path) -> dict[str, Any]:
     """Write the batches that replicate a store with every type. Returns the store's keys."""
     (folder / "batches").mkdir()
-    with everwrite.open(folder / "sender", "os", now_ms=NOW_MS) as db:
-        empty = db.applied
+    (folder / "sender").mkdir()
+    with running_node(folder / "sender") as node:
+        write_types(node.wait_ready(), "batch")
+    with everwrite.open(folder / "sender" / "data", "os") as db:
         fill(db, b"a")
-        for number, batch in enumerate(db.changes(empty)):
+        for number, batch in enumerate(db.changes({})):
             (folder / "batches" / f"{number:04}").write_bytes(batch)
         return show(db)["keys"]
 
 
+def read_files(folder: Path, *patterns: str) -> dict[str, bytes]:
+    """The content of the matching files, by relative path."""
+    return {
+        str(path.relative_to(folder)): path.read_bytes()
+        for pattern in patterns
+        for path in folder.glob(pattern)
+        if path.is_file() and path.name not in ("LOCK", "health-probe")
+    }
+
+
 def main() -> None:
-    """Write the archive of the installed version."""
-    target = FOLDER / f"release-{metadata.version('everwrite')}.zip"
+    """Write the archive of the installed build."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit", help="the abbreviated release commit, which names the archive")
+    target = FOLDER / f"release-{parser.parse_args().commit}.zip"
     if target.exists():
         sys.exit(f"{target.name} exists: the golden data of a release is never regenerated")
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         expected = {"backup": make(folder), "batches": make_batches(folder), "nodes": {}}
-        expected |= make_region(folder / "region")
+        expected |= make_region(folder)
+        expected["bundles"] = tool_state.make_cluster_directory(folder)
+        expected["written_at_ms"] = time.time_ns() // 1_000_000
         # Read the files first: opening a store modifies them.
-        files = {
-            str(path.relative_to(folder)): path.read_bytes()
-            for pattern in ("region/*/data/**/*", "backup/**/*", "batches/*")
-            for path in folder.glob(pattern)
-            if path.is_file() and path.name != "LOCK"
-        }
-        for path in folder.glob("region/*/data"):
+        files = read_files(folder, *ARCHIVED)
+        stores = sorted(folder.glob("region/*/data"))
+        for path in stores:
             with everwrite.open(path) as db:
                 expected["nodes"][path.parent.name] = show(db)
+        run_cli("backup", str(stores[0]), "node-backup", cwd=folder)
+        expected["migration"] = tool_state.make_migration(folder, stores)
+        files |= read_files(folder, "node-backup/**/*", "migration/**/*")
     files["expected.json"] = json.dumps(expected, sort_keys=True).encode()
     with zipfile.ZipFile(target, "x") as archive:
         for name, data in sorted(files.items()):

@@ -1,0 +1,205 @@
+"""Workloads for the Redis features of 81c85918, and transcripts of the reads that check their results.
+
+A transcript is a list of [command, expected reply] in JSON values. It starts and ends in database 0, as `default`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+import socket
+from typing import Any
+
+import hiredis
+
+from tests.cluster.processes import HOST, READY_SECONDS, Node
+
+EXPIRES_AT_MS = 7_258_118_400_000  # 2200-01-01
+DATABASES = (0, 1, 15)
+
+Transcript = list[list[Any]]
+
+
+def _plain(reply: Any) -> Any:
+    """A reply as JSON values. An error is reduced to its code; statistics of Redis's radix tree are dropped."""
+    if isinstance(reply, hiredis.ReplyError):
+        return {"error": str(reply).split()[0]}
+    if isinstance(reply, dict):
+        return {name: _plain(value) for name, value in reply.items() if not name.startswith("radix-tree")}
+    return [_plain(each) for each in reply] if isinstance(reply, list) else reply
+
+
+def send(node: Node, *commands: str) -> list[Any]:
+    """The RESP3 replies to commands, in shell quoting, that are sent one at a time on a new connection."""
+    reader, replies = hiredis.Reader(encoding="utf-8", notEnoughData=...), []
+    with socket.create_connection((HOST, node.redis_port), READY_SECONDS) as connection:
+        for command in ("HELLO 3", *commands):
+            connection.sendall(hiredis.pack_command(tuple(shlex.split(command))))
+            while (reply := reader.gets()) is ...:
+                data = connection.recv(1 << 16)
+                assert data, f"{node.name} closed the connection after {command}"
+                reader.feed(data)
+            replies.append(_plain(reply))
+    return replies[1:]
+
+
+def write(node: Node, *commands: str) -> None:
+    """Send commands that must all succeed."""
+    for command, reply in zip(commands, send(node, *commands), strict=True):
+        assert not (isinstance(reply, dict) and "error" in reply), f"{node.name}: {command}: {reply}"
+
+
+def mismatches(node: Node, transcript: Transcript) -> list[str]:
+    """Replay a transcript, and describe each reply that differs."""
+    replies = send(node, *(command for command, _ in transcript))
+    return [
+        f"{node.name}: {command}: expected {expected!r}, got {reply!r}"
+        for (command, expected), reply in zip(transcript, replies, strict=True)
+        if reply != expected
+    ]
+
+
+def write_stream(node: Node, key: str, database: int) -> Transcript:
+    """Write a trimmed stream whose groups have acknowledged, pending, claimed and undelivered entries."""
+    write(
+        node,
+        f"SELECT {database}",
+        *(f"XADD {key} {number}-1 number {number} empty ''" for number in range(1, 8)),
+        f"XTRIM {key} MINID 2",
+        f"XGROUP CREATE {key} billing 0",
+        f"XGROUP CREATE {key} audit $",
+        f"XGROUP CREATE {key} destroyed 0",
+        f"XGROUP DESTROY {key} destroyed",
+        f"XGROUP CREATECONSUMER {key} audit idle",
+        f"XREADGROUP GROUP billing first COUNT 3 STREAMS {key} >",
+        f"XACK {key} billing 2-1",
+        f"XCLAIM {key} billing second 0 4-1",
+        f"XDEL {key} 6-1",
+        f"PEXPIREAT {key} {EXPIRES_AT_MS}",
+    )
+    # Only the node knows the delivery times.
+    details = f"XINFO STREAM {key} FULL"
+    return [
+        [f"XRANGE {key} - +", [[f"{number}-1", ["number", str(number), "empty", ""]] for number in (2, 3, 4, 5, 7)]],
+        [f"XPENDING {key} billing", [2, "3-1", "4-1", [["first", "1"], ["second", "1"]]]],
+        [f"PEXPIRETIME {key}", EXPIRES_AT_MS],
+        [details, send(node, f"SELECT {database}", details)[1]],
+    ]
+
+
+def write_types(node: Node, prefix: str) -> Transcript:
+    """Write every type to each of DATABASES."""
+    transcript: Transcript = []
+    for database in DATABASES:
+        key, tag = f"{prefix}:db{database}", f"{{{prefix}}}"
+        write(
+            node,
+            f"SELECT {database}",
+            f"SET {key}:float 10",
+            f"INCRBYFLOAT {key}:float 0.25",
+            f"INCRBYFLOAT {key}:reset 0.75",
+            f"DEL {key}:reset",
+            f"INCRBYFLOAT {key}:reset -1.5",
+            f"HSET {key}:fields expiring a persisted b expired c",
+            f"HINCRBYFLOAT {key}:fields float 2.5",
+            f"HPEXPIREAT {key}:fields {EXPIRES_AT_MS} FIELDS 2 expiring persisted",
+            f"HPERSIST {key}:fields FIELDS 1 persisted",
+            f"HPEXPIREAT {key}:fields 1 FIELDS 1 expired",
+            f"RPUSH {key}:list popped a c",
+            f"LINSERT {key}:list BEFORE c b",
+            f"LPOP {key}:list",
+            f"ZADD {key}:zset 1 low 2 high 3 removed",
+            f"ZINCRBY {key}:zset 0.5 high",
+            f"ZREM {key}:zset removed",
+            f"PFADD {key}:hyperloglog a b c",
+            f"SETBIT {key}:bitmap 9 1",
+            f"EW.SETFLAG {key}:flag 1",
+            f"EW.SETMAX {key}:max 7",
+            f"EW.SETMIN {key}:min -7",
+            f"EW.SETMULTI {key}:multi value",
+            f"SET pinned:{prefix} {database}",
+            "MULTI",
+            f"SET {tag}:old {database}",
+            f"RENAME {tag}:old {tag}:renamed",
+            f"SADD {tag}:set member",
+            "EXEC",
+        )
+        transcript += [
+            [f"SELECT {database}", "OK"],
+            [f"GET {key}:float", "10.25"],
+            [f"GET {key}:reset", "-1.5"],
+            [f"HGETALL {key}:fields", {"expiring": "a", "persisted": "b", "float": "2.5"}],
+            [f"HPEXPIRETIME {key}:fields FIELDS 3 expiring persisted expired", [EXPIRES_AT_MS, -1, -2]],
+            [f"LRANGE {key}:list 0 -1", ["a", "b", "c"]],
+            [f"ZRANGE {key}:zset 0 -1 WITHSCORES", [["low", 1.0], ["high", 2.5]]],
+            [f"PFCOUNT {key}:hyperloglog", 3],
+            [f"GET {key}:bitmap", "\0@"],
+            [f"EW.GETFLAG {key}:flag", 1],
+            [f"EW.GETMAX {key}:max", 7],
+            [f"EW.GETMIN {key}:min", -7],
+            [f"EW.GETMULTI {key}:multi", ["value"]],
+            [f"GET pinned:{prefix}", str(database)],
+            [f"GET {tag}:renamed", str(database)],
+            [f"SINTER {tag}:set {tag}:set", ["member"]],
+            [f"EXISTS {tag}:old", 0],
+            *write_stream(node, f"{key}:stream", database),
+        ]
+    return [*transcript, ["SELECT 0", "OK"]]
+
+
+def write_scripts(node: Node, prefix: str) -> Transcript:
+    """Store scripts and libraries that read the keys of `write_types`. The prefix must be a valid Lua name."""
+    loaded, seen = (f"return {{'{prefix} {how}', redis.call('GET', KEYS[1])}}" for how in ("loaded", "seen"))
+    library = (
+        f"#!lua name={prefix}\n"
+        f"redis.register_function{{function_name='{prefix}_get', flags={{'no-writes'}}, description='reads a key',"
+        " callback=function(keys) return redis.call('GET', keys[1]) end}"
+    )
+    deleted = f"#!lua name={prefix}_deleted\nredis.register_function('{prefix}_deleted', function() return 1 end)"
+    key = f"{prefix}:db0:float"
+    write(
+        node,
+        shlex.join(["SCRIPT", "LOAD", loaded]),
+        shlex.join(["EVAL", seen, "1", key]),
+        shlex.join(["FUNCTION", "LOAD", library]),
+        shlex.join(["FUNCTION", "LOAD", deleted]),
+        f"FUNCTION DELETE {prefix}_deleted",
+    )
+    functions = [{"name": f"{prefix}_get", "description": "reads a key", "flags": ["no-writes"]}]
+    listed = {"library_name": prefix, "engine": "LUA", "functions": functions, "library_code": library}
+    return [
+        [f"EVALSHA {hashlib.sha1(loaded.encode()).hexdigest()} 1 {key}", [f"{prefix} loaded", "10.25"]],
+        [f"EVALSHA {hashlib.sha1(seen.encode()).hexdigest()} 1 {key}", [f"{prefix} seen", "10.25"]],
+        [f"FCALL_RO {prefix}_get 1 {key}", "10.25"],
+        [f"FUNCTION LIST LIBRARYNAME {prefix}* WITHCODE", [listed]],
+    ]
+
+
+def write_users(node: Node, prefix: str) -> Transcript:
+    """Define an active, a disabled and a deleted user, with rules for the keys of `write_types`."""
+    key = f"{prefix}:db0"
+    write(
+        node,
+        f"ACL SETUSER {prefix} on >first >second %R~{key}:f* &news:* +@read -hgetall '(~{key}:list +llen)'",
+        f"ACL SETUSER {prefix}-disabled off >first ~* +@all",
+        f"ACL SETUSER {prefix}-deleted on >first ~* +@all",
+        f"ACL DELUSER {prefix}-deleted",
+    )
+    rules = f"ACL GETUSER {prefix}"
+    return [
+        [rules, send(node, rules)[0]],
+        [f"ACL GETUSER {prefix}-deleted", None],
+        [f"AUTH {prefix}-disabled first", {"error": "WRONGPASS"}],
+        [f"AUTH {prefix} first", "OK"],
+        [f"AUTH {prefix} second", "OK"],
+        [f"GET {key}:float", "10.25"],
+        [f"LLEN {key}:list", 3],
+        [f"GET {key}:reset", {"error": "NOPERM"}],
+        [f"HGETALL {key}:fields", {"error": "NOPERM"}],
+        ["AUTH default ''", "OK"],
+    ]
+
+
+def write_features(node: Node, prefix: str) -> Transcript:
+    """Write keys, scripts and users."""
+    return write_types(node, prefix) + write_scripts(node, prefix) + write_users(node, prefix)
