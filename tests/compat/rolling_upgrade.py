@@ -1,9 +1,12 @@
-"""Rolling upgrade from the last release under client load: `python -m tests.compat.rolling_upgrade`.
+"""Rolling upgrade from each release under client load: `python -m tests.compat.rolling_upgrade`.
 
 A region of three nodes and a region of one start on the release. Each node in turn is stopped and restarted on the
 current code with the same data directory. At every stage, writes and session tokens must pass between all pairs of
-nodes. Leases must stay inactive until the region's last node is upgraded; from then on its histories must be
-linearizable. At the end, every node must hold every acknowledged write, and all stores must be equal.
+nodes. At the end, every node must hold every acknowledged write, and all stores must be equal.
+
+From f15238b, leases must stay inactive until the region's last node is upgraded; from then on its histories must be
+linearizable. From later releases they must be linearizable at every stage, and the load also has streams, field TTLs,
+float increments, functions, transactions, databases, users, pub/sub, the change feed and online backups.
 """
 
 from __future__ import annotations
@@ -28,34 +31,38 @@ from typing import Any
 import redis
 
 import everwrite
+from everwrite.crdt.database_keys import database_prefix
 from tests.cluster.contention import contending
 from tests.cluster.processes import HOST, Node, Region, environment, http_get
 from tests.cluster.quorum_history import violations
 from tests.cluster.quorum_load import NOT_APPLIED, Client, Load, NotApplied, Unknown, check_end
-from tests.golden.make import SHOW
+from tests.compat.feature_checks import FeatureChecks
+from tests.golden.make import SHOW, stream_entries
+from tests.golden.transcripts import EXPIRES_AT_MS
 from tests.support import eventually
 
-RELEASE = "f15238b"
+FIRST_RELEASE = "f15238b"
+RELEASES = (FIRST_RELEASE, "81c85918")
 ROOT = Path(__file__).resolve().parents[2]
-# The last one is what the release answers to a session's command while it drains.
+# The last one is what the first release answers to a session's command while it drains.
 TRANSIENT_ERRORS = (*NOT_APPLIED, "WRITETIMEOUT", "BEHIND", "the node's memory for requests is used up")
 TIMEOUT_SECONDS = 180.0  # Only bounds a hang.
 BACKOFF_SECONDS = 0.01
 BUCKETS = ("--bucket=at-home:=@home", "--bucket=at-away:=@away")
 
 
-def build_release() -> Path:
-    """Install the release from git history into a cached virtual environment. Returns its interpreter."""
-    venv = ROOT / "build" / f"release-{RELEASE}-{sys.implementation.cache_tag}"
+def build_release(release: str) -> Path:
+    """Install a release from git history into a cached virtual environment. Returns its interpreter."""
+    venv = ROOT / "build" / f"release-{release}-{sys.implementation.cache_tag}"
     python, complete = venv / "bin" / "python", venv / "complete"
     if complete.exists() and python.exists():
         return python
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch) / "release.tar"
-        archive = ["git", "archive", "--prefix=release/", f"--output={source}", RELEASE]
+        archive = ["git", "archive", "--prefix=release/", f"--output={source}", release]
         if subprocess.run(archive, cwd=ROOT, check=False).returncode:
-            sys.exit(f"cannot export commit {RELEASE}: run `git fetch --unshallow`, or pass --release-python")
-        print(f"building {RELEASE} in {venv}", flush=True)
+            sys.exit(f"cannot export commit {release}: run `git fetch --unshallow`, or pass --release-python")
+        print(f"building {release} in {venv}", flush=True)
         subprocess.run([sys.executable, "-m", "venv", "--clear", venv], check=True)
         subprocess.run([python, "-I", "-m", "pip", "install", "--quiet", source], check=True)
     complete.touch()
@@ -102,21 +109,27 @@ class SessionLoad:
     def _step(self, client: Client, writer: Node, reader: Node) -> None:
         key = b"upgrade:%d" % (len(self.acknowledged) + self.indeterminate)
         try:
-            self._call(client, writer, ("SET", key, key), ("SADD", "upgrade:set", key), ("INCR", "upgrade:count"))
+            self._write(client, writer, key)
         except Unknown:
             self.indeterminate += 1
             raise
         self.acknowledged.append(key)
+        self._read(client, writer, reader, key)
+        self.verified.append((writer, reader))
+
+    def _write(self, client: Client, writer: Node, key: bytes) -> None:
+        self._call(client, writer, ("SET", key, key), ("SADD", "upgrade:set", key), ("INCR", "upgrade:count"))
+
+    def _read(self, client: Client, writer: Node, reader: Node, key: bytes) -> None:
         replies = self._call(client, reader, ("GET", key), ("SISMEMBER", "upgrade:set", key), ("GET", "upgrade:count"))
         assert replies[:2] == [key, 1], f"{reader.name} misses {key!r}, written at {writer.name}: {replies}"
         self._check_counter(reader.name, replies[2])
-        self.verified.append((writer, reader))
 
     def _call(self, client: Client, node: Node, *commands: tuple[Any, ...]) -> list[Any]:
         _, *replies, self._token = request(client, node, ("EW.TOKEN", self._token), *commands, ("EW.TOKEN",))
         return replies
 
-    def _check_counter(self, name: str, value: bytes) -> None:
+    def _check_counter(self, name: str, value: bytes | float) -> None:
         least, most = len(self.acknowledged), len(self.acknowledged) + self.indeterminate
         assert least <= int(value) <= most, f"{name}: the counter is {value!r}, expected {least} to {most}"
 
@@ -126,6 +139,82 @@ class SessionLoad:
         lost = [key for key in self.acknowledged if db.get(key) != key or key not in members]
         assert not lost, f"{name} lost {len(lost)} acknowledged writes: {lost[:10]}"
         self._check_counter(name, db[b"upgrade:count"])
+
+
+class FeatureSessionLoad(SessionLoad):
+    """A session that also uses the types and commands that 81c85918 added."""
+
+    LIBRARY = (
+        "#!lua name=upgrade\n"
+        "redis.register_function('upgrade_add', function(keys, args) return redis.call('SADD', keys[1], args[1]) end)"
+    )
+
+    def __init__(self, nodes: list[Node], seed: int) -> None:
+        super().__init__(nodes, seed)
+        self._entry_id = b""
+
+    def run(self) -> None:
+        """Create the function and the consumer group, then write and read until `stopping` is set."""
+        with closing(Client()) as client:
+            for node in self._nodes:
+                request(client, node, ("FUNCTION", "LOAD", "REPLACE", self.LIBRARY))
+            self._call(client, self._nodes[0], ("XGROUP", "CREATE", "upgrade:stream", "group", "0", "MKSTREAM"))
+        super().run()
+
+    def _write(self, client: Client, writer: Node, key: bytes) -> None:
+        super()._write(client, writer, key)
+        self._entry_id, *_ = self._call(
+            client,
+            writer,
+            ("XADD", "upgrade:stream", "*", "key", key),
+            ("XREADGROUP", "GROUP", "group", writer.name, "STREAMS", "upgrade:stream", ">"),
+            ("HSET", "upgrade:fields", key, key),
+            ("HPEXPIREAT", "upgrade:fields", EXPIRES_AT_MS, "FIELDS", 1, key),
+            ("INCRBYFLOAT", "upgrade:halves", 0.5),
+            ("FCALL", "upgrade_add", 1, "upgrade:scripted", key),
+            ("MULTI",),
+            ("RPUSH", b"{%s}:from" % key, key),
+            ("LMOVE", b"{%s}:from" % key, b"{%s}:to" % key, "LEFT", "LEFT"),
+            ("EXEC",),
+            ("SELECT", 1),
+            ("SET", key, key.upper()),
+            ("SELECT", 0),
+        )
+
+    def _read(self, client: Client, writer: Node, reader: Node, key: bytes) -> None:
+        super()._read(client, writer, reader, key)
+        reads = {
+            ("XRANGE", "upgrade:stream", self._entry_id, self._entry_id): [[self._entry_id, [b"key", key]]],
+            ("XACK", "upgrade:stream", "group", self._entry_id): 1,
+            ("HPEXPIRETIME", "upgrade:fields", "FIELDS", 1, key): [EXPIRES_AT_MS],
+            ("SISMEMBER", "upgrade:scripted", key): 1,
+            ("LRANGE", b"{%s}:to" % key, 0, -1): [key],
+            ("SELECT", 1): b"OK",
+            ("GET", key): key.upper(),
+            ("SELECT", 0): b"OK",
+        }
+        *replies, halves = self._call(client, reader, *reads, ("GET", "upgrade:halves"))
+        assert replies == list(reads.values()), f"{reader.name} misses {key!r}, written at {writer.name}: {replies}"
+        self._check_counter(reader.name, 2 * float(halves))
+
+    def _call(self, client: Client, node: Node, *commands: tuple[Any, ...]) -> list[Any]:
+        # A pipeline that failed halfway may have left the connection in database 1.
+        return super()._call(client, node, ("SELECT", 0), *commands)[1:]
+
+    def check_store(self, name: str, db: everwrite.Database) -> None:
+        """Check that a store holds every acknowledged write, and no increment twice."""
+        super().check_store(name, db)
+        entries = {key.encode() for _, key in stream_entries(db, b"upgrade:stream").values()}
+        held = entries & set(db.map(b"upgrade:fields")) & set(db.set(b"upgrade:scripted"))
+        lost = [
+            key
+            for key in self.acknowledged
+            if key not in held
+            or list(db.sequence(b"{%s}:to" % key)) != [key]
+            or db.get(database_prefix(1) + key) != key.upper()
+        ]
+        assert not lost, f"{name} lost {len(lost)} acknowledged writes: {lost[:10]}"
+        self._check_counter(name, 2 * float(db[b"upgrade:halves"]))
 
 
 def check_replication(nodes: list[Node], stage: str) -> None:
@@ -147,7 +236,7 @@ def check_replication(nodes: list[Node], stage: str) -> None:
 
 
 def check_http(nodes: list[Node], stage: str) -> None:
-    """Check `PUT ?type=` and `why`, which the release has no commands for, at each node for a key of each home."""
+    """Check `PUT ?type=` and `why`, which f15238b has no commands for, at each node for a key of each home."""
 
     def answer(node: Node, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
         with closing(HTTPConnection(HOST, node.http_port, timeout=TIMEOUT_SECONDS)) as connection:
@@ -165,10 +254,10 @@ def check_http(nodes: list[Node], stage: str) -> None:
             check(node, home)
 
 
-def check_leases(region: Region, upgraded: list[Node], seed: int) -> None:
-    """Check that a region has leaders if and only if all its nodes are `upgraded`."""
-    if not set(region.nodes) <= set(upgraded):
-        for node in set(region.nodes) & set(upgraded):
+def check_leases(region: Region, capable: list[Node], seed: int) -> None:
+    """Check that a region has leaders if and only if all its nodes are `capable` of leases."""
+    if not set(region.nodes) <= set(capable):
+        for node in set(region.nodes) & set(capable):
             assert b"\neverwrite_leases_active 0" in http_get(node.http_port, "/metrics")[1], node.name
             assert "event=features" not in node.background.output(), f"{node.name} had leases beside an old node"
         return
@@ -177,10 +266,15 @@ def check_leases(region: Region, upgraded: list[Node], seed: int) -> None:
         eventually(lambda: all(contention.answered[node] >= 200 for node in region.nodes), seconds=TIMEOUT_SECONDS)
     problems = contention.errors + contention.violations()
     assert not problems, "\n".join(problems[:20])
+    # The next stage uses the same keys, and its history starts with none.
+    with region.nodes[0].client() as client:
+        client.delete(*contention.calls)
 
 
-def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionLoad, writes: int, seed: int) -> None:
-    """Replace the nodes one at a time while both workloads run."""
+def upgrade_under_load(
+    home: Region, away: Region, load: Load, session: SessionLoad, features: FeatureChecks | None, writes: int, seed: int
+) -> None:
+    """Replace the nodes one at a time while both workloads run. `features` is None for the first release."""
     nodes = home.nodes + away.nodes
     with ThreadPoolExecutor(1) as pool, ExitStack() as cleanup:
         cleanup.callback(session.stopping.set)
@@ -193,6 +287,9 @@ def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionL
             away.wait_whole()
             check_replication(nodes, stage)
             check_http(nodes, stage)
+            if features:
+                check_leases(home, nodes, seed)
+                features.check_stage()
             start = len(session.verified)
 
             def all_pairs_verified() -> bool:
@@ -211,17 +308,18 @@ def upgrade_under_load(home: Region, away: Region, load: Load, session: SessionL
             node.python = sys.executable
             node.start()
             check_stage(f"upgraded {node.name}")
-            if node in home.nodes:
+            if node in home.nodes and not features:
                 check_leases(home, nodes[:number], seed)
     running.result()
 
 
-def run(folder: Path, release_python: str, writes: int, seed: int) -> None:
+def run(folder: Path, release: str, release_python: str, writes: int, seed: int) -> None:
     """Run the upgrade in `folder`. Raises AssertionError if a guarantee is violated."""
     home = Region(folder, 3, *BUCKETS, name="home")
     away = Region(folder, 1, *BUCKETS, name="away", beside=[home])
     nodes = home.nodes + away.nodes
-    load, session = Load(home, 2, seed), SessionLoad(nodes, seed)
+    features = None if release == FIRST_RELEASE else FeatureChecks(nodes, folder)
+    load, session = Load(home, 2, seed), (FeatureSessionLoad if features else SessionLoad)(nodes, seed)
     with ExitStack() as cleanup:
         for node in nodes:
             cleanup.callback(node.end)
@@ -229,7 +327,9 @@ def run(folder: Path, release_python: str, writes: int, seed: int) -> None:
             node.launch()
         for node in nodes:
             node.wait_ready()
-        upgrade_under_load(home, away, load, session, writes, seed)
+        if features:
+            home.wait_leaders()
+        upgrade_under_load(home, away, load, session, features, writes, seed)
         check_end(home, load)
         problems = load.errors + violations(load.history)
         assert not problems, "\n".join(problems[:20])
@@ -251,21 +351,25 @@ def run(folder: Path, release_python: str, writes: int, seed: int) -> None:
 
 
 def main() -> None:
-    """Run the upgrade; keep the logs and data directories if it fails."""
+    """Run the upgrades; keep the logs and data directories of one that fails."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--release-python", type=Path, help="an interpreter with the release installed; default: build")
+    parser.add_argument("--release", choices=RELEASES, help="the release to upgrade from; default: each in turn")
+    parser.add_argument("--release-python", type=Path, help="an interpreter with --release installed; default: build")
     parser.add_argument("--writes", type=int, default=100, help="minimum number of session writes per stage")
     parser.add_argument("--seed", type=int, default=0, help="seed of the workloads")
     arguments = parser.parse_args()
-    # Resolving symbolic links would leave the virtual environment.
-    python = str((arguments.release_python or build_release()).absolute())
-    old, new = package_path(python), package_path(sys.executable)
-    if old == new and python != sys.executable:
-        sys.exit(f"both interpreters import {new}: check PYTHONPATH")
-    folder = Path(tempfile.mkdtemp(prefix="everwrite-upgrade-"))
-    print(f"upgrading from {old} to {new}; logs and data, kept on failure: {folder}", flush=True)
-    run(folder, python, arguments.writes, arguments.seed)
-    shutil.rmtree(folder)
+    if arguments.release_python and not arguments.release:
+        parser.error("--release-python needs --release")
+    for release in [arguments.release] if arguments.release else RELEASES:
+        # Resolving symbolic links would leave the virtual environment.
+        python = str((arguments.release_python or build_release(release)).absolute())
+        old, new = package_path(python), package_path(sys.executable)
+        if old == new and python != sys.executable:
+            sys.exit(f"both interpreters import {new}: check PYTHONPATH")
+        folder = Path(tempfile.mkdtemp(prefix="everwrite-upgrade-"))
+        print(f"upgrading from {release} in {old} to {new}; logs and data, kept on failure: {folder}", flush=True)
+        run(folder, release, python, arguments.writes, arguments.seed)
+        shutil.rmtree(folder)
 
 
 if __name__ == "__main__":

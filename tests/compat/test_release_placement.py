@@ -1,4 +1,4 @@
-"""Stores and nodes with hash tags, beside the code of the last release. The first run builds that release."""
+"""Stores and nodes with hash tags, beside the code of the first release. The first run builds that release."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from tests.cluster.processes import Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.stopped import check_stopped
-from tests.compat.rolling_upgrade import build_release
+from tests.compat.rolling_upgrade import FIRST_RELEASE, build_release
 from tests.support import eventually
 
 pytestmark = [pytest.mark.soak, pytest.mark.xdist_group("cluster")]
@@ -34,7 +34,7 @@ with everwrite.open(sys.argv[1], "os") as db:
 
 @pytest.fixture(scope="module")
 def release() -> str:
-    return str(build_release())
+    return str(build_release(FIRST_RELEASE))
 
 
 @pytest.mark.parametrize("rule", [PlacementRule(), PlacementRule(8, [b"new"])], ids=lambda rule: rule.name)

@@ -1,0 +1,77 @@
+"""Checks of the features that 81c85918 added, for each stage of a rolling upgrade."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import redis
+
+from tests.cluster.processes import HOST, Node
+from tests.cluster.processes import everwrite as run_cli
+from tests.golden.make_release import changed_keys
+from tests.golden.transcripts import DATABASES, Transcript, mismatches, write_features
+from tests.support import eventually
+
+# The workloads of the upgrade do not write to it.
+FEED_DATABASE = DATABASES[-1]
+
+
+class FeatureChecks:
+    """Each node writes types, scripts and users at each stage, and all must serve those and the release's."""
+
+    def __init__(self, nodes: list[Node], folder: Path) -> None:
+        self._nodes = nodes
+        self._folder = folder
+        self._stages = 0
+        self._released: Transcript = []  # of the first stage
+        self._cursors: list[str] = []  # one of each node, from the previous stage
+
+    def check_stage(self) -> None:
+        """Run all checks between all nodes, whichever versions they have now."""
+        self._stages += 1
+        cursors = [changed_keys(node, FEED_DATABASE, "")[1] for node in self._nodes]
+        prefixes = [f"stage{self._stages}_node{number}" for number in range(len(self._nodes))]
+        written: Transcript = []
+        for node, prefix in zip(self._nodes, prefixes, strict=True):
+            written += write_features(node, prefix)
+        for node in self._nodes:
+            self._check_transcript(node, self._released + written)
+            for cursor in self._cursors:
+                self._check_feed(node, cursor, {f"{prefix}:db{FEED_DATABASE}:stream" for prefix in prefixes})
+        self._released, self._cursors = self._released or written, cursors
+        self._check_pubsub()
+        # Incremental: it builds on the backups of the earlier stages.
+        run_cli("backup", f"--node={HOST}:{self._nodes[0].http_port}", "repository", "--verify", cwd=self._folder)
+
+    def _check_transcript(self, node: Node, transcript: Transcript) -> None:
+        problems: list[str] = []
+
+        def matches() -> bool:
+            problems[:] = mismatches(node, transcript)
+            return not problems
+
+        try:
+            eventually(matches)
+        except AssertionError as error:
+            raise AssertionError("\n".join([str(error), *problems[:20]])) from None
+
+    def _check_feed(self, node: Node, cursor: str, keys: set[str]) -> None:
+        what = f"{node.name} delivers {keys} after {cursor}"
+        eventually(lambda: keys <= set(changed_keys(node, FEED_DATABASE, cursor)[0]), what=what)
+
+    def _check_pubsub(self) -> None:
+        def delivered(publisher: redis.Redis, subscriber: redis.client.PubSub, text: bytes) -> bool:
+            # Another region learns of a subscription with a delay, so the message is repeated.
+            publisher.publish("upgrade", text)
+            return text in [message["data"] for message in iter(partial(subscriber.get_message, timeout=0.02), None)]
+
+        with ExitStack() as stack:
+            clients = {node: stack.enter_context(node.client()) for node in self._nodes}
+            for reader in self._nodes:
+                with clients[reader].pubsub() as subscriber:
+                    subscriber.subscribe("upgrade")
+                    for writer, publisher in clients.items():
+                        what = f"{reader.name} receives a message from {writer.name}"
+                        eventually(partial(delivered, publisher, subscriber, writer.name.encode()), what=what)
