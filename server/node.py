@@ -26,15 +26,6 @@ import everwrite
 from everwrite.bindings import stream_access
 from everwrite.errors import EverwriteError, ReadOnlyError, StorageError
 from everwrite.replica.store import clock_of
-from everwrite.server.admin.access import Access
-from everwrite.server.admin.acl_commands import AclCommands
-from everwrite.server.admin.auto_join import AutoJoin
-from everwrite.server.admin.control import Control
-from everwrite.server.admin.feed_commands import feed_commands
-from everwrite.server.admin.inspection import Inspector
-from everwrite.server.admin.pubsub_hooks import add_pubsub
-from everwrite.server.admin.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
-from everwrite.server.admin.ring_keeper import RingKeeper
 from everwrite.server.backup.source import BackupSource
 from everwrite.server.conf import certs
 from everwrite.server.conf.cert_rotation import Rotation
@@ -52,6 +43,7 @@ from everwrite.server.failover.initial_sync import InitialSync
 from everwrite.server.failover.manual_failover import Failing
 from everwrite.server.failover.readiness import Readiness, ReplicaCheck
 from everwrite.server.feed.service import Feed
+from everwrite.server.inspection.inspector import Inspector
 from everwrite.server.peers import effects
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.peer import PeerAddress, called
@@ -79,6 +71,14 @@ from everwrite.server.replicator.kafka_carrier import KAFKA_DESCRIPTORS, kafka_t
 from everwrite.server.replicator.repair_pace import RepairPace
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.transport import Transport
+from everwrite.server.ring_control.auto_join import AutoJoin
+from everwrite.server.ring_control.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
+from everwrite.server.ring_control.ring_keeper import RingKeeper
+from everwrite.server.server_commands.access import Access
+from everwrite.server.server_commands.acl_commands import AclCommands
+from everwrite.server.server_commands.control import Control
+from everwrite.server.server_commands.feed_commands import feed_commands
+from everwrite.server.server_commands.pubsub_hooks import add_pubsub
 from everwrite.server.services.arrivals import Arrivals
 from everwrite.server.services.causal_sessions import Sessions
 from everwrite.server.services.convergence import Convergence

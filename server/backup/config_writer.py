@@ -6,10 +6,10 @@ import json
 from typing import TYPE_CHECKING
 
 from everwrite.errors import AuthenticationError, BackupError, ServerError
-from everwrite.server.admin.config_agent import newest_in
 from everwrite.server.auth.directory import PREFIX as USERS
 from everwrite.server.auth.rules import DEFAULT
 from everwrite.server.backup.key_writer import run_retried
+from everwrite.server.cluster_config.config_agent import newest_in
 from everwrite.server.conf.global_settings import flat
 from everwrite.server.scripting.catalog import Catalog
 from everwrite.server.services.home_table import HomeTable

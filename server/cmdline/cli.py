@@ -250,7 +250,7 @@ def serve(parent_pid: int | None, lab_folder: Path | None, file: Path | None, **
 
         ClientTls(loaded.tls, lambda _seconds: None)  # fail before the data directory is created
     if loaded.etcd is not None:
-        from everwrite.server.admin.etcd_client import check_etcd
+        from everwrite.server.cluster_config.etcd_client import check_etcd
 
         check_etcd(loaded.etcd)
     if loaded.token_keys is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from everwrite.server.admin.config_agent import ConfigAgent
+from everwrite.server.cluster_config.config_agent import ConfigAgent
 from everwrite.server.conf.global_settings import Settings, nested
 from everwrite.server.conf.node_config import Dns
 from everwrite.server.dns.setup import default_server_addresses, zone_of

@@ -19,8 +19,8 @@ from starlette.routing import BaseRoute, Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from everwrite.errors import EverwriteError
-from everwrite.server.admin.ring_changes import RingHost
 from everwrite.server.feed.service import Feed
+from everwrite.server.ring_control.ring_changes import RingHost
 from everwrite.server.web import metrics
 from everwrite.server.web.backup_routes import BackupNode, backup_routes
 from everwrite.server.web.bodies import error_response, json_response, response_of

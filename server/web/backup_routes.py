@@ -18,8 +18,8 @@ from everwrite.server.web.guard import USER_KEY
 from everwrite.server.web.specs import Parameter, describe
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.access import Access
     from everwrite.server.backup.source import BackupSource
+    from everwrite.server.server_commands.access import Access
 
 __all__ = ["BackupNode", "backup_routes"]
 

@@ -10,15 +10,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.server.admin.key_report import PREVIEWS, preview_command
+from everwrite.server.inspection.key_report import PREVIEWS, preview_command
 from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import json_response
 from everwrite.server.web.guard import AUTHORIZE_KEY, USER_KEY
 from everwrite.server.web.specs import Parameter, describe, parse_key, parse_query
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.access import Access
-    from everwrite.server.admin.inspection import Inspector
+    from everwrite.server.inspection.inspector import Inspector
+    from everwrite.server.server_commands.access import Access
     from everwrite.server.web.lab_routes import LabHost
 
 __all__ = ["ClusterNode", "cluster_routes"]

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.errors import VersionError
-from everwrite.server.admin.config_agent import Wish
+from everwrite.server.cluster_config.config_agent import Wish
 from everwrite.server.conf.global_config import Document
 from everwrite.server.conf.global_settings import Value, flat, nested, taken
 from everwrite.server.web.bodies import error_response, json_body, json_response

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import RULE_NAMES
-from everwrite.server.admin.config_agent import Wish
+from everwrite.server.cluster_config.config_agent import Wish
 from everwrite.server.conf.global_settings import NO_POLICY, taken
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.conf.policies import Policy

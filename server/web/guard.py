@@ -23,7 +23,7 @@ from everwrite.server.web.execution import OPERATIONS
 from everwrite.server.web.operations import KEY
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.access import Access
+    from everwrite.server.server_commands.access import Access
     from everwrite.server.web.origins import Origins
 
 __all__ = [

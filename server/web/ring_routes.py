@@ -9,10 +9,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.server.admin.ring_changes import APPLY_SECONDS_MAX, RingHost, carry_out
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
 from everwrite.server.placement.view import ChangeBody, change_in, placement_shown, plan_shown, ring_shown
+from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, RingHost, carry_out
 from everwrite.server.web.bodies import error_response, json_response, small_body
 from everwrite.server.web.specs import describe
 

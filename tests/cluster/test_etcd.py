@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import trio
 
-from everwrite.server.admin.etcd_client import EtcdClient
-from everwrite.server.admin.etcd_view import View
+from everwrite.server.cluster_config.etcd_client import EtcdClient
+from everwrite.server.cluster_config.etcd_view import View
 from everwrite.server.conf.node_config import Etcd as Settings
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from everwrite.api.database import Database
-from everwrite.server.admin.config_agent import ConfigAgent
+from everwrite.server.cluster_config.config_agent import ConfigAgent
 from everwrite.server.conf.global_config import Roll, voter
 from everwrite.server.quorum.rpc import Outcome
 

@@ -16,10 +16,6 @@ import trio
 
 import everwrite
 from everwrite.api.database import Database
-from everwrite.server.admin.access import Access
-from everwrite.server.admin.acl_commands import AclCommands
-from everwrite.server.admin.control import Control
-from everwrite.server.admin.pubsub_hooks import add_pubsub
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.policies import Policies
 from everwrite.server.failover.endpoints import Place
@@ -34,6 +30,10 @@ from everwrite.server.quorum.serial import Serial
 from everwrite.server.reactor.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.server_commands.access import Access
+from everwrite.server.server_commands.acl_commands import AclCommands
+from everwrite.server.server_commands.control import Control
+from everwrite.server.server_commands.pubsub_hooks import add_pubsub
 from everwrite.server.services.arrivals import Arrivals
 from everwrite.server.services.causal_sessions import Sessions
 from everwrite.server.services.journal import Journal

@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from everwrite.errors import ConfigError
-from everwrite.server.admin import access
 from everwrite.server.auth.logins import Logins
 from everwrite.server.conf.config import load
+from everwrite.server.server_commands import access
 from tests.server.auth.conftest import PASSWORD, running
 from tests.support import eventually
 from tests.support.differential import decode

@@ -1,1 +1,1 @@
-"""Tests of `everwrite.server.admin`."""
+"""Tests of `everwrite.server.backup`."""

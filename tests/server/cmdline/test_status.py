@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from everwrite.errors import UnreachableError
-from everwrite.server.admin.cluster_status import Link, NodeReport, RingSummary, summarize
 from everwrite.server.cmdline import status
+from everwrite.server.inspection.cluster_status import Link, NodeReport, RingSummary, summarize
 from tests.server.cmdline.test_cli import Command
 
 RING = RingSummary(

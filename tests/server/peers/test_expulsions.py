@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from everwrite.errors import ExpelledError
-from everwrite.server.admin.ring_host import LocalRegions
 from everwrite.server.peers.expulsions import expel, expelled_stores, is_over, stores_of, stores_over
 from everwrite.server.peers.membership import RingSetup
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import RingNode, initial_ring
+from everwrite.server.ring_control.ring_host import LocalRegions
 from tests.server.replicator.test_garbage_collection import KEYS, delete_all, heads
 from tests.support.bootstrap import PARTITIONS, FillingNetwork, StoreNode
 from tests.support.stores import exchange, open_store

@@ -14,11 +14,11 @@ import pytest
 import trio
 import trio.testing
 
-from everwrite.server.admin.ring_changes import APPLY_SECONDS_MAX
 from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import ring as ring_command
 from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.placement.ring import Assignment, Phase
+from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX
 from everwrite.server.web.app import make_app
 from everwrite.server.web.bodies import BODY_BYTES_MAX
 from tests.support.fake_node import FakeNode

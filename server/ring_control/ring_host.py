@@ -8,9 +8,9 @@ from typing import Any
 
 import everwrite
 from everwrite.crdt.placement import PlacementRule
-from everwrite.server.admin.config_agent import ConfigAgent
-from everwrite.server.admin.etcd_agent import EtcdAgent
-from everwrite.server.admin.etcd_client import EtcdClient
+from everwrite.server.cluster_config.config_agent import ConfigAgent
+from everwrite.server.cluster_config.etcd_agent import EtcdAgent
+from everwrite.server.cluster_config.etcd_client import EtcdClient
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.global_config import Roll, voter
 from everwrite.server.failover.drains import Drains

@@ -14,8 +14,8 @@ import everwrite
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError, EverwriteError, StaleStoreError, Unavailable, VersionError, WriteTimeout
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.admin import config_agent
-from everwrite.server.admin.config_agent import ConfigAgent, Wish, newest_in
+from everwrite.server.cluster_config import config_agent
+from everwrite.server.cluster_config.config_agent import ConfigAgent, Wish, newest_in
 from everwrite.server.conf.global_config import Document, Letter, Roll, voter
 from everwrite.server.placement.file import RingStorage
 from everwrite.server.quorum.rpc import Outcome

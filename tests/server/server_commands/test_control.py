@@ -14,13 +14,13 @@ import redis
 
 from everwrite.client.addresses import Address
 from everwrite.client.news import Leader, LeaderMap, Levels, read_news
-from everwrite.server.admin.command_info import TOP_LEVEL
-from everwrite.server.admin.info import SECTIONS
-from everwrite.server.admin.replication_commands import WAIT_SECONDS_MAX
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.redis.command_table import TABLE
 from everwrite.server.redis.resp import encode
+from everwrite.server.server_commands.command_info import TOP_LEVEL
+from everwrite.server.server_commands.info import SECTIONS
+from everwrite.server.server_commands.replication_commands import WAIT_SECONDS_MAX
 from everwrite.server.util.consistency import Level
 from tests.reference.resp_twin import children
 from tests.support import eventually

@@ -16,8 +16,8 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, Unavailable
-from everwrite.server.admin.cluster_status import NodeReport, RingSummary, links_of, summarize
-from everwrite.server.admin.key_report import key_report
+from everwrite.server.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
+from everwrite.server.inspection.key_report import key_report
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.request_kinds import HEALTH, INSPECT, answers
 from everwrite.server.placement.view import ring_shown
@@ -28,7 +28,6 @@ from everwrite.server.util.version import software_version
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.admin.ring_host import LocalRegions, LocalRing
     from everwrite.server.conf.node_config import NodeConfig
     from everwrite.server.conf.policies import Policies
     from everwrite.server.failover.health_agent import HealthAgent
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.frontend import Frontend
     from everwrite.server.replicator.replication import Replicator
+    from everwrite.server.ring_control.ring_host import LocalRegions, LocalRing
 
 __all__ = ["InspectedNode", "Inspector"]
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from everwrite.server.admin.parameters import parse_number
 from everwrite.server.pubsub.pushes import OutputLimit
+from everwrite.server.server_commands.parameters import parse_number
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.control import Control
     from everwrite.server.pubsub.pushes import Pushes
     from everwrite.server.pubsub.service import PubSub
+    from everwrite.server.server_commands.control import Control
 
 __all__ = ["add_pubsub"]
 

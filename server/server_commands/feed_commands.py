@@ -14,10 +14,10 @@ from everwrite.server.feed.subscriptions import Subscription
 from everwrite.server.redis.arguments import SYNTAX, CommandError, word
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.access import Access
-    from everwrite.server.admin.control import Handlers
     from everwrite.server.feed.subscriptions import Subscriptions
     from everwrite.server.reactor.client import Client
+    from everwrite.server.server_commands.access import Access
+    from everwrite.server.server_commands.control import Handlers
 
 __all__ = ["feed_commands"]
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import redis
 
-from everwrite.server.admin import keyspace_info
-from everwrite.server.admin.diagnostics import LatencySpikes, redacted
-from everwrite.server.admin.parameters import ALIASES, INERT
-from everwrite.server.admin.server_commands import REFUSALS
 from everwrite.server.redis.command_table import BY_NAME
+from everwrite.server.server_commands import keyspace_info
+from everwrite.server.server_commands.diagnostics import LatencySpikes, redacted
+from everwrite.server.server_commands.parameters import ALIASES, INERT
+from everwrite.server.server_commands.server_commands import REFUSALS
 from tests.support import eventually
 from tests.support.differential import Both, Error, decode
 from tests.support.regions import Region, regions

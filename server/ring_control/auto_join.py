@@ -8,10 +8,10 @@ from typing import Final
 import trio
 
 from everwrite.errors import StorageError
-from everwrite.server.admin.ring_changes import RingHost, carry_out
 from everwrite.server.placement.file import RingStorage
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import RingNode
+from everwrite.server.ring_control.ring_changes import RingHost, carry_out
 
 __all__ = ["AutoJoin"]
 

@@ -6,16 +6,16 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import DATABASES
-from everwrite.server.admin.client_commands import plain_name
 from everwrite.server.auth.rules import DEFAULT
 from everwrite.server.peers.features import Feature
 from everwrite.server.redis.arguments import OK, SYNTAX, integer, shown, word
 from everwrite.server.redis.resp import Error, Simple
+from everwrite.server.server_commands.client_commands import plain_name
 from everwrite.server.util.version import REDIS_VERSION
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.control import Handlers, Host
     from everwrite.server.reactor.client import Client
+    from everwrite.server.server_commands.control import Handlers, Host
 
 __all__ = ["ConnectionCommands"]
 

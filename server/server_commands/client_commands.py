@@ -11,8 +11,8 @@ from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, 
 from everwrite.server.redis.resp import Error, Verbatim
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.control import Handlers, Host
     from everwrite.server.reactor.client import Client
+    from everwrite.server.server_commands.control import Handlers, Host
 
 __all__ = ["ClientCommands", "plain_name"]
 

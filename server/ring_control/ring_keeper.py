@@ -9,9 +9,9 @@ from typing import Final
 import trio
 
 from everwrite.errors import EverwriteError
-from everwrite.server.admin.config_agent import ConfigAgent, Wish
-from everwrite.server.admin.ring_changes import RingHost, carry_out
+from everwrite.server.cluster_config.config_agent import ConfigAgent, Wish
 from everwrite.server.conf.ring_settings import due, recorded
+from everwrite.server.ring_control.ring_changes import RingHost, carry_out
 from everwrite.server.util.cadence import next_beat
 
 __all__ = ["RingKeeper"]

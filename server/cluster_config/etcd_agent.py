@@ -16,8 +16,8 @@ import trio
 
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError, WriteTimeout
-from everwrite.server.admin.config_agent import CHANGE_SECONDS, TICK_SECONDS, ConfigAgent, refused
-from everwrite.server.admin.etcd_view import Finds, Member, View, grounded, put
+from everwrite.server.cluster_config.config_agent import CHANGE_SECONDS, TICK_SECONDS, ConfigAgent, refused
+from everwrite.server.cluster_config.etcd_view import Finds, Member, View, grounded, put
 from everwrite.server.conf.global_config import Document, Letter
 from everwrite.server.failover.health import State
 from everwrite.server.placement.file import RingStorage

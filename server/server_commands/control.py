@@ -8,27 +8,27 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from everwrite.errors import EverwriteError
-from everwrite.server.admin import command_info
-from everwrite.server.admin.client_commands import ClientCommands
-from everwrite.server.admin.connection_commands import ConnectionCommands
-from everwrite.server.admin.diagnostics import Diagnostics
-from everwrite.server.admin.info import InfoHost, Totals, info_text
-from everwrite.server.admin.keyspace_info import KeyspaceInfo
-from everwrite.server.admin.memory_commands import memory_commands
-from everwrite.server.admin.parameters import Parameters
-from everwrite.server.admin.replication_commands import ReplicationCommands
-from everwrite.server.admin.server_commands import ServerCommands
 from everwrite.server.redis.arguments import LATER, OK, CommandError, shown, word
 from everwrite.server.redis.command_table import keys_of, row_of
 from everwrite.server.redis.resp import Error, Verbatim, encode
+from everwrite.server.server_commands import command_info
+from everwrite.server.server_commands.client_commands import ClientCommands
+from everwrite.server.server_commands.connection_commands import ConnectionCommands
+from everwrite.server.server_commands.diagnostics import Diagnostics
+from everwrite.server.server_commands.info import InfoHost, Totals, info_text
+from everwrite.server.server_commands.keyspace_info import KeyspaceInfo
+from everwrite.server.server_commands.memory_commands import memory_commands
+from everwrite.server.server_commands.parameters import Parameters
+from everwrite.server.server_commands.replication_commands import ReplicationCommands
+from everwrite.server.server_commands.server_commands import ServerCommands
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.admin.access import Access
     from everwrite.server.conf.policies import Policies
     from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.frontend import Frontend
+    from everwrite.server.server_commands.access import Access
     from everwrite.server.services.journal import Journal
     from everwrite.server.services.resolvers import Resolvers
 

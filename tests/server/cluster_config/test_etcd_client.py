@@ -16,8 +16,8 @@ import trio
 import trustme
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
-from everwrite.server.admin.etcd_client import EtcdClient, check_etcd
-from everwrite.server.admin.etcd_view import View, put
+from everwrite.server.cluster_config.etcd_client import EtcdClient, check_etcd
+from everwrite.server.cluster_config.etcd_view import View, put
 from everwrite.server.conf.config import Etcd as Settings
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST

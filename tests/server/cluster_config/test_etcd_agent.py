@@ -14,12 +14,12 @@ import pytest
 import trio
 
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError, WriteTimeout
-from everwrite.server.admin.config_agent import ConfigAgent, Wish, newest_in
-from everwrite.server.admin.etcd_agent import EtcdAgent
-from everwrite.server.admin.etcd_view import View
+from everwrite.server.cluster_config.config_agent import ConfigAgent, Wish, newest_in
+from everwrite.server.cluster_config.etcd_agent import EtcdAgent
+from everwrite.server.cluster_config.etcd_view import View
 from everwrite.server.conf.global_config import Document
 from everwrite.server.failover.health import State
-from tests.server.admin.test_config_agent import PLACES, World, weight
+from tests.server.cluster_config.test_config_agent import PLACES, World, weight
 from tests.support import eventually_async
 from tests.support.fake_etcd import FakeEtcd, Line
 from tests.support.sampling import seeds

@@ -1,6 +1,6 @@
 """The summary of node reports."""
 
-from everwrite.server.admin.cluster_status import Link, NodeReport, RingSummary, links_of, summarize
+from everwrite.server.inspection.cluster_status import Link, NodeReport, RingSummary, links_of, summarize
 
 
 def peer(region, seconds, changes=0, *, sending=True, via=None):

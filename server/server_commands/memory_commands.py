@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from everwrite.server.admin.info import info_text
 from everwrite.server.redis.arguments import OK
 from everwrite.server.redis.resp import Verbatim
+from everwrite.server.server_commands.info import info_text
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.control import Handlers, Host
+    from everwrite.server.server_commands.control import Handlers, Host
 
 __all__ = ["memory_commands"]
 

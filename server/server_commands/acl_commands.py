@@ -18,9 +18,9 @@ from everwrite.server.redis.command_table import TABLE, row_of
 from everwrite.server.redis.resp import Error, encode
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.access import Access
-    from everwrite.server.admin.control import Handlers
     from everwrite.server.reactor.client import Client
+    from everwrite.server.server_commands.access import Access
+    from everwrite.server.server_commands.control import Handlers
 
 __all__ = ["AclCommands"]
 

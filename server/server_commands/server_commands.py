@@ -14,8 +14,8 @@ from everwrite.server.redis.resp import Error, Simple, Verbatim, encode
 from everwrite.server.util.version import REDIS_VERSION, software_version
 
 if TYPE_CHECKING:
-    from everwrite.server.admin.control import Handlers, Host
     from everwrite.server.reactor.client import Client
+    from everwrite.server.server_commands.control import Handlers, Host
 
 __all__ = ["REFUSALS", "ServerCommands"]
 

@@ -1,1 +1,0 @@
-"""The control plane: configuration agents, etcd, INFO and control commands."""

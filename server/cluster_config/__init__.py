@@ -1,0 +1,1 @@
+"""The agents that agree on the cluster-wide configuration, by their own consensus or through etcd."""

@@ -1,0 +1,1 @@
+"""Status reports and key states, collected from every node of the cluster."""
