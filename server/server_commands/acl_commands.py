@@ -20,7 +20,7 @@ from everwrite.server.redis.resp import Error, encode
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client
     from everwrite.server.server_commands.access import Access
-    from everwrite.server.server_commands.control import Handlers
+    from everwrite.server.server_commands.host import Handlers
 
 __all__ = ["AclCommands"]
 

@@ -12,7 +12,7 @@ from everwrite.server.redis.resp import Error, Verbatim
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client
-    from everwrite.server.server_commands.control import Handlers, Host
+    from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["ClientCommands", "plain_name"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from everwrite.errors import EverwriteError
 from everwrite.server.redis.arguments import LATER, OK, CommandError, shown, word
@@ -15,7 +15,7 @@ from everwrite.server.server_commands import command_info
 from everwrite.server.server_commands.client_commands import ClientCommands
 from everwrite.server.server_commands.connection_commands import ConnectionCommands
 from everwrite.server.server_commands.diagnostics import Diagnostics
-from everwrite.server.server_commands.info import InfoHost, Totals, info_text
+from everwrite.server.server_commands.info import Totals, info_text
 from everwrite.server.server_commands.keyspace_info import KeyspaceInfo
 from everwrite.server.server_commands.memory_commands import memory_commands
 from everwrite.server.server_commands.parameters import Parameters
@@ -24,74 +24,13 @@ from everwrite.server.server_commands.server_commands import ServerCommands
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
-    from everwrite.api.database import Database
-    from everwrite.server.conf.policies import Policies
     from everwrite.server.reactor.client import Client
-    from everwrite.server.reactor.frontend import Frontend
-    from everwrite.server.server_commands.access import Access
-    from everwrite.server.services.journal import Journal
-    from everwrite.server.services.resolvers import Resolvers
+    from everwrite.server.server_commands.host import Handlers, Host
 
-__all__ = ["Control", "Handlers", "Host"]
+__all__ = ["Control"]
 
 # In front of a read that has met a key with several values.
 UNRESOLVED = b"\0"
-
-Handlers = Mapping[str, Callable[["Client", list[bytes]], object]]
-
-
-class Leveled(Protocol):
-    """Carries out a command, at the connection's level unless it gets another; answers later, by `frontend.reply`."""
-
-    def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
-        """`within_ms`: what it reads mustn't be older (0: may be). Without `args` the ages are answered."""
-        ...
-
-    def home_of(self, words: Sequence[bytes], /) -> str | None:
-        """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
-        ...
-
-
-class Host(InfoHost, Protocol):
-    """What a node offers to the commands."""
-
-    @property
-    def frontend(self) -> Frontend: ...
-    @property
-    def store(self) -> Database: ...
-    @property
-    def scatter(self) -> Callable[[Client, list[bytes]], None]:
-        """Takes a command about keys of several nodes apart; it answers later, by `frontend.reply`."""
-        ...
-
-    @property
-    def access(self) -> Access: ...
-    @property
-    def journal(self) -> Journal: ...
-    @property
-    def policies(self) -> Policies: ...
-    @property
-    def resolvers(self) -> Resolvers: ...
-    @property
-    def sessions(self) -> Leveled:
-        """Takes the commands with keys of connections with a session, or at a level of regions."""
-        ...
-
-    def wait_for_regions(
-        self,
-        timestamp: int,
-        regions: int,
-        timeout_seconds: float,
-        done: Callable[[int], object],
-        gone: Callable[[], bool],
-    ) -> None:
-        """Call `done(n)` once, now or later, in the trio thread.
-
-        `n` is the number of other regions that have acknowledged this node's updates up to
-        `timestamp`: at least `regions`, or fewer after `timeout_seconds`. A timestamp of 0 (the client
-        has written nothing) is acknowledged by every region. Once `gone()` is true nobody waits for it.
-        """
-        ...
 
 
 class Control:

@@ -19,7 +19,7 @@ from everwrite.server.server_commands.parameters import LONG_MAX, Parameters, pa
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.command_stats import CommandStats
-    from everwrite.server.server_commands.control import Handlers
+    from everwrite.server.server_commands.host import Handlers
 
 __all__ = ["Diagnostics"]
 

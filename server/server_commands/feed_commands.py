@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from everwrite.server.feed.subscriptions import Subscriptions
     from everwrite.server.reactor.client import Client
     from everwrite.server.server_commands.access import Access
-    from everwrite.server.server_commands.control import Handlers
+    from everwrite.server.server_commands.host import Handlers
 
 __all__ = ["feed_commands"]
 

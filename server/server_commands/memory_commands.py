@@ -9,7 +9,7 @@ from everwrite.server.redis.resp import Verbatim
 from everwrite.server.server_commands.info import info_text
 
 if TYPE_CHECKING:
-    from everwrite.server.server_commands.control import Handlers, Host
+    from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["memory_commands"]
 

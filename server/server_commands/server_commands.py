@@ -15,7 +15,7 @@ from everwrite.server.util.version import REDIS_VERSION, software_version
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client
-    from everwrite.server.server_commands.control import Handlers, Host
+    from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["REFUSALS", "ServerCommands"]
 
