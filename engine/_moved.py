@@ -22,8 +22,9 @@ MOVED: Final = {
     "everwrite.server.cli": "everwrite.server.cmdline.cli",
     "everwrite.server.config": "everwrite.server.conf.config",
     "everwrite.server.node_config": "everwrite.server.conf.node_config",
-    # A running node starts it by name, also after the package was upgraded under it.
-    "everwrite.server.resolver_worker": "everwrite.server.services.resolver_worker",
+    # A running node starts these two by name, also after the package was upgraded under it.
+    "everwrite.server.resolver_worker": "everwrite.server.conflicts.resolver_worker",
+    "everwrite.server.services.resolver_worker": "everwrite.server.conflicts.resolver_worker",
     "everwrite.siblings": "everwrite.bindings.siblings",
     "everwrite.snapshot": "everwrite.api.snapshot",
     "everwrite.stability": "everwrite.crdt.stability",
@@ -31,6 +32,8 @@ MOVED: Final = {
     "everwrite.watched_files": "everwrite.fs.watched_files",
     "everwrite.write_batch": "everwrite.bindings.write_batch",
 }
+# Packages that exist only as the parents of old paths.
+REMOVED_PACKAGES: Final = frozenset({"everwrite.server.services"})
 
 
 class _Importer:
@@ -39,13 +42,18 @@ class _Importer:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         # Not derived from importlib.abc.Loader, whose import would slow down `import everwrite`.
         loader: Any = self
+        if name in REMOVED_PACKAGES:
+            return ModuleSpec(name, loader, is_package=True)
         return ModuleSpec(name, loader, origin=MOVED[name]) if name in MOVED else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+        if module.__name__ in REMOVED_PACKAGES:
+            vars(module)["__getattr__"] = lambda name: submodule(module.__name__, name)
+        else:
+            sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
 
     def get_code(self, name: str) -> CodeType | None:
         """Support `python -m OLD_PATH`."""

@@ -33,6 +33,8 @@ from everwrite.server.conf.client_tls import ClientTls
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.policies import Policies, Policy
 from everwrite.server.conf.token_keys import SessionTokens
+from everwrite.server.conflicts.journal import Journal
+from everwrite.server.conflicts.resolvers import Resolvers
 from everwrite.server.failover.agent_check import ASKERS_MAX, AgentCheck
 from everwrite.server.failover.alert_delivery import Alerts
 from everwrite.server.failover.drains import Drains
@@ -43,6 +45,7 @@ from everwrite.server.failover.initial_sync import InitialSync
 from everwrite.server.failover.manual_failover import Failing
 from everwrite.server.failover.readiness import Readiness, ReplicaCheck
 from everwrite.server.feed.service import Feed
+from everwrite.server.homes.homes import Homes
 from everwrite.server.inspection.inspector import Inspector
 from everwrite.server.peers import effects
 from everwrite.server.peers.clock_watch import ClockWatch
@@ -59,6 +62,7 @@ from everwrite.server.placement.region_paths import Topology
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.service import PubSub
 from everwrite.server.quorum.coordinator import Coordination
+from everwrite.server.quorum.counter_rights import Rights
 from everwrite.server.quorum.global_quorum import GlobalQuorum
 from everwrite.server.quorum.local_quorum import LocalReplicas
 from everwrite.server.quorum.node_choice import NodeChoice
@@ -67,31 +71,27 @@ from everwrite.server.quorum.remote import Remote, ask_for_key
 from everwrite.server.quorum.serial import Serial
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.replicator.arrivals import Arrivals
 from everwrite.server.replicator.kafka_carrier import KAFKA_DESCRIPTORS, kafka_tunnel
 from everwrite.server.replicator.repair_pace import RepairPace
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.transport import Transport
 from everwrite.server.ring_control.auto_join import AutoJoin
+from everwrite.server.ring_control.convergence import Convergence
 from everwrite.server.ring_control.ring_host import LocalComparing, LocalRegions, LocalRepairs, LocalRing
 from everwrite.server.ring_control.ring_keeper import RingKeeper
+from everwrite.server.scatter.key_pages import KeyPages
+from everwrite.server.scatter.listings import Listings
+from everwrite.server.scatter.orphan_waits import OrphanWaits
+from everwrite.server.scatter.scatter import Scatter
+from everwrite.server.scatter.sweeps import Sweeps
 from everwrite.server.server_commands.access import Access
 from everwrite.server.server_commands.acl_commands import AclCommands
 from everwrite.server.server_commands.control import Control
 from everwrite.server.server_commands.feed_commands import feed_commands
 from everwrite.server.server_commands.pubsub_hooks import add_pubsub
-from everwrite.server.services.arrivals import Arrivals
-from everwrite.server.services.causal_sessions import Sessions
-from everwrite.server.services.convergence import Convergence
-from everwrite.server.services.homes import Homes
-from everwrite.server.services.journal import Journal
-from everwrite.server.services.key_pages import KeyPages
-from everwrite.server.services.listings import Listings
-from everwrite.server.services.orphan_waits import OrphanWaits
-from everwrite.server.services.resolvers import Resolvers
-from everwrite.server.services.rights import Rights
-from everwrite.server.services.scatter import Scatter
-from everwrite.server.services.sweeps import Sweeps
-from everwrite.server.services.watermarks import Watermarks
+from everwrite.server.sessions.causal_sessions import Sessions
+from everwrite.server.sessions.watermarks import Watermarks
 from everwrite.server.traffic.nameserver import CONNECTIONS_MAX as DNS_CONNECTIONS_MAX
 from everwrite.server.traffic.node_nameserver import NodeNames
 from everwrite.server.util import systemd

@@ -11,8 +11,8 @@ from everwrite.server.auth.rules import DEFAULT
 from everwrite.server.backup.key_writer import run_retried
 from everwrite.server.cluster_config.config_agent import newest_in
 from everwrite.server.conf.global_settings import flat
+from everwrite.server.homes.home_table import HomeTable
 from everwrite.server.scripting.catalog import Catalog
-from everwrite.server.services.home_table import HomeTable
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client

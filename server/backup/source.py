@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.conf.node_config import NodeConfig
     from everwrite.server.peers.membership import Membership
-    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["BackupSource"]
 

@@ -223,7 +223,7 @@ def _otherwise(conflict: Any, policy: str, resolver: str) -> str:
         return _shown(conflict["winner"]["value"]) if policy == "lww" or not writes else _shown(writes[0]["value"])
     if policy == "siblings":
         return " and ".join(_shown(each["value"]) for each in writes)
-    from everwrite.server.services.resolver_worker import Question, Sibling, resolve
+    from everwrite.server.conflicts.resolver_worker import Question, Sibling, resolve
 
     siblings = [
         Sibling(

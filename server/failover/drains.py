@@ -21,10 +21,10 @@ from everwrite.server.peers.request_kinds import HAND_OVER
 from everwrite.server.quorum.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
+    from everwrite.server.homes.home_table import Move
+    from everwrite.server.homes.homes import Homes
+    from everwrite.server.quorum.counter_rights import Rights
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.services.home_table import Move
-    from everwrite.server.services.homes import Homes
-    from everwrite.server.services.rights import Rights
 
 __all__ = ["Drains"]
 

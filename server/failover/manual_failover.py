@@ -22,8 +22,8 @@ from everwrite.util.quantities import plural
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.failover.health_agent import HealthAgent
+    from everwrite.server.homes.homes import Homes
     from everwrite.server.replicator.replication import Replicator
-    from everwrite.server.services.homes import Homes
 
 __all__ = ["Failing"]
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.feed.reader import FeedReader
     from everwrite.server.peers.membership import Membership
-    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["Acknowledgements"]
 

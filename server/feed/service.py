@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from everwrite.server.conf.node_config import NodeConfig
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
+    from everwrite.server.replicator.arrivals import Arrivals
     from everwrite.server.replicator.replication import Replicator
-    from everwrite.server.services.arrivals import Arrivals
 
 __all__ = ["Feed", "FeedHost"]
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.peers.membership import Membership
     from everwrite.server.quorum.rpc import Call
-    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["CATCH_UP_SECONDS", "Source"]
 

@@ -386,7 +386,7 @@ cdef class Executor:
         self._refused(c)
 
     cdef bint _needs_steps(self, const Connection* c, const Command* command) noexcept nogil:
-        """Whether a client's KEYS or flush is too large for one command at one node; see services/sweeps.py."""
+        """Whether a client's KEYS or flush is too large for one command at one node; see scatter/sweeps.py."""
         cdef int database = ALL_DATABASES if command.run == run_flushall else c.database
         if c.token or not is_data_command(command, &c.parser):
             return False

@@ -1,4 +1,4 @@
-"""Commands in a causal session whose token this node has reached. services/causal_sessions.py waits for the others.
+"""Commands in a causal session whose token this node has reached. sessions/causal_sessions.py waits for the others.
 
 All functions need the store's lock.
 """

@@ -15,6 +15,7 @@ from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.global_config import Roll, voter
 from everwrite.server.failover.drains import Drains
 from everwrite.server.failover.failed_regions import end_failure
+from everwrite.server.homes.homes import Homes
 from everwrite.server.leases.leadership import Leadership
 from everwrite.server.peers.expulsions import expel, expelled_stores, stores_of
 from everwrite.server.peers.reports import origin_names
@@ -27,8 +28,7 @@ from everwrite.server.placement.view import State
 from everwrite.server.quorum.remote import Remote
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.transport import Transport
-from everwrite.server.services.convergence import Convergence
-from everwrite.server.services.homes import Homes
+from everwrite.server.ring_control.convergence import Convergence
 
 __all__ = ["LocalComparing", "LocalRegions", "LocalRepairs", "LocalRing"]
 

@@ -19,7 +19,7 @@ from everwrite.server.cluster_config.config_agent import Wish
 from everwrite.server.conf.global_settings import NO_POLICY, taken
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.conf.policies import Policy
-from everwrite.server.services.journal import Conflict
+from everwrite.server.conflicts.journal import Conflict
 from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import error_response, json_body, json_response
 from everwrite.server.web.config_routes import ConfigurationHost

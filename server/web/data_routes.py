@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.server.services.key_pages import KeyPages
+from everwrite.server.scatter.key_pages import KeyPages
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import json_response, response_of

@@ -24,9 +24,9 @@ from everwrite.server.web.text import Reply
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message
 
+    from everwrite.server.homes.homes import Homes
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.services.homes import Homes
 
 __all__ = ["LegacyRequests"]
 

@@ -18,6 +18,8 @@ import everwrite
 from everwrite.api.database import Database
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.conf.policies import Policies
+from everwrite.server.conflicts.journal import Journal
+from everwrite.server.conflicts.resolvers import Resolvers
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.service import PubSub
@@ -30,16 +32,14 @@ from everwrite.server.quorum.serial import Serial
 from everwrite.server.reactor.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.replicator.arrivals import Arrivals
+from everwrite.server.scatter.sweeps import Sweeps
 from everwrite.server.server_commands.access import Access
 from everwrite.server.server_commands.acl_commands import AclCommands
 from everwrite.server.server_commands.control import Control
 from everwrite.server.server_commands.pubsub_hooks import add_pubsub
-from everwrite.server.services.arrivals import Arrivals
-from everwrite.server.services.causal_sessions import Sessions
-from everwrite.server.services.journal import Journal
-from everwrite.server.services.resolvers import Resolvers
-from everwrite.server.services.sweeps import Sweeps
-from everwrite.server.services.watermarks import Watermarks
+from everwrite.server.sessions.causal_sessions import Sessions
+from everwrite.server.sessions.watermarks import Watermarks
 from everwrite.server.util.consistency import Level
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS

@@ -14,7 +14,7 @@ from everwrite.server.peers.peer import PeerTable
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.placement.ring import RingNode, initial_ring
-from everwrite.server.services.causal_sessions import Sessions
+from everwrite.server.sessions.causal_sessions import Sessions
 from tests.support.stores import open_store
 
 

@@ -8,7 +8,7 @@ import trio.testing
 
 from everwrite.errors import TooLargeError, WriteTimeout
 from everwrite.server.quorum import global_quorum
-from everwrite.server.services import causal_sessions
+from everwrite.server.sessions import causal_sessions
 from tests.simulation.global_world import World
 from tests.simulation.history_soak import check
 from tests.support.sampling import sized

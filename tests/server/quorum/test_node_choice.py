@@ -13,6 +13,7 @@ import trio
 
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import WriteTimeout
+from everwrite.server.homes.homes import Homes
 from everwrite.server.peers.effects import ForwardAnswered
 from everwrite.server.peers.messages import Forward, Forwarded
 from everwrite.server.peers.request_kinds import HEALTH, HOME, REGION, SESSION
@@ -27,8 +28,7 @@ from everwrite.server.quorum.node_choice import (
     NodeChoice,
 )
 from everwrite.server.quorum.region_calls import Reach, RegionCalls
-from everwrite.server.services.arrivals import Arrivals
-from everwrite.server.services.homes import Homes
+from everwrite.server.replicator.arrivals import Arrivals
 from everwrite.server.util.consistency import Level
 from everwrite.server.util.failure_detector import SILENT_SECONDS
 from tests.simulation.global_world import run_in_virtual_time

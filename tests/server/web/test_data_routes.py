@@ -5,7 +5,7 @@ import pytest
 import trio
 
 from everwrite.server.peers.request_kinds import HTTP
-from everwrite.server.services.key_pages import _merged
+from everwrite.server.scatter.key_pages import _merged
 from tests.support import eventually
 
 BINARY = {"base64": "/w=="}

@@ -11,10 +11,10 @@ import trio
 import trio.testing
 
 from everwrite.errors import Unavailable, WriteTimeout
+from everwrite.server.homes.home_table import Move
+from everwrite.server.homes.homes import Homes
 from everwrite.server.peers.request_kinds import SESSION
-from everwrite.server.services.arrivals import Arrivals
-from everwrite.server.services.home_table import Move
-from everwrite.server.services.homes import Homes
+from everwrite.server.replicator.arrivals import Arrivals
 from everwrite.server.util.consistency import Level
 from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
 

@@ -43,20 +43,20 @@ from everwrite.server.quorum.rpc import no_answer
 from everwrite.server.quorum.serial import TIMESTAMP_MAX, refusal_of
 from everwrite.server.redis.command_table import key_positions, keys_of, row_of
 from everwrite.server.redis.resp import Error, encode
+from everwrite.server.scatter.scatter import failure_of
 from everwrite.server.scripting.catalog import Catalog
-from everwrite.server.services.fetches import Fetches
-from everwrite.server.services.scatter import failure_of
+from everwrite.server.sessions.fetches import Fetches
 from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.homes.homes import Homes
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.frontend import Frontend
-    from everwrite.server.services.arrivals import Arrivals
-    from everwrite.server.services.homes import Homes
-    from everwrite.server.services.watermarks import Watermarks
+    from everwrite.server.replicator.arrivals import Arrivals
+    from everwrite.server.sessions.watermarks import Watermarks
 
 __all__ = ["Result", "Sessions"]
 

@@ -20,9 +20,9 @@ from everwrite.replica.store import clock_of
 from everwrite.server.cmdline import cli, conflicts
 from everwrite.server.cmdline.resolver import _search
 from everwrite.server.conf.policies import Policies, Policy
-from everwrite.server.services.journal import Journal
-from everwrite.server.services.resolver_worker import Sibling
-from everwrite.server.services.resolvers import Resolvers
+from everwrite.server.conflicts.journal import Journal
+from everwrite.server.conflicts.resolver_worker import Sibling
+from everwrite.server.conflicts.resolvers import Resolvers
 from tests.server.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
 from tests.support.stores import open_store

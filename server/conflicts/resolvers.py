@@ -20,9 +20,9 @@ import trio
 
 from everwrite.errors import EverwriteError, SiblingsError, WrongTypeError, shown_key
 from everwrite.server.conf.policies import CUSTOM, Policies
+from everwrite.server.conflicts.resolver_worker import FRAME, Answer, Question, Sibling
 from everwrite.server.redis.command_table import keys_of
 from everwrite.server.redis.resp import Error, encode
-from everwrite.server.services.resolver_worker import FRAME, Answer, Question, Sibling
 from everwrite.server.util.environment import child_environment
 
 if TYPE_CHECKING:
@@ -261,7 +261,7 @@ class _Worker:
     async def exchange(self, data: bytes) -> Answer:
         """Send a question, and return the answer."""
         if self.process is None:
-            command = [sys.executable, "-m", "everwrite.server.services.resolver_worker", str(MEMORY_BYTES)]
+            command = [sys.executable, "-m", "everwrite.server.conflicts.resolver_worker", str(MEMORY_BYTES)]
             self.process = await trio.lowlevel.open_process(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=child_environment()
             )

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from everwrite.server.redis.resp import RespParser, encode
-from everwrite.server.services.sweeps import Sweeps
+from everwrite.server.scatter.sweeps import Sweeps
 
 UNAVAILABLE = b"-UNAVAILABLE no leader (required 2, alive 1)\r\n"
 

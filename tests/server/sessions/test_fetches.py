@@ -18,8 +18,8 @@ from everwrite.server.peers.peer import PeerTable
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.request_kinds import FETCH
 from everwrite.server.quorum.rpc import Outcome
-from everwrite.server.services.arrivals import Arrivals
-from everwrite.server.services.causal_sessions import Sessions
+from everwrite.server.replicator.arrivals import Arrivals
+from everwrite.server.sessions.causal_sessions import Sessions
 from tests.support.stores import open_store
 
 NEAR = ["n1", "n2"]

@@ -17,8 +17,8 @@ from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.peers.request_kinds import POSITIONS
 from everwrite.server.quorum.rpc import Outcome
-from everwrite.server.services.arrivals import Arrivals
-from everwrite.server.services.watermarks import Watermarks
+from everwrite.server.replicator.arrivals import Arrivals
+from everwrite.server.sessions.watermarks import Watermarks
 from tests.support.stores import open_store
 
 FAR = 0xABCD0001

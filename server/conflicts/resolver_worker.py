@@ -1,4 +1,4 @@
-"""The process in which handlers of buckets run: `python -m everwrite.server.services.resolver_worker BYTES`.
+"""The process in which handlers of buckets run: `python -m everwrite.server.conflicts.resolver_worker BYTES`.
 
 It reads questions and writes answers, each a frame of 4 bytes length (big-endian) and msgpack. A question is the name
 of a handler, module:function, and the siblings; an answer whether it went well, and the value or what went wrong. BYTES

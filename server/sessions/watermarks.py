@@ -27,7 +27,7 @@ from everwrite.server.quorum.rpc import Call, Quorum, Request, Threshold, call_p
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["Watermarks"]
 

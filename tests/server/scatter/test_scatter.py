@@ -19,7 +19,7 @@ from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.reactor.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.redis.resp import encode
-from everwrite.server.services.scatter import Scatter, failure_of
+from everwrite.server.scatter.scatter import Scatter, failure_of
 
 PARTITIONS = 16
 

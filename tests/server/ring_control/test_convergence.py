@@ -17,7 +17,7 @@ from everwrite.server.cmdline import region as region_command
 from everwrite.server.peers.request_kinds import PROVE
 from everwrite.server.placement.ring import RingNode, initial_ring
 from everwrite.server.quorum.rpc import Outcome
-from everwrite.server.services.convergence import Convergence
+from everwrite.server.ring_control.convergence import Convergence
 from tests.server.replicator.test_reconciliations import add_states, equal, pair
 from tests.server.replicator.test_repairs import RARELY
 from tests.server.web.test_ring_routes import call

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from everwrite.crdt.clock import covers
 from everwrite.server.peers.position_waits import PositionWaits
-from everwrite.server.services.arrivals import Arrivals
+from everwrite.server.replicator.arrivals import Arrivals
 from tests.support.stores import open_store
 
 ORIGINS = range(1, 6)

@@ -23,9 +23,9 @@ from msgspec.structs import replace
 from everwrite.crdt.clock import merge
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
+from everwrite.server.homes.home_table import HomeTable, Move
 from everwrite.server.peers.request_kinds import HOME, MOVE_HOME
 from everwrite.server.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
-from everwrite.server.services.home_table import HomeTable, Move
 from everwrite.server.util.cadence import beat_after
 from everwrite.server.util.consistency import Level
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["Homes"]
 

@@ -10,7 +10,7 @@ import pytest
 
 from everwrite.errors import Unavailable
 from everwrite.server.cmdline import cli, home
-from everwrite.server.services.home_table import ARRIVING, HERE, HomeTable, Move
+from everwrite.server.homes.home_table import ARRIVING, HERE, HomeTable, Move
 from tests.server.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
 from tests.support.stores import open_store

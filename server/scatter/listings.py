@@ -16,7 +16,7 @@ from everwrite.server.util.consistency import Level
 if TYPE_CHECKING:
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.client import Client
-    from everwrite.server.services.arrivals import Arrivals
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["Listings"]
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from everwrite.server.services.listings import CATCH_UP_SECONDS, Listings
+from everwrite.server.scatter.listings import CATCH_UP_SECONDS, Listings
 from tests.support.leased import Leased
 from tests.support.leveled import silent
 from tests.support.serving import request, ticking

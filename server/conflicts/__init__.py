@@ -1,0 +1,1 @@
+"""Conflict handling: the conflict journal and the operator's resolvers."""

@@ -1,1 +1,0 @@
-"""Causal sessions, home regions, conflict handling and multi-node commands."""

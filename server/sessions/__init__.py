@@ -1,0 +1,1 @@
+"""Causal sessions and bounded-staleness reads."""
