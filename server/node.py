@@ -59,6 +59,10 @@ from everwrite.server.peers.rollback_guard import check_folder
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.file import RingFile
 from everwrite.server.placement.region_paths import Topology
+from everwrite.server.process import systemd
+from everwrite.server.process.descriptors import client_budget, raise_descriptor_limit
+from everwrite.server.process.name_lookups import NameLookups
+from everwrite.server.process.ports import close_all, listen, trio_listeners
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.service import PubSub
 from everwrite.server.quorum.coordinator import Coordination
@@ -94,14 +98,10 @@ from everwrite.server.sessions.causal_sessions import Sessions
 from everwrite.server.sessions.watermarks import Watermarks
 from everwrite.server.traffic.nameserver import CONNECTIONS_MAX as DNS_CONNECTIONS_MAX
 from everwrite.server.traffic.node_nameserver import NodeNames
-from everwrite.server.util import systemd
 from everwrite.server.util.addresses import is_loopback, split_address
 from everwrite.server.util.cadence import next_beat, poll_interval
 from everwrite.server.util.consistency import Level
-from everwrite.server.util.descriptors import client_budget, raise_descriptor_limit
-from everwrite.server.util.name_lookups import NameLookups
 from everwrite.server.util.native_loop import NativeLoop
-from everwrite.server.util.ports import close_all, listen, trio_listeners
 from everwrite.server.util.version import software_version
 from everwrite.server.web.adapter import HttpServer
 from everwrite.server.web.app import make_app

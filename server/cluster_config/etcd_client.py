@@ -17,8 +17,8 @@ import msgspec
 import trio
 
 from everwrite.errors import ConfigError, ConnectionLostError, ServerError, UnreachableError
+from everwrite.server.conf.file_changes import Signature, signature_of
 from everwrite.server.conf.node_config import Etcd
-from everwrite.server.util.file_changes import Signature, signature_of
 from everwrite.server.util.http_client import async_client, root_cause, tls_context
 
 __all__ = ["EtcdClient", "check_etcd"]

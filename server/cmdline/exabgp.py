@@ -15,7 +15,7 @@ from everwrite.server.cmdline.anycast import AS_MAX, route_options
 from everwrite.server.cmdline.haproxy import find_servers, shown_place
 from everwrite.server.cmdline.login import current_login
 from everwrite.server.cmdline.node_api import node_option, tls_prefix
-from everwrite.server.util.environment import PASSWORD_VARIABLE
+from everwrite.server.conf.environment import PASSWORD_VARIABLE
 
 __all__ = ["exabgp", "exabgp_config"]
 

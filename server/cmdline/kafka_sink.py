@@ -59,9 +59,9 @@ def kafka_sink(
     """
     from everwrite.client.addresses import parse_target
     from everwrite.feed.cursor import snapshot_mode
+    from everwrite.server.replicator.kafka_client import kafka_settings
     from everwrite.server.sink.coordination import Topics
     from everwrite.server.sink.publisher import Options, Sink
-    from everwrite.server.util.kafka import kafka_settings
 
     login = current_login()
     url = source if "://" in source else f"redis://{source}"

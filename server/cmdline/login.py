@@ -14,7 +14,7 @@ import click
 
 from everwrite.errors import ConfigError
 from everwrite.server.auth.passwords import read_password_file
-from everwrite.server.util.environment import PASSWORD_VARIABLE
+from everwrite.server.conf.environment import PASSWORD_VARIABLE
 
 if TYPE_CHECKING:
     import ssl

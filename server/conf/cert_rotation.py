@@ -17,8 +17,8 @@ import trio
 
 from everwrite.errors import ConfigError
 from everwrite.server.conf.certs import check_certs, client_context, server_context
+from everwrite.server.conf.file_changes import LOOK_SECONDS, Signature, signature_of
 from everwrite.server.conf.node_config import NodeConfig
-from everwrite.server.util.file_changes import LOOK_SECONDS, Signature, signature_of
 
 __all__ = ["LOOK_SECONDS", "Rotation"]
 

@@ -11,8 +11,8 @@ import trio
 
 from everwrite.errors import ConfigError
 from everwrite.server.conf.certs import load_context
+from everwrite.server.conf.file_changes import Signature, signature_of
 from everwrite.server.conf.node_config import Tls
-from everwrite.server.util.file_changes import Signature, signature_of
 
 __all__ = ["ClientTls"]
 

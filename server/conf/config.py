@@ -21,13 +21,13 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from everwrite.errors import ConfigError
+from everwrite.server.conf.environment import PASSWORD_VARIABLE
 from everwrite.server.conf.node_config import Bucket, Certs, Dns, Etcd, Kafka, NodeConfig, Peer, Tls
 from everwrite.server.conf.pubsub_settings import normalize_keyspace_events
 from everwrite.server.dns.setup import ZoneError, zone_of
 from everwrite.server.placement import ring
 from everwrite.server.placement.region_paths import Topology, normalize_topology
 from everwrite.server.util.addresses import is_host, is_loopback, normalize_address, split_address
-from everwrite.server.util.environment import PASSWORD_VARIABLE
 from everwrite.server.util.urls import check_http_url
 from everwrite.util.choices import parse_choice, parse_switch
 from everwrite.util.quantities import unit_of

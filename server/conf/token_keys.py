@@ -16,7 +16,7 @@ import trio
 
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
 from everwrite.errors import ConfigError
-from everwrite.server.util.file_changes import LOOK_SECONDS, signature_of
+from everwrite.server.conf.file_changes import LOOK_SECONDS, signature_of
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, SiblingsError, WrongTypeError, shown_key
+from everwrite.server.conf.environment import child_environment
 from everwrite.server.conf.policies import CUSTOM, Policies
 from everwrite.server.conflicts.resolver_worker import FRAME, Answer, Question, Sibling
 from everwrite.server.redis.command_table import keys_of
 from everwrite.server.redis.resp import Error, encode
-from everwrite.server.util.environment import child_environment
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

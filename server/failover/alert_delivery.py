@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import trio
 
-from everwrite.server.util.environment import child_environment
+from everwrite.server.conf.environment import child_environment
 from everwrite.server.util.http_client import post_json
 
 __all__ = ["Alerts"]

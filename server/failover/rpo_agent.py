@@ -21,7 +21,7 @@ from everwrite.fs.files import PosixFiles
 from everwrite.server.failover.rpo import Account, Missed, Phase
 from everwrite.server.peers.messages import Batch, Message, Relayed
 from everwrite.server.peers.reports import origin_names
-from everwrite.server.util.json_bytes import shown_bytes
+from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

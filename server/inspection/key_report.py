@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from everwrite.server.util.json_bytes import shown_bytes
+from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["PREVIEWS", "key_report", "preview_command"]
 

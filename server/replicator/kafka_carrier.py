@@ -13,8 +13,8 @@ import trio
 from everwrite.errors import ConfigError
 from everwrite.server.conf.node_config import Kafka, NodeConfig
 from everwrite.server.peers.tunnel_records import NodeName
+from everwrite.server.replicator.kafka_client import kafka_library, kafka_settings
 from everwrite.server.replicator.tunnel import Tunnel
-from everwrite.server.util.kafka import kafka_library, kafka_settings
 
 __all__ = ["KAFKA_DESCRIPTORS", "KafkaCarrier", "kafka_tunnel"]
 

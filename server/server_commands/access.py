@@ -18,9 +18,9 @@ from everwrite.server.auth.logins import Logins, TooManyLogins
 from everwrite.server.auth.passwords import read_password_file
 from everwrite.server.auth.rules import DEFAULT, User
 from everwrite.server.conf.config import PASSWORD_VARIABLE
+from everwrite.server.conf.file_changes import signature_of
 from everwrite.server.redis.arguments import LATER, CommandError
 from everwrite.server.redis.resp import Error, encode
-from everwrite.server.util.file_changes import signature_of
 from everwrite.util.resources import out_of_descriptors
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from everwrite.errors import ConfigError, EverwriteError, UnreachableError
-from everwrite.server.util.kafka import kafka_library
+from everwrite.server.replicator.kafka_client import kafka_library
 
 __all__ = ["TIMEOUT_SECONDS", "Checkpoint", "Election", "Topics"]
 

@@ -1,1 +1,1 @@
-"""Sockets, deadlines, the failure detector, the HTTP client and other shared helpers."""
+"""Network I/O and timers: addresses, accept loops, the HTTP client, the native event loop, deadlines."""

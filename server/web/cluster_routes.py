@@ -11,10 +11,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.server.inspection.key_report import PREVIEWS, preview_command
-from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import json_response
 from everwrite.server.web.guard import AUTHORIZE_KEY, USER_KEY
 from everwrite.server.web.specs import Parameter, describe, parse_key, parse_query
+from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
     from everwrite.server.inspection.inspector import Inspector

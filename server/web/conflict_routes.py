@@ -20,10 +20,10 @@ from everwrite.server.conf.global_settings import NO_POLICY, taken
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.conf.policies import Policy
 from everwrite.server.conflicts.journal import Conflict
-from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import error_response, json_body, json_response
 from everwrite.server.web.config_routes import ConfigurationHost
 from everwrite.server.web.specs import LIMIT, Parameter, choice, describe, parse_query
+from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["JournalHost", "PoliciesHost", "conflict_routes", "content_of"]
 

@@ -17,7 +17,6 @@ from starlette.routing import Route
 
 from everwrite.server.scatter.key_pages import KeyPages
 from everwrite.server.util.consistency import Level
-from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.bodies import json_response, response_of
 from everwrite.server.web.conflict_routes import PoliciesHost
 from everwrite.server.web.error_responses import ApiError, bad_request
@@ -46,6 +45,7 @@ from everwrite.server.web.specs import (
 )
 from everwrite.server.web.text import Reply
 from everwrite.server.web.type_operations import Page
+from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["VALUE_BYTES_MAX", "DataHost", "data_routes"]
 

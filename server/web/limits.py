@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from everwrite.server.util.descriptors import HTTP_CONNECTIONS_MAX
+from everwrite.server.process.descriptors import HTTP_CONNECTIONS_MAX
 
 __all__ = ["Limits", "Refused"]
 

@@ -12,12 +12,12 @@ import msgspec
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.errors import ReadTimeout, SiblingsError, WrongTypeError
 from everwrite.server.util.consistency import Level
-from everwrite.server.util.json_bytes import shown_bytes
 from everwrite.server.web.conflict_routes import content_of
 from everwrite.server.web.error_responses import ApiError, bad_request
 from everwrite.server.web.operations import Call, Command, Steps, json_reply, no_content, operation, raw_reply
 from everwrite.server.web.specs import Parameter, duration
 from everwrite.server.web.text import Reply
+from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["CONTEXT_HEADER", "OPERATIONS", "TTL_SECONDS_MAX", "etag_of"]
 

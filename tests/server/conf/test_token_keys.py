@@ -20,9 +20,9 @@ from everwrite.client.session import SessionState
 from everwrite.crdt.tokens import ORIGINS_MAX, TokenKey, decode_token, encode_token, fewest_tokens
 from everwrite.errors import ConfigError, TokenError
 from everwrite.server.conf.certs import add_token_key
+from everwrite.server.conf.file_changes import LOOK_SECONDS
 from everwrite.server.conf.node_config import NodeConfig
 from everwrite.server.conf.token_keys import SessionTokens, read_token_keys, tokens_of
-from everwrite.server.util.file_changes import LOOK_SECONDS
 from tests.engine.crdt.test_tokens import PAGE, POSITIONS
 from tests.support.stores import open_store
 

@@ -6,8 +6,8 @@ import pytest
 
 from everwrite.errors import ConfigError
 from everwrite.feed.events import Change
+from everwrite.server.replicator.kafka_client import kafka_settings
 from everwrite.server.sink.envelope import Envelopes
-from everwrite.server.util.kafka import kafka_settings
 
 STAMP = {"region": "eu", "origin": 0xABC0001, "timestamp": 1_800_000_000_000 << 16 | 3}
 

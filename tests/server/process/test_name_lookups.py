@@ -4,7 +4,7 @@ import threading
 import trio
 import trio.testing
 
-from everwrite.server.util.name_lookups import NameLookups
+from everwrite.server.process.name_lookups import NameLookups
 
 
 def test_a_silent_name_server_leaves_threads_for_other_work(monkeypatch):

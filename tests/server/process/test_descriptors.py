@@ -7,7 +7,7 @@ import resource
 
 import pytest
 
-from everwrite.server.util.descriptors import STORAGE_RESERVE, client_budget, raise_descriptor_limit
+from everwrite.server.process.descriptors import STORAGE_RESERVE, client_budget, raise_descriptor_limit
 from tests.support import ROOT
 
 
