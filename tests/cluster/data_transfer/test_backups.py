@@ -16,7 +16,7 @@ from everwrite.server.backup.destinations import Directory
 from everwrite.server.backup.repository import Repository
 from everwrite.server.conf import certs
 from tests.cluster.processes import HOST, Background, Node, everwrite, http_get, running_lab, running_region
-from tests.cluster.test_ring_changes import change
+from tests.cluster.sharding.test_ring_changes import change
 from tests.server.backup.conftest import moment
 from tests.support import eventually
 

@@ -15,9 +15,9 @@ import trio
 from everwrite.server.cluster_config.etcd_client import EtcdClient
 from everwrite.server.cluster_config.etcd_view import View
 from everwrite.server.conf.node_config import Etcd as Settings
+from tests.cluster.configuration.test_configuration import post_to
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get
-from tests.cluster.test_configuration import post_to
 from tests.support import eventually, free_port
 
 LEASE_SECONDS = 2

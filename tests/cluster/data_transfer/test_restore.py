@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import everwrite
+from tests.cluster.failover.test_readiness import reasons
 from tests.cluster.processes import HOST, Region, http_get
 from tests.cluster.processes import everwrite as run_cli
-from tests.cluster.test_readiness import reasons
-from tests.cluster.test_ring_changes import change
+from tests.cluster.sharding.test_ring_changes import change
 from tests.support import eventually
 
 KEYS = {b"key:%d" % number for number in range(200)}

@@ -1,0 +1,1 @@
+"""Redis clients, the Python clients and their features against real nodes."""

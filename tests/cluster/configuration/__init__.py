@@ -1,0 +1,1 @@
+"""The cluster-wide configuration, and adding and expelling regions."""

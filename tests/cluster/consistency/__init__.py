@@ -1,0 +1,1 @@
+"""What consistency levels, leaders, sessions and home regions guarantee under faults."""

@@ -1,0 +1,1 @@
+"""Data that enters or leaves a cluster: backup, restore, import and the change feed."""

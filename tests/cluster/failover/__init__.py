@@ -1,0 +1,1 @@
+"""Readiness, region health and failover."""

@@ -1,0 +1,1 @@
+"""`everwrite lab`, its dashboard and the tutorial."""

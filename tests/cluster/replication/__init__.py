@@ -1,0 +1,1 @@
+"""Replication and convergence between regions."""

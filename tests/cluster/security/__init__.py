@@ -1,0 +1,1 @@
+"""Users, TLS, bad input and resource limits."""

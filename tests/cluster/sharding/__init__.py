@@ -1,0 +1,1 @@
+"""Sharded regions and changes of their rings."""

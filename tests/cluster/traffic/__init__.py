@@ -1,0 +1,1 @@
+"""Steering clients with real load balancers, name servers and routers."""
