@@ -13,7 +13,7 @@ ENGINE = "_moved errors util fs wal storage crdt keys replica bindings integrity
 SERVER = (
     "util placement dns conf peers leases replicator rdb redis auth scripting reactor pubsub quorum "
     "homes conflicts scatter sessions feed failover cluster_config ring_control inspection server_commands "
-    "backup traffic process web node transfer sink labs cmdline"
+    "backup traffic process web subsystems node transfer sink labs cmdline"
 )
 LAYERS = [
     *(f"everwrite.{name}" for name in ENGINE.split()),

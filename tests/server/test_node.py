@@ -127,7 +127,7 @@ def test_two_nodes_replicate_and_wait_counts_the_other_region(tmp_path: Path, ce
             assert await trio.to_thread.run_sync(write_and_wait) == 1
             assert await execute(eu, "GET", "key") == b"value"
             why = eu.store.why(b"key")
-            assert eu.origin_names()[why["visible"]["origin"]] == ("us", "us-0")
+            assert eu.core.origin_names()[why["visible"]["origin"]] == ("us", "us-0")
             assert await execute(eu, "WAIT", 2, 50) == 1  # nothing written on this connection; no second region
 
     run(main)
@@ -204,7 +204,7 @@ def test_draining_answers_waits_pushes_the_log_and_ends(tmp_path: Path, certific
 
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(waiting)
-                    await eventually_async(lambda: us.frontend.statistics()["blocked_clients"] == 1)
+                    await eventually_async(lambda: us.redis.frontend.statistics()["blocked_clients"] == 1)
                     for number in range(200):
                         us.store[b"%d" % number] = b"value"
                     us.drain()
@@ -338,7 +338,7 @@ def test_who_looks_after_a_node_gets_in_when_its_http_connections_are_used_up(tm
 
     async def test() -> None:
         async with serving(config(tmp_path)) as [node]:
-            node.http.places = Places(0)
+            node.web.http.places = Places(0)
             for path in ("/livez", "/readyz", "/metrics", "/v1/status", "/v1/keys/k/why"):
                 assert await status(node, path) == 200
             assert await status(node, "/v1/keys/k") == 503

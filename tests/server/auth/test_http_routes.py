@@ -42,7 +42,7 @@ def test_revocation_reaches_an_upload(secured, rules):
 def test_a_refused_backup_is_audited(secured):
     secured.set_user("operator", "reset on >operator-secret +ew.admin")
     assert secured.http("GET", "/v1/backup/position", "operator")[0] == 403
-    (entry,) = secured.call(secured.node.access.audit.recent, 1)
+    (entry,) = secured.call(secured.node.redis.access.audit.recent, 1)
     assert (entry["username"], entry["context"], entry["object"]) == (b"operator", "http", b"backup")
 
 

@@ -179,7 +179,7 @@ def test_an_anonymous_client_has_a_deadline(secured, monkeypatch):
 
 def test_failures_do_not_hold_up_other_logins(secured):
     secured.connect("shop").__exit__()
-    limiter = secured.node.access.logins.hashing
+    limiter = secured.node.redis.access.logins.hashing
     with secured.connect() as guesser:
         secured.call(limiter.acquire_on_behalf_of_nowait, guesser)
         guesser.send(request("AUTH", "shop", "guess"))

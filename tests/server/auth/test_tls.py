@@ -115,7 +115,7 @@ def test_a_slow_reader_gets_every_reply_and_delays_nobody(server, client):
 @pytest.mark.parametrize("command", [("BLPOP", "empty", 0), ("WAIT", 5, 0)])
 def test_a_waiting_client_that_leaves_is_noticed(server, command):
     def blocked():
-        return server.call(server.node.frontend.statistics)["blocked_clients"]
+        return server.call(server.node.redis.frontend.statistics)["blocked_clients"]
 
     with connect(server) as peer:
         peer.send(request(*command))
@@ -145,7 +145,7 @@ def test_a_corrupt_record_closes_the_connection(server):
 def test_only_unfinished_handshakes_time_out(server):
     with Peer(server.node.ports["redis"]) as stalled, connect(server) as idle, connect(server) as later:
         assert later.ask("PING") == b"+PONG\r\n"
-        server.call(lambda: server.node.frontend.close_anonymous(0, in_handshake=True))
+        server.call(lambda: server.node.redis.frontend.close_anonymous(0, in_handshake=True))
         assert stalled.ended()
         assert idle.ask("PING") == b"+PONG\r\n"
 
@@ -169,7 +169,7 @@ def test_client_certificates_and_reload(tmp_path, caplog):
         assert https(server, "/v1/status", known)[0] == 200
 
         def reload():
-            trio.from_thread.run(server.node.tls.reload, trio_token=server._token)
+            trio.from_thread.run(server.node.redis.tls.reload, trio_token=server._token)
 
         (tmp_path / "key.pem").write_text("truncated")
         reload()

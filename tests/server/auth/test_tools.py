@@ -51,7 +51,7 @@ def node(tmp_path_factory):
             http=f"127.0.0.1:{ports['http']}",
             tls={"ssl_ca_certs": files.ca, "ssl_certfile": files.cert, "ssl_keyfile": files.key},
             flags=[f"--tls-ca={files.ca}", f"--tls-cert={files.cert}", f"--tls-key={files.key}"],
-            denied=lambda: up.node.access.audit.counts.copy(),
+            denied=lambda: up.node.redis.access.audit.counts.copy(),
         )
         with Client(found.redis, password=PASSWORD, timeout=60, **found.tls) as admin:
             admin.execute("ACL", "SETUSER", "app", "on", ">a/b@c", "~app:*", "+@read", "+@write", "+@connection")

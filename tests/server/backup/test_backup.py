@@ -39,7 +39,7 @@ def test_a_second_backup_stores_only_what_is_new(ew, server):
     assert [each["id"] for each in ew.json("backups", "list", "repo")["backups"]] == [first["id"], second["id"]]
     assert ew.json("backups", "verify", "repo", "--all")["keys"] == {first["id"]: 201, second["id"]: 202}
     assert {path.stat().st_mode & 0o077 for path in (ew.folder / "repo").rglob("*")} == {0}
-    assert server.node.backups._snapshots == {}
+    assert server.node.web.backups._snapshots == {}
 
 
 def test_an_interrupted_backup_is_not_listed_and_resumes(ew, server, monkeypatch):
@@ -175,7 +175,7 @@ def test_wrong_usage(ew, shared_server, monkeypatch, arguments, message):
 
 
 def test_the_routes_refuse_bad_requests(server):
-    log = "/v1/backup/log?node=local-0&run=" + server.node.backups._run
+    log = "/v1/backup/log?node=local-0&run=" + server.node.web.backups._run
     for target, expected in [
         ("/v1/backup/position?node=other/node", 503),
         ("/v1/backup/table?node=local-0&snapshot=x&number=1&offset=0&size=1", 503),
@@ -198,7 +198,7 @@ def test_a_backup_needs_the_right_to_read_everything(ew, tmp_path):
 
 
 def test_reads_of_tables_and_of_the_log_are_audited_once(ew, server, caplog, monkeypatch):
-    monkeypatch.setattr(server.node.access, "audit", Audit())
+    monkeypatch.setattr(server.node.redis.access, "audit", Audit())
     monkeypatch.setattr(capture, "PART_BYTES", 50_000)
     fill(server)
     server.redis.set("in the log", 1)

@@ -271,7 +271,7 @@ def test_another_cluster_gets_the_settings_scripts_and_users(ew, tmp_path):
         result = ew.restore(other)
         assert (result["settings"], result["scripts"], result["users"]) == (["buckets.cart:.policy"], 2, ["shop"])
         assert result["homes"] == ["orders:"]
-        assert [(each["prefix"], each["region"]) for each in other.node.homes.shown()] == [("orders:", "local")]
+        assert [(each["prefix"], each["region"]) for each in other.node.regions.homes.shown()] == [("orders:", "local")]
         with redis.Redis(port=other.node.ports["redis"], username="shop", password="secret") as shop:
             assert (shop.get("cart:1"), shop.evalsha(sha, 0), shop.fcall("seven", 0)) == (b"pears", 42, 7)
 

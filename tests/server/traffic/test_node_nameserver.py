@@ -34,9 +34,9 @@ async def run(folder: Path, told: pytest.LogCaptureFixture) -> None:
             while await resolve(port, "TXT") != ['"gone=unknown"', '"local=healthy"']:  # noqa: ASYNC110
                 await trio.sleep(0.02)
             assert {tuple(await resolve(port, "A")) for _ in range(50)} == {("192.0.2.1",)}
-            for follow in node.configuration.followers:
+            for follow in node.regions.configuration.followers:
                 follow({"regions.local.weight": 0.0})
-            node.health.drained = lambda: {"local": "gone"}
+            node.failover.health.drained = lambda: {"local": "gone"}
             while "local is drained" not in told.text:  # noqa: ASYNC110
                 await trio.sleep(0.02)
             assert await resolve(port, "A") == ["192.0.2.1"]  # there is no other

@@ -175,7 +175,7 @@ def test_only_plain_reads_of_a_bucket_with_a_max_age_may_be_cached(api, server):
 def test_a_request_that_a_node_of_the_last_release_forwards_whole(api, server):
     def forwarded(method, query=b"", body=b"", token=None):
         payload = msgspec.msgpack.encode([b"a/b", method, b"/v1/keys/a%2Fb", query, body, token, {}, b""])
-        answer = trio.from_thread.run(server.node.homes.carriers[HTTP], payload, 60, trio_token=server._token)
+        answer = trio.from_thread.run(server.node.regions.homes.carriers[HTTP], payload, 60, trio_token=server._token)
         status, headers, content, _ = msgspec.msgpack.decode(answer)
         return status, dict(headers), content
 
@@ -195,14 +195,16 @@ def sent_whole(server, monkeypatch):
         sent.append(msgspec.msgpack.decode(payload))
         return msgspec.msgpack.encode([200, [[b"content-length", b"3"]], b"old", []])
 
-    monkeypatch.setattr(node.legacy, "_is_active", lambda _feature: False)
-    monkeypatch.setitem(node.remote.servers, HTTP, answer)
-    monkeypatch.setattr(node.homes, "write", lambda _keys, _kind, payload, _level, seconds: answer(payload, seconds))
+    monkeypatch.setattr(node.web.legacy, "_is_active", lambda _feature: False)
+    monkeypatch.setitem(node.routing.remote.servers, HTTP, answer)
+    monkeypatch.setattr(
+        node.regions.homes, "write", lambda _keys, _kind, payload, _level, seconds: answer(payload, seconds)
+    )
     return sent
 
 
 def test_a_replica_that_may_be_of_the_last_release_gets_why_and_type_whole(api, server, sent_whole, monkeypatch):
-    monkeypatch.setattr(server.node.coordination, "executes", lambda _key, _level: False)
+    monkeypatch.setattr(server.node.routing.coordination, "executes", lambda _key, _level: False)
     assert api("GET", "a%2Fb/why") == (200, b"old")
     assert api.headers.get_all("content-length") == ["3"]
     assert api("PUT", "a%2Fb?type=set", b"[]") == (200, b"old")
@@ -217,7 +219,7 @@ def test_a_replica_that_may_be_of_the_last_release_gets_why_and_type_whole(api, 
 
 def test_a_home_that_may_be_of_the_last_release_gets_type_whole(api, server, sent_whole, monkeypatch):
     assert api.error("PUT", "a?type=set", b"") == (409, "nothing_left")
-    monkeypatch.setattr(server.node.homes, "home_of", lambda _key: "eu")
+    monkeypatch.setattr(server.node.regions.homes, "home_of", lambda _key: "eu")
     assert api("GET", "a/why")[1]["type"] == "none"
     assert not sent_whole
     assert api("PUT", "a?type=set", b"") == (200, b"old")

@@ -60,7 +60,7 @@ def test_it_answers_exactly_as_the_application_does(api, server, slow):
     fast = [whole(api, *request) for request in REQUESTS]
     assert slow == []
     with (
-        mock.patch.object(server.node.http, "fast_path", mock.Mock(**{"start.return_value": False})),
+        mock.patch.object(server.node.web.http, "fast_path", mock.Mock(**{"start.return_value": False})),
         connected(server.node.ports["http"]) as connection,
     ):
         assert [whole(Api(connection), *request) for request in REQUESTS] == fast
@@ -88,7 +88,7 @@ def test_a_client_that_leaves_or_half_closes(api, server):
             client.sendall(GET)
             client.shutdown(ending)
             assert ending == socket.SHUT_RDWR or b"".join(iter(lambda: client.recv(4096), b"")).endswith(b"\r\nv")
-    eventually(lambda: server.node.http.statistics().connections == 1)
+    eventually(lambda: server.node.web.http.statistics().connections == 1)
 
 
 def test_a_defect_is_a_500_and_the_connection_lives(api, caplog):

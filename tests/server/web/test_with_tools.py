@@ -46,7 +46,7 @@ def test_the_api_conforms_to_its_openapi_document(secured, tmp_path, options):
     ]  # fmt: skip
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert secured.node.http.statistics().application_errors == 0
+    assert secured.node.web.http.statistics().application_errors == 0
 
 
 @contextmanager

@@ -1,0 +1,1 @@
+"""The subsystems of a node. Each assembles its own parts from the subsystems that `Node` has built before it."""

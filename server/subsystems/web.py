@@ -1,0 +1,128 @@
+"""The HTTP port: its server, its guard, and the services that only HTTP routes use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from everwrite.server.backup.source import BackupSource
+from everwrite.server.conf.client_tls import ClientTls
+from everwrite.server.inspection.inspector import Inspector
+from everwrite.server.peers.request_kinds import BACKUP
+from everwrite.server.process.descriptors import ClientBudget
+from everwrite.server.scatter.key_pages import KeyPages
+from everwrite.server.sessions.causal_sessions import Sessions
+from everwrite.server.subsystems.conflicts import Conflicts
+from everwrite.server.subsystems.core import Core
+from everwrite.server.subsystems.events import Events
+from everwrite.server.subsystems.failover import Failover
+from everwrite.server.subsystems.lifecycle import Lifecycle
+from everwrite.server.subsystems.messaging import Messaging
+from everwrite.server.subsystems.redis_server import RedisServer
+from everwrite.server.subsystems.regions import Regions
+from everwrite.server.subsystems.routing import Routing
+from everwrite.server.util.addresses import is_loopback
+from everwrite.server.web.adapter import HttpServer
+from everwrite.server.web.app import make_app
+from everwrite.server.web.fast_path import DataFastPath
+from everwrite.server.web.guard import Guard
+from everwrite.server.web.lab_routes import LabHost
+from everwrite.server.web.legacy_requests import LegacyRequests
+from everwrite.server.web.limits import Limits
+from everwrite.server.web.origins import Origins, host_names
+from everwrite.server.web.shedding import admitted, never_refused, shedding_low
+
+__all__ = ["DRAIN_HTTP_SECONDS", "Web"]
+
+
+DRAIN_HTTP_SECONDS: Final = 5.0
+
+
+class Web:
+    """Serves HTTP. Its attributes are the parts that routes, metrics, the inspector and the agent check read."""
+
+    def __init__(
+        self,
+        node: Lifecycle,
+        core: Core,
+        redis: RedisServer,
+        messaging: Messaging,
+        routing: Routing,
+        events: Events,
+        regions: Regions,
+        conflicts: Conflicts,
+        failover: Failover,
+        sessions: Sessions,
+        *,
+        budget: ClientBudget,
+        ports: dict[str, int],
+        lab: LabHost | None,
+    ) -> None:
+        config, store = core.config, core.store
+        self._node, self.status, self.ready_reasons = node, node.status, node.ready_reasons
+        self.config, self.store, self.replicator, self.origin_names = config, store, core.replicator, core.origin_names
+        self.frontend, self.access = redis.frontend, redis.access
+        self.coordination, self.remote = routing.coordination, routing.remote
+        self.ring, self.repairs = routing.ring, routing.repairs
+        self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
+        self.policies, self.journal = conflicts.policies, conflicts.journal
+        self.feed, self.health, self.sessions, self.lab = events.feed, failover.health, sessions, lab
+
+        self.inspector: Inspector = Inspector(self)
+        self.key_pages = KeyPages(self.coordination, self.remote, config.request_timeout_ms / 1000)
+        self.backups = BackupSource(
+            store,
+            config,
+            core.membership,
+            messaging.arrivals,
+            regions=routing.reachable_with_own,
+            call=self.remote.ask,
+            ports=ports,
+        )
+        self.remote.servers[BACKUP] = self.backups.serve
+        self.legacy = LegacyRequests(
+            self.coordination,
+            self.remote,
+            self.homes,
+            self.replicator.features.is_active,
+            config.request_timeout_ms / 1000,
+        )
+        self.http: HttpServer = self._server(redis.tls, budget)
+
+    def _server(self, tls: ClientTls | None, budget: ClientBudget) -> HttpServer:
+        config = self.config
+        app = make_app(self)
+        self.legacy.serve(app)
+        gate, shedding = self.coordination.gate, self.frontend.shedding
+        guard = Guard(
+            shedding_low(admitted(app, gate, config.request_timeout_ms / 1000), shedding),
+            self.access,
+            Origins(host_names(config), loopback=is_loopback(config.host)),
+            requires_certificate=tls is not None and tls.requires_certificate,
+        )
+        return HttpServer(
+            guard,
+            Limits(
+                connections_max=budget.http_connections,
+                sockets_max=budget.http_sockets,
+                drain_seconds=DRAIN_HTTP_SECONDS,
+            ),
+            DataFastPath(self, guard),
+            never_refused,
+            tls.http_context if tls is not None else None,
+        )
+
+    @property
+    def state(self) -> str:
+        """The node's state; see `Lifecycle`."""
+        return self._node.state
+
+    @property
+    def uptime_seconds(self) -> float:
+        """Seconds since the node was assembled."""
+        return self._node.uptime_seconds
+
+    @property
+    def forwarded(self) -> Mapping[str, int]:
+        """Commands sent to other nodes of the region, by node."""
+        return self.remote.forwarded
