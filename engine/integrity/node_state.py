@@ -1,6 +1,7 @@
 """The files that a node keeps in its data directory beside the store. Backups and salvage copy them unparsed.
 
-A new file of the server must be added here; tests/cluster/data_transfer/test_restore.py checks the list against real nodes.
+A new file of the server must be added here; tests/cluster/data_transfer/test_restore.py checks the list against
+real nodes.
 """
 
 from __future__ import annotations
