@@ -3,7 +3,8 @@
 Sans-I/O. One side asks (`Initiator`), the other answers (`Responder`); each takes a message as bytes
 and gives the next one, over whatever carries bytes. What differs is found by descending a tree of
 sums over ranges of the keys' hashes (Merkle 1987; the sums are those of `digest`): d differences among n
-keys cost O(d log n) bytes and O(log n) round trips. docs/protocols/reconcile.md has the messages byte by byte.
+keys cost O(d log n) bytes and O(log n) round trips. docs/internals/protocols/reconcile.md has the messages
+byte by byte.
 
 Writes meanwhile are harmless: differences are hints, and joining is idempotent. No prefix of anybody's log
 is claimed: `applied` stays as it is on both sides.

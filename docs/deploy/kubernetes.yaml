@@ -1,4 +1,4 @@
-# One region of three nodes; see docs/kubernetes.md. The StatefulSet has the region's name, so that its pods have
+# One region of three nodes; see docs/guides/kubernetes.md. The StatefulSet has the region's name, so that its pods have
 # the names of the nodes.
 apiVersion: v1
 kind: Service

@@ -1,4 +1,5 @@
-# Scrapes the cluster of docs/deployment.md. Put ca.pem, and the password of a user with `+info`, beside this file.
+# Scrapes the cluster of docs/guides/deployment.md. Put ca.pem, and the password of a user with `+info`,
+# beside this file.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-"""The messages of a reconciliation, and their bytes; docs/protocols/reconcile.md shows the layout."""
+"""The messages of a reconciliation, and their bytes; docs/internals/protocols/reconcile.md shows the layout."""
 
 from __future__ import annotations
 

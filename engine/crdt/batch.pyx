@@ -1,7 +1,7 @@
 """The batch: what one store sends to another, as bytes.
 
-docs/formats/batch.md shows the layout: a msgpack array around a zstd-compressed body, and a checksum. The same
-bytes serve embedded stores (`Store.changes`) and the links between servers.
+docs/internals/formats/batch.md shows the layout: a msgpack array around a zstd-compressed body, and a checksum. The
+same bytes serve embedded stores (`Store.changes`) and the links between servers.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize

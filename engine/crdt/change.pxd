@@ -1,6 +1,6 @@
 """A change: one update of one key, as it stands in the log and travels between stores.
 
-docs/formats/change.md shows the bytes. A *delta* carries the change alone, with the guard
+docs/internals/formats/change.md shows the bytes. A *delta* carries the change alone, with the guard
 that tells what it builds on; a *full state* carries the key whole, and builds on nothing.
 """
 

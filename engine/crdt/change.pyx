@@ -1,4 +1,4 @@
-"""Codec of changes. The format's page is docs/formats/change.md."""
+"""Codec of changes. The format's page is docs/internals/formats/change.md."""
 
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 

@@ -7,7 +7,7 @@ hashes has the sum of its parts: the tree above the leaves needs no storage.
 
 Invariant: an item follows from the live dots, contributions and deadlines alone. Tombstones,
 floors of what is dead, contexts and the wall clock don't enter: stores that have collected or
-expired differently agree. docs/formats/digest.md has the definition.
+expired differently agree. docs/internals/formats/digest.md has the definition.
 """
 
 from libc.stdint cimport int64_t, uint64_t

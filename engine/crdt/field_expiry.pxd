@@ -1,7 +1,7 @@
 """Which fields of a map have expired, and the local index that finds them.
 
 A field's TTL is an element of kind KIND_FIELD_TTL with the field's name. Its newest write holds the expiry time, and
-applies unless the field has a newer write. docs/formats/state.md has the bytes.
+applies unless the field has a newer write. docs/internals/formats/state.md has the bytes.
 
 Invariants: every TTL element has exactly one index entry, under the time of its newest write, whether or not it
 applies; `Head.field_deadline` is the earliest of these times.

@@ -1,4 +1,4 @@
-"""Sets of partitions; see partitions.pxd. docs/formats/digest.md tells which leaves a partition has."""
+"""Sets of partitions; see partitions.pxd. docs/internals/formats/digest.md tells which leaves a partition has."""
 
 from libc.stdint cimport uint8_t
 from libc.stdlib cimport calloc, free

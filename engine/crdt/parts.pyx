@@ -2,7 +2,7 @@
 
 A context says of every element that isn't there that it was removed. So a part of a state can't be joined by
 itself: with the whole context it would remove what other parts bring, without it, it would leave elements whose
-writes the key doesn't know. docs/formats/change.md has the bytes.
+writes the key doesn't know. docs/internals/formats/change.md has the bytes.
 """
 
 from libc.stdint cimport uint8_t, uint64_t

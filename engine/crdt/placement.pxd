@@ -1,4 +1,6 @@
-"""The placement rule: which Merkle leaf, and so which partition, a key belongs to. See docs/formats/placement.md.
+"""The placement rule: which Merkle leaf, and so which partition, a key belongs to.
+
+See docs/internals/formats/placement.md.
 
 A key's *position* is its 64-bit hash. Under the hash-tag rule the partition bits of the position come from the key's
 tag instead. The other bits stay, so the keys of one tag spread over all leaves of their partition. A key whose position

@@ -6,7 +6,7 @@ before it. Beyond Fugue, items of one store that follow each other share a *grou
 run costs one level however long it is, and groups on the same side of an item are ordered by
 the time when they were opened, so that one who adds beside another's run needs no level below it.
 
-docs/formats/state.md shows the bytes. A path is a number of segments and a last byte:
+docs/internals/formats/state.md shows the bytes. A path is a number of segments and a last byte:
   side           1  0x40 left of the item before (of the whole list, in the first segment), 0x80 right of it
   opened         8  big-endian timestamp of the group
   origin         8  big-endian, of the group

@@ -1,6 +1,6 @@
 """The state of a key: its head, its elements, and how both are stored.
 
-docs/formats/state.md shows the bytes. A head holds everything of a key except the
+docs/internals/formats/state.md shows the bytes. A head holds everything of a key except the
 elements of its collections, which are entries of their own.
 """
 

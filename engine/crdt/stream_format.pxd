@@ -1,4 +1,4 @@
-"""Stream IDs, and the names of a stream's elements. docs/formats/stream.md describes the bytes."""
+"""Stream IDs, and the names of a stream's elements. docs/internals/formats/stream.md describes the bytes."""
 
 from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 

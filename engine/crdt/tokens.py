@@ -1,6 +1,6 @@
 """Session tokens: what a client has read and written, as a version vector that it carries from node to node.
 
-docs/formats/token.md has the bytes. Pure.
+docs/internals/formats/token.md has the bytes. Pure.
 
 Who has a `TokenKey` signs tokens with it and can tell whether one was made with it: clients then carry only what a node
 has told them. Without keys tokens have a checksum in its place, which finds damage.

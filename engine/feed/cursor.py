@@ -1,4 +1,4 @@
-"""Where a consumer stands in a change feed. docs/formats/cursor.md has the encoding."""
+"""Where a consumer stands in a change feed. docs/internals/formats/cursor.md has the encoding."""
 
 from __future__ import annotations
 

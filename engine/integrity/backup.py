@@ -1,6 +1,6 @@
 """Backups: a whole copy of a store's moment in a directory of its own, and the way back.
 
-docs/formats/backup.md has the layout. A backup is itself a store that was never opened: what is
+docs/internals/formats/backup.md has the layout. A backup is itself a store that was never opened: what is
 begun from it, restored or opened as it stands, is a new origin, because the store that it is of
 goes on with the old one.
 """

@@ -1,7 +1,7 @@
 """Copies of a store's log for online backups, and their replay up to a point in time.
 
-A *run of frames* is a sequence of (position after the frame: 8 bytes, payload: slice). docs/formats/repository.md
-explains why the replay gives a consistent cut.
+A *run of frames* is a sequence of (position after the frame: 8 bytes, payload: slice).
+docs/internals/formats/repository.md explains why the replay gives a consistent cut.
 """
 
 from libc.stdint cimport uint8_t, uint64_t

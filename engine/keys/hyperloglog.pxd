@@ -2,7 +2,7 @@
 
 2^14 registers of six bits in 256 elements of 64, so that an addition's delta carries one element.
 A register only grows; an element's view is the maximum over its dots, register by register, and
-a write's value includes what it observed. docs/formats/state.md has the bytes and the hash.
+a write's value includes what it observed. docs/internals/formats/state.md has the bytes and the hash.
 """
 
 from libc.stdint cimport int64_t, uint8_t

@@ -1,7 +1,7 @@
 """Streams: entries ordered by ID, and a summary with the last ID and the writers.
 
-A stream is made of ordinary add-wins elements (docs/formats/stream.md), so it needs no join of its own. Consumer
-groups are further elements, which api/stream_groups.py reads and writes.
+A stream is made of ordinary add-wins elements (docs/internals/formats/stream.md), so it needs no join of its own.
+Consumer groups are further elements, which api/stream_groups.py reads and writes.
 
 Thread safety: needs the lock.
 Invariants:

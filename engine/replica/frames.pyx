@@ -1,4 +1,4 @@
-"""What the frames of the log hold; see frames.pxd. docs/formats/change.md has the bytes."""
+"""What the frames of the log hold; see frames.pxd. docs/internals/formats/change.md has the bytes."""
 
 from libc.stdint cimport uint8_t, uint64_t
 

@@ -1,6 +1,6 @@
 """Who a store is: its id, its incarnation, and whether it stopped cleanly.
 
-The file IDENTITY (docs/formats/identity.md) decides whether a start may go on as the same
+The file IDENTITY (docs/internals/formats/identity.md) decides whether a start may go on as the same
 origin. A start that can't prove that it kept every timestamp it ever exposed begins a new
 incarnation; a directory that is a copy begins as a new store.
 """

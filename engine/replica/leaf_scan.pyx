@@ -4,7 +4,7 @@ A few leaves of many keys are read by the hash index of the table files, whose o
 leaves' share of the files, and a look at each key in memory tables. Else one scan of all keys in order costs less.
 Displaced keys (see placement.pxd) are not where that index has their leaf, so a store with any is scanned in order.
 
-What a digest leaves out can be made to count, see `scan_portions`: docs/protocols/reconcile.md, *Thorough*.
+What a digest leaves out can be made to count, see `scan_portions`: docs/internals/protocols/reconcile.md, *Thorough*.
 """
 
 cimport cython

@@ -1,6 +1,6 @@
 """Questions for what other replicas have of keys and this store hasn't; see read_repair.pyx.
 
-docs/protocols/replication.md shows the bytes of a question.
+docs/internals/protocols/replication.md shows the bytes of a question.
 """
 
 from everwrite.crdt.clock cimport Vector

@@ -74,7 +74,7 @@ cdef class LsmCursor:
 def table_items_by_hash(Lsm lsm not None, uint64_t first, uint64_t last):
     """For each table file, newest first: its (hash, key, value) whose hash lies in [first, last], by hash.
 
-    The value of a remove marker is None. The hash is the fixed one of table files, see docs/formats/table.md.
+    The value of a remove marker is None. The hash is the fixed one of table files, see docs/internals/formats/table.md.
     """
     cdef Version* version = lsm.versions.hold()
     cdef HashCursor c

@@ -1,7 +1,7 @@
 """The manifest: which table files make up the map, and the checkpoint that they hold the state of.
 
 One small file, replaced as a whole whenever the set of tables changes; the bytes are described
-in docs/formats/manifest.md.
+in docs/internals/formats/manifest.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The format of table files: blocks, entries, hash index, footer. The bytes are described in docs/formats/table.md.
+"""The format of table files: blocks, entries, hash index, footer.
+
+The bytes are described in docs/internals/formats/table.md.
 
 A table is an immutable sorted run of entries: data blocks, pages of the hash index, a directory of
 both, a properties block, a footer.

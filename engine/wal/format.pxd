@@ -1,4 +1,4 @@
-"""The bytes of the write-ahead log. docs/formats/wal.md is the full page.
+"""The bytes of the write-ahead log. docs/internals/formats/wal.md is the full page.
 
 A position is a byte offset in the endless log, segment headers included: the byte at
 `position` lies in the segment with the greatest start <= position, at offset `position - start`.

@@ -4,7 +4,7 @@ A crash can leave the bytes after the last sync in any state: missing, or some s
 written and others not, and whole segments without their name. Such a tail is cut off. Damage to what was
 synced is an error, never cut off: a frame, and a segment's header, say up to where the log was durable when they
 were written, so a whole one behind the damage tells whether the damaged bytes had been synced.
-docs/formats/wal.md has the rules in full.
+docs/internals/formats/wal.md has the rules in full.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t

@@ -1,4 +1,4 @@
-"""Users and Redis's ACL rule language. docs/formats/users.md has the stored form."""
+"""Users and Redis's ACL rule language. docs/internals/formats/users.md has the stored form."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A backup repository: checksummed objects, and the catalog of backups. docs/formats/repository.md has the format."""
+"""A backup repository: checksummed objects, and the catalog of backups.
+
+docs/internals/formats/repository.md has the format.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ NODE = "NODE=ADDRESS[,SETTING=VALUE]"
 def cluster() -> None:
     """Generate each node's files from one cluster file.
 
-    See docs/deployment.md. These commands only write files; they contact no node.
+    See docs/guides/deployment.md. These commands only write files; they contact no node.
     """
 
 

@@ -29,7 +29,7 @@ expect_option = click.option(
 def config() -> None:
     """Show and change cluster-wide settings.
 
-    `show` prints the settings of a single node. docs/settings.md lists both kinds.
+    `show` prints the settings of a single node. docs/reference/settings.md lists both kinds.
     """
 
 

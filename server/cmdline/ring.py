@@ -33,7 +33,7 @@ NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
 def ring() -> None:
     """Show a region's ring; add, remove and replace nodes.
 
-    docs/ring.md describes rings and rebalancing.
+    docs/guides/ring.md describes rings and rebalancing.
     """
 
 

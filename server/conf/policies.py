@@ -102,7 +102,7 @@ class Policies:
         return {each.resolver for each in self._policies.values() if each.resolver}
 
     def shown(self) -> list[dict[str, Any]]:
-        """Every bucket with a policy, see docs/protocols/http.md."""
+        """Every bucket with a policy, see docs/reference/http.md."""
         self.refresh()
         return [
             {

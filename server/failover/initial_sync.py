@@ -2,8 +2,8 @@
 
 A node that joins a region is done when the ring has given it its partitions. Any other new store is done when it has
 applied what each other region had at first contact. The file `bootstrap` keeps that across restarts
-(docs/formats/ring.md). The logs of a region that has rebalanced skip the partitions that their authors have handed off,
-so a new store also waits for a survey, which fetches these.
+(docs/internals/formats/ring.md). The logs of a region that has rebalanced skip the partitions that their authors have
+handed off, so a new store also waits for a survey, which fetches these.
 
 A region that was never reached is not waited for: the first region of a cluster has to serve before the others exist.
 """

@@ -68,7 +68,7 @@ def failing_obstacles(region: str, now: Situation) -> list[Obstacle]:
 
 
 def plan(action: Action, region: str, to: str | None, now: Situation, refusal: str | None = None) -> dict[str, Any]:
-    """See docs/protocols/http.md. `refusal`: why a region can't be drained so, or restored, whoever is there."""
+    """See docs/reference/http.md. `refusal`: why a region can't be drained so, or restored, whoever is there."""
     obstacles = [Obstacle(refusal, False)] if refusal is not None else []
     if action is Action.FAIL:
         obstacles = failing_obstacles(region, now)

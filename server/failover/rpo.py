@@ -184,7 +184,7 @@ def _spans(batch: bytes) -> Any:
 
 
 def _written(body: bytes) -> Iterator[Write]:
-    """The changes of users' keys in the body of a batch (see docs/formats/batch.md)."""
+    """The changes of users' keys in the body of a batch (see docs/internals/formats/batch.md)."""
     for group in _slices(memoryview(body)):
         for change in _slices(group):
             origin, timestamp = _DOT.unpack_from(change, 1)

@@ -1,1 +1,1 @@
-"""Leader leases of a region. Sans-I/O; docs/protocols/leases.md has the rules and why they are safe."""
+"""Leader leases of a region. Sans-I/O; docs/internals/protocols/leases.md has the rules and why they are safe."""

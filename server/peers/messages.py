@@ -1,7 +1,7 @@
 """What two nodes say to each other on a replication connection.
 
 The node that dials receives the log of the node that it dialled. Both say `Hello` first.
-Each message is one msgpack array whose first item is the tag (see docs/protocols/replication.md);
+Each message is one msgpack array whose first item is the tag (see docs/internals/protocols/replication.md);
 items beyond those named here are ignored, so that a later release can add to a message.
 """
 
@@ -349,7 +349,7 @@ class FeatureNews(msgspec.Struct, array_like=True, frozen=True, tag=28):
 
 
 class LeaseRequest(msgspec.Struct, array_like=True, frozen=True, tag=29):
-    """Asks for a lease on the partitions `wanted`, and releases all others; see docs/protocols/leases.md.
+    """Asks for a lease on the partitions `wanted`, and releases all others; see docs/internals/protocols/leases.md.
 
     `leading`: those on which the speaker has a valid lease. `ceiling`: the bound of its timestamps under this lease.
     `issued`: the timestamp of its last write. `able`, `willing`: which partitions it can lead, and whether it wants to.

@@ -1,8 +1,8 @@
 """This node's own log beside what others have of it: a folder that was set back in place must not go on.
 
-A copy of a folder elsewhere begins as a new store by itself (docs/formats/identity.md). One that is put back where it
-was, by a snapshot of the machine, takes itself for what it was then: it lacks what it has written since, and has
-forgotten its votes. Others show it, since they have more of its log than it has.
+A copy of a folder elsewhere begins as a new store by itself (docs/internals/formats/identity.md). One that is put back
+where it was, by a snapshot of the machine, takes itself for what it was then: it lacks what it has written since, and
+has forgotten its votes. Others show it, since they have more of its log than it has.
 """
 
 from __future__ import annotations

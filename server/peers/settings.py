@@ -47,7 +47,7 @@ class ReplicationSettings:
     leaving_patience: float = 30.0  # with those to whom something is to be handed off, and who are away
     reconcile_retry: float = 0.5  # after one that wasn't finished
     anti_entropy_interval: float = 300.0  # on the average, a pair of replicas
-    # See docs/protocols/leases.md. All nodes of a region must use the same duration.
+    # See docs/internals/protocols/leases.md. All nodes of a region must use the same duration.
     lease_duration: float = 1.2
     lease_renewal: float = 0.2
     # See util/failure_detector.pyx.

@@ -1,4 +1,7 @@
-"""The files in which stopped nodes pass keys to each other during a placement migration (docs/formats/placement.md)."""
+"""The files in which stopped nodes pass keys to each other during a placement migration.
+
+See docs/internals/formats/placement.md.
+"""
 
 from __future__ import annotations
 

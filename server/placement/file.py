@@ -1,5 +1,5 @@
 """The files `ring` and `ring-votes` in a node's data folder: the rings that it knows, and what it has promised of the
-next one, across restarts (docs/formats/ring.md)."""
+next one, across restarts (docs/internals/formats/ring.md)."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Nothing here knows time or the network: `advance` looks at a ring and at what the nodes have told, and gives the next
 ring, or None while it has to wait. Each step is allowed when no coordinator that may still act on an older ring can
-complete a request that misses, or is missed by, one of the new ring (see docs/protocols/ring.md).
+complete a request that misses, or is missed by, one of the new ring (see docs/internals/protocols/ring.md).
 """
 
 from __future__ import annotations

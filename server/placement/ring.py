@@ -3,7 +3,7 @@
 A partition is the set of keys whose Merkle leaf begins with the same `bits` bits. A ring is immutable; a change of
 placement is a row of rings whose epochs count up by one, each of which changes some partitions by one step:
 STABLE(current), JOINING(current, next), SWITCHING(current, next), STABLE(next). Steps of neighbouring rings are
-compatible: every write quorum of either meets every read quorum of both (docs/protocols/ring.md).
+compatible: every write quorum of either meets every read quorum of both (docs/internals/protocols/ring.md).
 
 Placement is weighted rendezvous hashing (Thaler and Ravishankar 1998; weights after Schindelhauer and Schomaker 2005).
 """
@@ -259,7 +259,7 @@ class Ring:
         return tuple(number for number, each in enumerate(self.assignments) if each.phase is not Phase.STABLE)
 
     def encode(self) -> bytes:
-        """The document as docs/formats/ring.md lays it out. Equal rings have equal bytes."""
+        """The document as docs/internals/formats/ring.md lays it out. Equal rings have equal bytes."""
         return self._document
 
     # Each ring is told on many links, and heard on as many.

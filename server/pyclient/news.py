@@ -1,4 +1,4 @@
-"""What a node tells of where the others are: the section `nodes` of INFO, as docs/protocols/redis.md has it."""
+"""What a node tells of where the others are: the section `nodes` of INFO, as docs/reference/redis.md has it."""
 
 from __future__ import annotations
 

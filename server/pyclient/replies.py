@@ -93,7 +93,7 @@ def _server_error(text: str) -> EverwriteError:
 _NO: Final = Outcome.NOT_APPLIED
 _MAYBE: Final = Outcome.UNKNOWN
 
-# The first pattern that the text begins with decides. The texts are those of docs/protocols/redis.md.
+# The first pattern that the text begins with decides. The texts are those of docs/reference/redis.md.
 _KNOWN: Final[tuple[tuple[str, Callable[[str], EverwriteError], Outcome, Remedy], ...]] = (
     ("UNAVAILABLE too few regions ", _unavailable, _NO, Remedy.THIS_TIME),
     ("UNAVAILABLE the home region of the key", _unavailable, _NO, Remedy.THIS_TIME),

@@ -1,4 +1,4 @@
-"""The region's leaders by partition, as `LeadersChanged` last told them (docs/protocols/leases.md)."""
+"""The region's leaders by partition, as `LeadersChanged` last told them (docs/internals/protocols/leases.md)."""
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t

@@ -1,7 +1,7 @@
 """EW.ONCE: a write with an id, applied once however often it is sent.
 
 What it answered is kept in a register of its own, written in one atomic group with what the command changes:
-both are in the log or neither, and they reach other stores together. docs/protocols/redis.md has its format.
+both are in the log or neither, and they reach other stores together. docs/reference/redis.md has its format.
 """
 
 from libc.string cimport memcmp

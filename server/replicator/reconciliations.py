@@ -1,7 +1,7 @@
 """The reconciliations that a node has under way with its peers, as the side that asks and as the side that answers.
 
 Sans-I/O; scheduler.py decides with whom and about what. The messages of a reconciliation are those of the engine
-(docs/protocols/reconcile.md), carried by `Reconcile` and `Reconciling`.
+(docs/internals/protocols/reconcile.md), carried by `Reconcile` and `Reconciling`.
 
 Invariants:
 - At most one a peer as the side that asks, and one a connection as the side that answers; each has at most one message

@@ -1,6 +1,6 @@
 """Scripts and function libraries in the store's system registers, which replicate to every node.
 
-docs/formats/scripts.md has the layout. Writes belong in an atomic group, under the store's lock.
+docs/internals/formats/scripts.md has the layout. Writes belong in an atomic group, under the store's lock.
 """
 
 from __future__ import annotations

@@ -229,7 +229,7 @@ def _leadership(leadership: Leadership) -> Lines:
 
 
 def _nodes(host: InfoHost) -> Mapping[str, object]:
-    """What clients learn from it is in docs/protocols/redis.md."""
+    """What clients learn from it is in docs/reference/redis.md."""
     places = host.health.places()
     return {**place_lines(host.config.region, host.config.node, places), **_routes(host, places)}
 

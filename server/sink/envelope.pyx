@@ -1,4 +1,7 @@
-"""Events of the change feed in Debezium's envelope, as JSON without a schema. docs/kafka.md shows the fields."""
+"""Events of the change feed in Debezium's envelope, as JSON without a schema.
+
+docs/guides/kafka-sink.md shows the fields.
+"""
 
 from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport strlen

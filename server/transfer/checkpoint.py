@@ -1,4 +1,4 @@
-"""The key in the target from which `import --follow` resumes; docs/formats/import.md has its format."""
+"""The key in the target from which `import --follow` resumes; docs/internals/formats/import.md has its format."""
 
 from __future__ import annotations
 

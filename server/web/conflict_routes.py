@@ -34,7 +34,7 @@ class PoliciesHost(Protocol):
     """What a node gives of its buckets."""
 
     def shown(self) -> list[dict[str, Any]]:
-        """Every bucket with a policy, see docs/protocols/http.md."""
+        """Every bucket with a policy, see docs/reference/http.md."""
         ...
 
     def policy_of(self, key: bytes) -> Policy:

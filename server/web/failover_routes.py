@@ -22,7 +22,7 @@ class MissedHost(Protocol):
     """What a node knows of what had not left regions."""
 
     def shown(self) -> list[dict[str, Any]]:
-        """See docs/protocols/http.md."""
+        """See docs/reference/http.md."""
         ...
 
 

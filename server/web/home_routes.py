@@ -20,7 +20,7 @@ class HomesHost(Protocol):
     """What a node gives of the homes."""
 
     def shown(self) -> list[dict[str, Any]]:
-        """Every bucket that has a home, see docs/protocols/http.md."""
+        """Every bucket that has a home, see docs/reference/http.md."""
         ...
 
     async def move(self, prefix: bytes, region: str, *, force: bool) -> None:

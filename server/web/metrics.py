@@ -2,7 +2,7 @@
 
 Nothing is counted here: the tables name figures that the parts of a node count for their own
 use. A figure that a part doesn't give (as a store that measures no syncs) is left out of the
-answer, never shown as 0. `docs/reference.py` generates `docs/metrics.md` from `FAMILIES`.
+answer, never shown as 0. `docs/reference.py` generates `docs/reference/metrics.md` from `FAMILIES`.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ class RegionsHost(Protocol):
     """What a node gives of the regions."""
 
     def shown(self) -> list[dict[str, Any]]:
-        """Every region that is known, see docs/protocols/http.md."""
+        """Every region that is known, see docs/reference/http.md."""
         ...
 
     def expel(self, region: str, *, force: bool) -> str | None:
@@ -51,7 +51,7 @@ class HealthHost(Protocol):
     def failing(self) -> FailingHost: ...
 
     def status(self) -> dict[str, Any]:
-        """See docs/protocols/http.md."""
+        """See docs/reference/http.md."""
         ...
 
     def listeners(self) -> list[dict[str, str]]:

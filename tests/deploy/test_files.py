@@ -55,8 +55,8 @@ def test_nodes_run_as_the_pods_would_and_answer_their_probes(site):
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
     region, domain = stateful_set["metadata"]["name"], f".{stateful_set['spec']['serviceName']}.shop.svc.cluster.local"
-    (site.folder / "cluster.toml").write_text(*blocks("kubernetes.md", "A region on Kubernetes", "toml"))
-    site.shell.run(blocks("kubernetes.md", "A region on Kubernetes")[0])
+    (site.folder / "cluster.toml").write_text(*blocks("guides/kubernetes.md", "A region on Kubernetes", "toml"))
+    site.shell.run(blocks("guides/kubernetes.md", "A region on Kubernetes")[0])
 
     def launch(name):
         pod = site.add(name, domain)
@@ -77,5 +77,6 @@ def test_nodes_run_as_the_pods_would_and_answer_their_probes(site):
     assert not passes(first, "readinessProbe"), "alone, it has no quorum"
     pods = [first, *(launch(f"{region}-{number}") for number in range(1, stateful_set["spec"]["replicas"]))]
     eventually(lambda: all(passes(pod, "readinessProbe") for pod in pods), seconds=90)
-    status = blocks("kubernetes.md", "A region on Kubernetes")[1].partition(" -- everwrite")[2].replace("\\\n", "")
+    command = blocks("guides/kubernetes.md", "A region on Kubernetes")[1]
+    status = command.partition(" -- everwrite")[2].replace("\\\n", "")
     check(*first.enter, EVERWRITE, *status.split())

@@ -1,4 +1,4 @@
-"""The commands of docs/deployment.md, and what a secured cluster must do on real hosts."""
+"""The commands of docs/guides/deployment.md, and what a secured cluster must do on real hosts."""
 
 import re
 import shutil
@@ -14,7 +14,7 @@ from tests.support import ROOT, eventually
 
 pytestmark = [pytest.mark.soak, pytest.mark.xdist_group("cluster")]
 
-PAGE = "deployment.md"
+PAGE = "guides/deployment.md"
 
 
 def ask(site, node, *command, user="default", password=None, port=7379):

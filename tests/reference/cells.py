@@ -1,4 +1,4 @@
-"""A bounded counter's elements, from their description in docs/formats/state.md: the model's side."""
+"""A bounded counter's elements, from their description in docs/internals/formats/state.md: the model's side."""
 
 from __future__ import annotations
 

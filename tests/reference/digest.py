@@ -1,4 +1,4 @@
-"""The digest of a store, computed from docs/formats/digest.md and the states of its keys alone."""
+"""The digest of a store, computed from docs/internals/formats/digest.md and the states of its keys alone."""
 
 from __future__ import annotations
 

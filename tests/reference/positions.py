@@ -1,4 +1,4 @@
-"""Positions of a sequence, as described in docs/formats/state.md: a slow twin of `everwrite.crdt.positions`."""
+"""Positions of a sequence, as in docs/internals/formats/state.md: a slow twin of `everwrite.crdt.positions`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A HyperLogLog in plain Python, written from docs/formats/state.md: a slow twin of the engine's."""
+"""A HyperLogLog in plain Python, written from docs/internals/formats/state.md: a slow twin of the engine's."""
 
 from __future__ import annotations
 

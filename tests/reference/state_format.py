@@ -1,4 +1,4 @@
-"""Reads a key's whole state as stores hand it to each other, from its description in docs/formats alone."""
+"""Reads a key's whole state as stores hand it to each other, from its description in docs/internals/formats alone."""
 
 from __future__ import annotations
 

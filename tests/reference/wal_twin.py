@@ -1,4 +1,4 @@
-"""A slow reader of the write-ahead log, written from docs/formats/wal.md; the oracle for recovery."""
+"""A slow reader of the write-ahead log, written from docs/internals/formats/wal.md; the oracle for recovery."""
 
 from __future__ import annotations
 

@@ -183,7 +183,8 @@ class DirectScenario:
             self.world.count("crashes")
             region.disk.crash(store)
             if self.collects:
-                # What a process had sent and then lost ends with it, as a connection does: see docs/embedding.md.
+                # What a process had sent and then lost ends with it, as a connection does:
+                # see docs/reference/embedding.md.
                 self.under_way = [shipment for shipment in self.under_way if shipment.sender is not region]
         region.open(self.now_ms)
         for key in ALL_KEYS:

@@ -1,7 +1,7 @@
 """The request path of a node in a region with leaders, one command at a time.
 
-It follows "Commands" and "Takeover" in docs/protocols/leases.md, as the reactor does natively. It knows only what the
-replicator's effects tell it.
+It follows "Commands" and "Takeover" in docs/internals/protocols/leases.md, as the reactor does natively. It knows
+only what the replicator's effects tell it.
 """
 
 from __future__ import annotations

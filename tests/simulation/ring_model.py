@@ -34,7 +34,7 @@ class Node:
     filling: dict[int, tuple[int, set[str]]] = field(default_factory=dict)
 
     def adopt(self, ring: Ring) -> None:
-        """Go on with a newer ring, as docs/protocols/ring.md says."""
+        """Go on with a newer ring, as docs/internals/protocols/ring.md says."""
         before, self.ring = self.ring.epoch, ring
         for partition, each in enumerate(ring.assignments):
             joins = self.name in each.next and self.name not in each.current

@@ -1,4 +1,5 @@
-"""A consumer of the change feed that keeps a copy of the database in SQLite, by the rules of docs/change-feed.md."""
+"""A consumer of the change feed that keeps a copy of the database in SQLite, by the rules of
+docs/guides/change-feed.md."""
 
 import json
 import sqlite3

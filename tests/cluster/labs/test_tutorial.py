@@ -1,4 +1,4 @@
-"""The console sessions of docs/tutorial.md work as written, on a real lab."""
+"""The console sessions of docs/guides/tutorial.md work as written, on a real lab."""
 
 import re
 import shlex
@@ -48,7 +48,7 @@ def follow(lab, command, expected):
 
 @pytest.mark.soak
 def test_the_tutorial_works_as_written(tmp_path):
-    page = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "guides" / "tutorial.md").read_text(encoding="utf-8")
     steps = [step for session in SESSION.findall(page) for step in STEP.findall(session)]
     assert len(steps) == page.count("\n$ ") > 0
     with running_lab(tmp_path, wan=True) as lab:

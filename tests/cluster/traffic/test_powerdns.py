@@ -44,7 +44,10 @@ def data(reply: DNSRecord) -> list[str]:
 
 @contextmanager
 def powerdns(folder: Path, path: Path, backends: str) -> Iterator[int]:
-    """PowerDNS with the settings of docs/dns.md; its port. The bind backend, if launched, has the parent zone."""
+    """PowerDNS with the settings of docs/guides/dns.md; its port.
+
+    The bind backend, if launched, has the parent zone.
+    """
     port = free_port()
     (folder / "parent.zone").write_text(PARENT)
     (folder / "named.conf").write_text(f'zone "shop.example" {{ type master; file "{folder}/parent.zone"; }};\n')

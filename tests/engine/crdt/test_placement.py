@@ -1,4 +1,4 @@
-"""The placement rule, against a twin written from docs/formats/placement.md."""
+"""The placement rule, against a twin written from docs/internals/formats/placement.md."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from everwrite.crdt.tokens import (
 from everwrite.errors import TokenError
 from tests.support import ROOT
 
-PAGE = (ROOT / "docs/formats/token.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/internals/formats/token.md").read_text(encoding="utf-8")
 WORD = st.integers(0, (1 << 64) - 1)
 POSITIONS = st.dictionaries(WORD, st.integers(1, (1 << 64) - 1), max_size=9)
 

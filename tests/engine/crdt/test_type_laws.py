@@ -42,7 +42,7 @@ EXAMPLES = int(os.environ.get("EVERWRITE_TEST_EXAMPLES", "4000"))  # more find m
 EXAMPLES_QUICK = examples(100)
 # Stores are opened anew now and then, so that they stay small.
 EXAMPLES_A_BENCH = 1000
-KEY_AT = 1 + 16 + 8 + 2  # where the key begins in a whole state: see docs/formats/change.md
+KEY_AT = 1 + 16 + 8 + 2  # where the key begins in a whole state: see docs/internals/formats/change.md
 NAME_BYTES = 8
 
 CASES: dict[str, tuple[Kind, ...]] = {kind.name.lower(): (kind,) for kind in OF_KIND} | {"every kind": tuple(OF_KIND)}

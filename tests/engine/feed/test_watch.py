@@ -225,5 +225,5 @@ def test_shards_join_at_the_lowest_position():
 
 
 def test_the_documented_cursor_is_read():
-    example = re.search(r"cursor example: `(.*)`", (ROOT / "docs/formats/cursor.md").read_text())[1]
+    example = re.search(r"cursor example: `(.*)`", (ROOT / "docs/internals/formats/cursor.md").read_text())[1]
     assert decode_cursor(example) == [Shard(b"", {0x10001: 7}, {0x10001: 7})]

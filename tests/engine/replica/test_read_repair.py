@@ -387,7 +387,7 @@ def test_keys_that_cannot_be_are_refused_and_a_closed_store_says_so() -> None:
 
 
 def test_the_question_on_the_page_is_the_one_that_is_asked() -> None:
-    page = (ROOT / "docs/protocols/replication.md").read_text()
+    page = (ROOT / "docs/internals/protocols/replication.md").read_text()
     shown = re.search(r"^question example: `([0-9a-f ]+)`$", page, re.MULTILINE)
     assert shown is not None
     store = open_store(0xA1B2C3D4)

@@ -22,7 +22,7 @@ from everwrite.server.placement.file import RingFile, encode_rings
 from everwrite.server.placement.ring import RingNode, initial_ring
 from tests.support import ROOT
 
-PAGE = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
 
 
 class Command:

@@ -269,7 +269,7 @@ EXAMPLES: list[Message] = [
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_the_page_shows_the_bytes(message: Message) -> None:
-    page = (ROOT / "docs" / "protocols" / "replication.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "internals" / "protocols" / "replication.md").read_text(encoding="utf-8")
     shown = re.search(rf"^{type(message).__name__} example: `([0-9a-f ]+)`$", page, re.MULTILINE)
     assert shown is not None
     assert shown[1] == codec.encode(message).hex(" ")

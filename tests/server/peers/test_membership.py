@@ -181,7 +181,7 @@ def test_the_file_keeps_what_was_saved_last(tmp_path: Path) -> None:
 
 def test_the_page_shows_the_bytes(tmp_path: Path) -> None:
     RingFile(tmp_path, "ring").save(encode_rings([]))
-    page = (ROOT / "docs" / "formats" / "ring.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "internals" / "formats" / "ring.md").read_text(encoding="utf-8")
     assert f"`{(tmp_path / 'ring').read_bytes().hex(' ')}`" in page
 
 

@@ -119,7 +119,7 @@ def test_a_change_of_one_node_moves_only_to_it_or_from_it(
 
 
 def test_the_example_of_the_page_is_a_document() -> None:
-    page = (ROOT / "docs" / "formats" / "ring.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "internals" / "formats" / "ring.md").read_text(encoding="utf-8")
     example = page.rpartition("```\n99")[2].partition("```")[0]
     assert initial_ring("eu", [RingNode("a")], 16, 1).encode() == bytes.fromhex("99" + example)
 

@@ -21,7 +21,7 @@ def test_clients_never_get_the_reserve(limit: int, peers: int) -> None:
 
 
 def test_the_manual_shows_the_budget(caplog: pytest.LogCaptureFixture) -> None:
-    page = (ROOT / "docs" / "settings.md").read_text(encoding="utf-8").partition("| Hard limit |")[2]
+    page = (ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf-8").partition("| Hard limit |")[2]
     rows = re.findall(r"^\| (\d+)(?: or more)? \| (\d+) \| (\d+) \|$", page.replace(",", ""), re.MULTILINE)
     assert len(rows) == 3
     for limit, redis, http in rows:

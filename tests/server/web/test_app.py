@@ -295,7 +295,7 @@ def test_why_names_regions_and_keeps_all_64_bits() -> None:
 
 
 def test_the_page_lists_every_error_code() -> None:
-    page = (ROOT / "docs" / "protocols" / "http.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "http.md").read_text(encoding="utf-8")
     names = ("connection", "error_responses", "guard", "limits", "specs", "value_operations", "ring_routes")
     sources = "".join((ROOT / "server" / "web" / f"{name}.py").read_text(encoding="utf-8") for name in names)
     errors = set(re.findall(r'\b([45]\d\d)[,:] "([a-z_]+)"', sources))

@@ -51,9 +51,10 @@ def test_the_api_conforms_to_its_openapi_document(secured, tmp_path, options):
 
 @contextmanager
 def nginx(folder, upstream):
-    """A client of nginx, configured as docs/cache.md says."""
+    """A client of nginx, configured as docs/guides/cache.md says."""
     port = free_port()
-    [block] = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs" / "cache.md").read_text(encoding="utf-8"), re.DOTALL)
+    page = (ROOT / "docs" / "guides" / "cache.md").read_text(encoding="utf-8")
+    [block] = re.findall(r"```nginx\n(.*?)```", page, re.DOTALL)
     block = block.replace("/var/cache/nginx/everwrite", str(folder / "cache"))
     block = block.replace("listen 8080", f"listen 127.0.0.1:{port}").replace(":7380", f":{upstream}")
     temporary = "".join(
