@@ -28,6 +28,7 @@ REGISTRY_HOSTS = re.compile(
 )
 SOURCE_FOLDER_IMPORT = re.compile(r"^\s*(?:from|import|cimport)\s+(?:engine|server)\b", re.MULTILINE)
 MARKDOWN_LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+PAGE_PATH = re.compile(r"(?<![\w/])docs/[\w/-]+\.md\b")
 HEADING = re.compile(r"^#+\s+(.*?)\s*#*$", re.MULTILINE)
 
 
@@ -190,6 +191,19 @@ def test_links_of_the_pages_resolve() -> None:
             if not path.exists() or (fragment and path.suffix == ".md" and fragment not in anchors_of(path)):
                 broken.append(f"{name_of(page)}: {link}")
     assert not broken
+
+
+def test_pages_named_outside_of_markdown_exist() -> None:
+    frozen = ("tests/compat/", "tests/golden/")  # they record earlier releases
+    missing = [
+        f"{name_of(path)}: {page}"
+        for path in FILES
+        if path.suffix != ".md" and not name_of(path).startswith(frozen)
+        # Tests spell a path in quoted parts, joined by the operator.
+        for page in PAGE_PATH.findall(path.read_text(encoding="utf-8", errors="replace").replace('" / "', "/"))
+        if not (ROOT / page).is_file()
+    ]
+    assert not missing
 
 
 def modules() -> Iterator[ModuleType]:
