@@ -162,7 +162,7 @@ def version(output: str) -> None:
     """Print the version."""
     import platform
 
-    from everwrite.server.util.version import software_version
+    from everwrite.server.conf.version import software_version
 
     number = software_version()
     python = platform.python_version()

@@ -17,11 +17,11 @@ import msgspec
 
 from everwrite.bindings.siblings import POLICIES
 from everwrite.errors import ConfigError
+from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.conf.policies import Policy, check_policy
+from everwrite.server.conf.priorities import LOW, NORMAL
 from everwrite.server.placement.region_paths import Topology, normalize_topology
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.priorities import LOW, NORMAL
 from everwrite.util.choices import parse_choice, parse_switch
 from everwrite.util.quantities import parse_duration
 

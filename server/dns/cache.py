@@ -8,10 +8,10 @@ from functools import lru_cache
 from random import Random
 from typing import Final
 
+from everwrite.server.dns.datagrams import Datagrams
 from everwrite.server.dns.message import QUESTION_AT, Address, essential, name_subnet, network_of, repeat_subnet
 from everwrite.server.dns.packets import PacketReplies
 from everwrite.server.dns.zone import Replies, Zone
-from everwrite.server.util.datagrams import Datagrams
 
 __all__ = ["KeptReplies"]
 

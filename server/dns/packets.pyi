@@ -2,7 +2,7 @@ from collections.abc import Callable, Hashable
 from random import Random
 from typing import Any, final
 
-from everwrite.server.util.datagrams import Datagrams
+from everwrite.server.dns.datagrams import Datagrams
 
 @final
 class PacketReplies:

@@ -8,7 +8,7 @@ from libc.string cimport memcmp, memcpy, memset
 
 cimport cython
 
-from everwrite.server.util.datagrams cimport ANSWER_BYTES_MAX, Datagrams
+from everwrite.server.dns.datagrams cimport ANSWER_BYTES_MAX, Datagrams
 
 cdef enum:
     QUESTION_AT = 12

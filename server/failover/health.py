@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from everwrite.server.failover.listeners import Listeners
-from everwrite.server.util.failure_detector import SILENT_SECONDS, WINDOW, FailureDetector
+from everwrite.server.peers.failure_detector import SILENT_SECONDS, WINDOW, FailureDetector
 
 __all__ = [
     "LOOK_SECONDS",

@@ -41,10 +41,10 @@ from everwrite.server.failover.health import (
     Transition,
 )
 from everwrite.server.failover.listeners import AddressBook
+from everwrite.server.peers.failure_detector import SILENT_SECONDS
 from everwrite.server.peers.request_kinds import HEALTH
 from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.util.cadence import next_beat
-from everwrite.server.util.failure_detector import SILENT_SECONDS
 from everwrite.util.quantities import plural
 from everwrite.util.resources import out_of_descriptors
 

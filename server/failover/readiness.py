@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from everwrite.errors import Unavailable
+from everwrite.server.conf.consistency import Level
 from everwrite.server.placement.ring import Ring
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.peers.membership import Membership

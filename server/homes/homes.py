@@ -23,11 +23,11 @@ from msgspec.structs import replace
 from everwrite.crdt.clock import merge
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
+from everwrite.server.conf.consistency import Level
 from everwrite.server.homes.home_table import HomeTable, Move
 from everwrite.server.peers.request_kinds import HOME, MOVE_HOME
 from everwrite.server.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
 from everwrite.server.util.cadence import beat_after
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -16,6 +16,8 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, Unavailable
+from everwrite.server.conf.consistency import Level
+from everwrite.server.conf.version import software_version
 from everwrite.server.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
 from everwrite.server.inspection.key_report import key_report
 from everwrite.server.peers.reports import origin_names
@@ -23,8 +25,6 @@ from everwrite.server.peers.request_kinds import HEALTH, INSPECT, answers
 from everwrite.server.placement.view import ring_shown
 from everwrite.server.quorum.remote import ask_for_key, request_of
 from everwrite.server.quorum.rpc import InTurn, Outcome, call_peers, everybody
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.version import software_version
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -19,11 +19,11 @@ import msgspec.structs
 
 from everwrite.errors import PeerError
 from everwrite.server.peers import effects, messages, request_kinds
+from everwrite.server.peers import request_flags
 from everwrite.server.peers.effects import Close, ForwardLost, Log
 from everwrite.server.peers.messages import Goodbye
 from everwrite.server.peers.peer import called
 from everwrite.server.peers.request_kinds import ACROSS, KINDS, answers
-from everwrite.server.util import request_flags
 
 __all__ = ["Forwards"]
 

@@ -252,7 +252,7 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     commands of Redis clients, one after the other, to be run at `level` (0: the default) and answered in version
     `protocol`; 1: an HTTP request; 2: a wait for other regions; 3: a command of a session; 4: what a region has of
     a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
-    `timeout_ms`. `number` is the asking node's name for them. `flags`: see util/request_flags.py. `sent_us`: when the
+    `timeout_ms`. `number` is the asking node's name for them. `flags`: see peers/request_flags.py. `sent_us`: when the
     timeout began, as the connection's age at the target (link_clock.pyx); 0: on arrival."""
 
     number: Unsigned

@@ -3,8 +3,8 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
+from everwrite.server.peers.failure_detector cimport FailureDetector
 from everwrite.server.peers.session cimport Session
-from everwrite.server.util.failure_detector cimport FailureDetector
 
 
 @cython.final

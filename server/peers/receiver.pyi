@@ -2,11 +2,11 @@ from collections.abc import Mapping
 from typing import Final, Protocol, final
 
 from everwrite.errors import EverwriteError
+from everwrite.server.peers.failure_detector import FailureDetector
 from everwrite.server.peers.messages import Message, Relayed, Route
 from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.session import Session
 from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.util.failure_detector import FailureDetector
 
 __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 

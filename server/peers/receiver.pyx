@@ -10,8 +10,8 @@ cimport cython
 from libc.math cimport INFINITY
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.server.peers.failure_detector cimport FailureDetector
 from everwrite.server.peers.session cimport Session
-from everwrite.server.util.failure_detector cimport FailureDetector
 
 from collections import deque
 

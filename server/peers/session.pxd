@@ -4,8 +4,8 @@ cimport cython
 from libc.stdint cimport uint64_t
 
 from everwrite.server.peers.codec cimport FrameDecoder
+from everwrite.server.peers.failure_detector cimport FailureDetector
 from everwrite.server.peers.link_clock cimport LinkClock
-from everwrite.server.util.failure_detector cimport FailureDetector
 
 
 @cython.final

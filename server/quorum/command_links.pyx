@@ -5,8 +5,8 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.errors import ProtocolError
 from everwrite.server.peers import effects, messages, request_kinds
+from everwrite.server.peers import request_flags
 from everwrite.server.quorum import pending_calls
-from everwrite.server.util import request_flags
 
 __all__ = ["CommandLinks"]
 

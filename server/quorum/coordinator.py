@@ -17,13 +17,13 @@ import trio
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import EverwriteError, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.effects import Answered, CachesChanged, KeysChanged, RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.quorum.admission_queue import Gate
 from everwrite.server.quorum.leadership import Leadership
 from everwrite.server.quorum.members import Members
 from everwrite.server.reactor.hot_cache import HotCache
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -22,9 +22,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
+from everwrite.server.peers.failure_detector import SILENT_SECONDS
 from everwrite.server.peers.request_kinds import HEALTH, HOME, REGION, SERIAL
 from everwrite.server.replicator.replica_reads import AnswerTimes
-from everwrite.server.util.failure_detector import SILENT_SECONDS
 
 if TYPE_CHECKING:
     from everwrite.server.placement.ring import Ring

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 
 from everwrite.errors import EverwriteError, WriteTimeout
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.request_flags import BLOCKING, CONTEXT
 from everwrite.server.peers.request_kinds import COMMANDS
 from everwrite.server.quorum.command_links import CommandLinks
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
 from everwrite.server.redis.resp import encode
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.request_flags import BLOCKING, CONTEXT
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination

@@ -35,7 +35,7 @@ cdef enum:
 
 
 cdef enum RequestFlag:
-    # As in util/request_flags.py.
+    # As in peers/request_flags.py.
     FLAG_LEADERLESS = 1
     FLAG_ASK = 2
     FLAG_RELAY = 4

@@ -13,7 +13,7 @@ from everwrite.server.reactor.leaders cimport Leaders
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorums cimport Lack, Quorums
 from everwrite.server.redis.commands cimport Command
-from everwrite.server.util.syncer cimport Syncer
+from everwrite.server.replicator.syncer cimport Syncer
 from everwrite.util.coding cimport Slice
 
 

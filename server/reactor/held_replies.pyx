@@ -20,8 +20,8 @@ from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Comman
 from everwrite.server.redis.once_commands cimport run_once
 from everwrite.server.redis.replies cimport reply_status
 from everwrite.server.redis.resp cimport Reply
+from everwrite.server.replicator.syncer cimport Syncer
 from everwrite.server.util.poller cimport Interest, poller_add
-from everwrite.server.util.syncer cimport Syncer
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_of
 from everwrite.util.status cimport Status
 

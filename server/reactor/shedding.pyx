@@ -8,7 +8,7 @@ from everwrite.server.reactor.connection cimport Connection, connection_stamp
 from everwrite.server.redis.commands cimport Command, KeyWalk, command_of, keys_begin, keys_next
 from everwrite.util.arguments cimport bytes_slice
 
-from everwrite.server.util.priorities import LOW
+from everwrite.server.conf.priorities import LOW
 
 cdef int _LOW = LOW
 

@@ -5,7 +5,7 @@ import trio
 
 from everwrite.server.peers.outbox import Outbox
 from everwrite.server.replicator.pump import Pump
-from everwrite.server.util.tls_socket import TlsSocket
+from everwrite.server.replicator.tls_socket import TlsSocket
 
 __all__ = ["CLOSE_SECONDS", "CONNECTION_ERRORS", "PeerConnection"]
 

@@ -5,9 +5,9 @@ from everwrite.server.peers.effects import Effect
 from everwrite.server.peers.messages import Forward
 from everwrite.server.replicator.connection import PeerConnection
 from everwrite.server.replicator.replication import Replicator
+from everwrite.server.replicator.syncer import Syncer
 from everwrite.server.replicator.transport import LogWatcher
 from everwrite.server.util.native_loop import Service
-from everwrite.server.util.syncer import Syncer
 
 __all__ = ["Pump"]
 

@@ -15,11 +15,11 @@ from posix.unistd cimport close, read, write
 from everwrite.server.peers.forwards cimport Forwards
 from everwrite.server.replicator.connection cimport PeerConnection
 from everwrite.server.replicator.data_path cimport DataPath
+from everwrite.server.replicator.syncer cimport Syncer
+from everwrite.server.replicator.tls_socket cimport TlsSocket
 from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.native_loop cimport Served, Service
 from everwrite.server.util.poller cimport Interest, PollEvent, poller_add, poller_open, poller_remove, poller_take
-from everwrite.server.util.syncer cimport Syncer
-from everwrite.server.util.tls_socket cimport TlsSocket
 from everwrite.util.threads cimport ew_monotonic_ns
 
 import os

@@ -30,12 +30,12 @@ from everwrite.server.placement.plan import Change
 from everwrite.server.replicator.connection import CLOSE_SECONDS, CONNECTION_ERRORS, PeerConnection
 from everwrite.server.replicator.pump import Pump
 from everwrite.server.replicator.replication import Replicator
+from everwrite.server.replicator.syncer import Syncer
+from everwrite.server.replicator.tls_socket import TlsSocket
 from everwrite.server.replicator.tunnel import Tunnel, TunnelConnection
 from everwrite.server.util.accepting import serve
 from everwrite.server.util.addresses import split_address
 from everwrite.server.util.native_loop import NativeLoop
-from everwrite.server.util.syncer import Syncer
-from everwrite.server.util.tls_socket import TlsSocket
 
 __all__ = ["Transport"]
 

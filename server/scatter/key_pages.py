@@ -8,11 +8,11 @@ import hiredis
 import trio
 
 from everwrite.errors import Unavailable
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import COMMANDS
 from everwrite.server.placement.ring import bitmap_of
 from everwrite.server.quorum.error_replies import exception_of
 from everwrite.server.quorum.remote import request_of
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.quorum.remote import request_in
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.remote import Remote

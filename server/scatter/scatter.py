@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import COMMANDS, WAIT
 from everwrite.server.placement.ring import bitmap_of, partitions_in
 from everwrite.server.quorum.remote import request_in, request_of
 from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.redis.resp import Error, encode, reply_elements
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination

@@ -14,12 +14,12 @@ import hiredis
 import trio
 
 from everwrite.crdt.database_keys import DATABASES
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.features import Feature
 from everwrite.server.peers.request_kinds import COMMANDS
 from everwrite.server.quorum.remote import request_in
 from everwrite.server.redis.arguments import LATER, OK, SYNTAX, CommandError, word
 from everwrite.server.redis.resp import encode
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination

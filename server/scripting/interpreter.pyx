@@ -35,10 +35,10 @@ from hiredis import Reader
 
 from everwrite.errors import EverwriteError
 from everwrite.server.conf.node_config import NodeConfig
+from everwrite.server.conf.version import REDIS_VERSION
 from everwrite.server.redis.arguments import CommandError
 from everwrite.server.redis.resp import Error, encode
 from everwrite.server.scripting import catalog, headers
-from everwrite.server.util.version import REDIS_VERSION
 
 cdef enum:
     # Registry slots: the real table of globals, and the caches of entries.

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.auth.rules import DEFAULT
+from everwrite.server.conf.version import REDIS_VERSION
 from everwrite.server.peers.features import Feature
 from everwrite.server.redis.arguments import OK, SYNTAX, integer, shown, word
 from everwrite.server.redis.resp import Error, Simple
 from everwrite.server.server_commands.client_commands import plain_name
-from everwrite.server.util.version import REDIS_VERSION
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from everwrite.errors import EverwriteError
+from everwrite.server.conf.consistency import Level
 from everwrite.server.redis.arguments import LATER, OK, CommandError, shown, word
 from everwrite.server.redis.command_table import keys_of, row_of
 from everwrite.server.redis.resp import Error, Verbatim, encode
@@ -21,7 +22,6 @@ from everwrite.server.server_commands.memory_commands import memory_commands
 from everwrite.server.server_commands.parameters import Parameters
 from everwrite.server.server_commands.replication_commands import ReplicationCommands
 from everwrite.server.server_commands.server_commands import ServerCommands
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client

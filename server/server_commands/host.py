@@ -9,13 +9,13 @@ from everwrite.server.server_commands.info import InfoHost
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.conf.consistency import Level
     from everwrite.server.conf.policies import Policies
     from everwrite.server.conflicts.journal import Journal
     from everwrite.server.conflicts.resolvers import Resolvers
     from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.frontend import Frontend
     from everwrite.server.server_commands.access import Access
-    from everwrite.server.util.consistency import Level
 
 __all__ = ["Handlers", "Host"]
 

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from everwrite.crdt.placement import PlacementRule
+from everwrite.server.conf.consistency import Level
+from everwrite.server.conf.version import REDIS_VERSION, software_version
 from everwrite.server.failover.endpoints import Place, place_lines
 from everwrite.server.leases.leadership import Leadership
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.version import REDIS_VERSION, software_version
 
 __all__ = ["SECTIONS", "InfoHost", "Totals", "info_text"]
 

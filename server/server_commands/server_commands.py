@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from everwrite.errors import EverwriteError
+from everwrite.server.conf.version import REDIS_VERSION, software_version
 from everwrite.server.redis.arguments import LATER, OK, SYNTAX, word
 from everwrite.server.redis.resp import Error, Simple, Verbatim, encode
-from everwrite.server.util.version import REDIS_VERSION, software_version
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client

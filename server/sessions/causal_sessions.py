@@ -32,6 +32,7 @@ from everwrite.errors import (
     WriteTimeout,
 )
 from everwrite.replica.read_repair import seen_by_writers, write_after
+from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.token_keys import tokens_of
 from everwrite.server.peers.expulsions import is_over
 from everwrite.server.peers.request_kinds import SESSION
@@ -46,7 +47,6 @@ from everwrite.server.redis.resp import Error, encode
 from everwrite.server.scatter.scatter import failure_of
 from everwrite.server.scripting.catalog import Catalog
 from everwrite.server.sessions.fetches import Fetches
-from everwrite.server.util.consistency import Level
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -20,10 +20,10 @@ from everwrite.errors import ConfigError, EverwriteError, TooLargeError, shown_k
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import SnapshotMode
 from everwrite.feed.events import CONTROL, Change
+from everwrite.server.conf.version import software_version
 from everwrite.server.replicator.kafka_client import kafka_library
 from everwrite.server.sink.coordination import TIMEOUT_SECONDS, Checkpoint, Election, Topics
 from everwrite.server.sink.envelope import Envelopes
-from everwrite.server.util.version import software_version
 
 __all__ = ["PRODUCER_DEFAULTS", "Options", "Sink"]
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import everwrite
 from everwrite.replica.store import clock_of
 from everwrite.server.conf.config import NodeConfig
+from everwrite.server.conf.version import software_version
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.peer import PeerAddress
 from everwrite.server.peers.placement_agreement import choose_placement
@@ -17,7 +18,6 @@ from everwrite.server.peers.ring_setup import ring_setup
 from everwrite.server.peers.settings import ReplicationSettings
 from everwrite.server.placement.region_paths import Topology
 from everwrite.server.replicator.replication import Replicator
-from everwrite.server.util.version import software_version
 
 __all__ = ["Core"]
 

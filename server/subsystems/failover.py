@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.failover.alert_delivery import Alerts
 from everwrite.server.failover.health_agent import HealthAgent
 from everwrite.server.failover.health_signals import LocalEvidence
@@ -20,7 +21,6 @@ from everwrite.server.subsystems.messaging import Messaging
 from everwrite.server.subsystems.multi_node import MultiNode
 from everwrite.server.subsystems.regions import Regions
 from everwrite.server.subsystems.routing import Routing
-from everwrite.server.util.consistency import Level
 
 __all__ = ["Failover"]
 

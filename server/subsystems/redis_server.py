@@ -9,6 +9,7 @@ from typing import Final
 from everwrite.bindings import stream_access
 from everwrite.errors import StorageError
 from everwrite.server.conf.client_tls import ClientTls
+from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
 from everwrite.server.conflicts.journal import Journal
 from everwrite.server.conflicts.resolvers import Resolvers
@@ -27,7 +28,6 @@ from everwrite.server.server_commands.control import Control
 from everwrite.server.sessions.causal_sessions import Sessions
 from everwrite.server.subsystems.core import Core
 from everwrite.server.subsystems.lifecycle import Lifecycle
-from everwrite.server.util.consistency import Level
 from everwrite.util.resources import default_bytes
 
 __all__ = ["RedisServer"]

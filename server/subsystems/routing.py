@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import HOLD, REGION
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.global_quorum import GlobalQuorum
@@ -17,7 +18,6 @@ from everwrite.server.ring_control.ring_host import LocalRepairs, LocalRing
 from everwrite.server.subsystems.core import Core
 from everwrite.server.subsystems.messaging import Messaging
 from everwrite.server.subsystems.redis_server import RedisServer
-from everwrite.server.util.consistency import Level
 
 __all__ = ["Routing"]
 

@@ -13,9 +13,9 @@ import trio
 
 from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.dns.cache import KeptReplies
+from everwrite.server.dns.datagrams import Datagrams
 from everwrite.server.dns.message import SERVFAIL, refusal
 from everwrite.server.dns.zone import Zone
-from everwrite.server.util.datagrams import Datagrams
 
 __all__ = ["NameServer"]
 

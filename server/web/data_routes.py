@@ -15,8 +15,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.scatter.key_pages import KeyPages
-from everwrite.server.util.consistency import Level
 from everwrite.server.web.bodies import json_response, response_of
 from everwrite.server.web.conflict_routes import PoliciesHost
 from everwrite.server.web.error_responses import ApiError, bad_request

@@ -11,10 +11,10 @@ from everwrite.server.web.parser cimport ParsedRequest
 
 from functools import partial
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.quorum.admission_queue import BUSY
 from everwrite.server.quorum.error_replies import error_reply as command_error
 from everwrite.server.quorum.rpc import no_answer
-from everwrite.server.util.consistency import Level
 from everwrite.server.web.error_responses import ApiError
 from everwrite.server.web.execution import OPERATIONS, REVALIDATE, TAGGED_BYTES_MAX, Execution
 from everwrite.server.web.guard import ISOLATION

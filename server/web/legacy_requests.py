@@ -14,10 +14,10 @@ from urllib.parse import quote_from_bytes
 import msgspec
 import trio
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.features import Feature
 from everwrite.server.peers.request_kinds import HTTP
 from everwrite.server.quorum.remote import ask_for_key
-from everwrite.server.util.consistency import Level
 from everwrite.server.web.execution import TOKEN_HEADER
 from everwrite.server.web.text import Reply
 

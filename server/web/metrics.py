@@ -18,9 +18,9 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from everwrite.server.conf.consistency import Level
+from everwrite.server.conf.version import software_version
 from everwrite.server.leases.leadership import Leadership
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.version import software_version
 from everwrite.server.web.adapter import HttpStatistics
 
 __all__ = ["CONTENT_TYPE", "FAMILIES", "Family", "MeasuredNode", "render"]

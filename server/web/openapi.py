@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from starlette.routing import BaseRoute, Route
 
-from everwrite.server.util.version import software_version
+from everwrite.server.conf.version import software_version
 from everwrite.server.web.guard import OPEN, rule_of
 from everwrite.server.web.specs import Parameter, Spec
 

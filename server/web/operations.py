@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.server_commands.replication_commands import WITHIN_MS_MAX
-from everwrite.server.util.consistency import Level
 from everwrite.server.web.specs import CONSISTENCY, Parameter, Spec, duration
 from everwrite.server.web.text import JSON_TYPE, Reply
 

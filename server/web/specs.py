@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 import msgspec
 
 from everwrite.crdt.database_keys import database_of
-from everwrite.server.util.consistency import Level
+from everwrite.server.conf.consistency import Level
 from everwrite.server.web.error_responses import ApiError, bad_request
 from everwrite.util.choices import parse_choice, parse_switch
 from everwrite.util.quantities import parse_duration

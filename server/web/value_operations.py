@@ -11,7 +11,7 @@ import msgspec
 
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.errors import ReadTimeout, SiblingsError, WrongTypeError
-from everwrite.server.util.consistency import Level
+from everwrite.server.conf.consistency import Level
 from everwrite.server.web.conflict_routes import content_of
 from everwrite.server.web.error_responses import ApiError, bad_request
 from everwrite.server.web.operations import Call, Command, Steps, json_reply, no_content, operation, raw_reply

@@ -11,13 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from everwrite.errors import Recovering, StorageError, Unavailable
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.peers.messages import Forward
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.reactor.caching import Caching
 from everwrite.server.reactor.quorums import Quorums
 from everwrite.server.reactor.shedding import Shedding
-from everwrite.server.util.consistency import Level
 from tests.reference.vocabulary import Dot, Request
 
 if TYPE_CHECKING:

@@ -29,9 +29,9 @@ from everwrite.server.peers.effects import (
     RingChanged,
 )
 from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.request_flags import RELAY
 from everwrite.server.peers.request_kinds import COMMANDS, HOLD
 from everwrite.server.placement.ring import Ring, quorum_of
-from everwrite.server.util.request_flags import RELAY
 from tests.reference.model_store import LOGICAL_BITS
 from tests.reference.vocabulary import Request, Verb
 from tests.simulation.lease_judge import Command, Run

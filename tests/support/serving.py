@@ -17,6 +17,7 @@ import trio
 import everwrite
 from everwrite.api.database import Database
 from everwrite.server.conf.config import NodeConfig
+from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
 from everwrite.server.conflicts.journal import Journal
 from everwrite.server.conflicts.resolvers import Resolvers
@@ -40,7 +41,6 @@ from everwrite.server.server_commands.control import Control
 from everwrite.server.server_commands.pubsub_hooks import add_pubsub
 from everwrite.server.sessions.causal_sessions import Sessions
 from everwrite.server.sessions.watermarks import Watermarks
-from everwrite.server.util.consistency import Level
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.fake_ring import FakeRing

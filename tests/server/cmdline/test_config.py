@@ -11,6 +11,7 @@ import pytest
 
 from everwrite.errors import ConfigError, ServerError
 from everwrite.server.cmdline import cli, config
+from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.global_settings import (
     check,
     differences,
@@ -22,7 +23,6 @@ from everwrite.server.conf.global_settings import (
     switched_on,
 )
 from everwrite.server.conf.policies import Policy
-from everwrite.server.util.consistency import Level
 from tests.server.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode
 

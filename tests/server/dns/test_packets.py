@@ -16,9 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.server.dns.cache import KeptReplies
+from everwrite.server.dns.datagrams import Datagrams
 from everwrite.server.dns.zone import Zone
 from everwrite.server.traffic.nameserver import NameServer
-from everwrite.server.util.datagrams import Datagrams
 from tests.server.dns.test_dns import COOKIE, NAME, SUBNETS, Made, addresses, make_zone
 from tests.support import has_ipv6
 

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from everwrite.errors import Unavailable
+from everwrite.server.conf.consistency import Level
 from everwrite.server.failover.catch_up import STUCK_SECONDS
 from everwrite.server.failover.health import Finding, Health, Report, State
 from everwrite.server.failover.initial_sync import GRACE_SECONDS, SURVEY_PATIENCE_SECONDS, InitialSync
@@ -20,7 +21,6 @@ from everwrite.server.peers.protocol import Identity
 from everwrite.server.placement.file import RingFile
 from everwrite.server.placement.plan import retarget
 from everwrite.server.placement.ring import Ring, RingNode, initial_ring
-from everwrite.server.util.consistency import Level
 
 OWN, US, DEAD = 1 << 16 | 1, 2 << 16 | 1, 3 << 16 | 1
 COPYING = ["the node is bootstrapping: it is copying the data of us"]

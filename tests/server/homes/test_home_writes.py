@@ -11,11 +11,11 @@ import trio
 import trio.testing
 
 from everwrite.errors import Unavailable, WriteTimeout
+from everwrite.server.conf.consistency import Level
 from everwrite.server.homes.home_table import Move
 from everwrite.server.homes.homes import Homes
 from everwrite.server.peers.request_kinds import SESSION
 from everwrite.server.replicator.arrivals import Arrivals
-from everwrite.server.util.consistency import Level
 from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
 
 KEY = b"orders:1"

@@ -8,9 +8,9 @@ import pytest
 from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.peers.forwards import PIECE_BYTES
 from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.request_flags import BLOCKING
 from everwrite.server.peers.request_kinds import CONFIG, HEALTH, KINDS, REGION
 from everwrite.server.placement.ring import bitmap_of, partitions_in
-from everwrite.server.util.request_flags import BLOCKING
 from tests.support.replication import Network, Node
 
 REQUEST = Forward(7, 0, 2, 2, 1000, 1, b"PING\r\n")

@@ -13,11 +13,11 @@ import pytest
 import trio
 import trio.testing
 
+from everwrite.server.conf.consistency import Level
+from everwrite.server.conf.priorities import LOW
 from everwrite.server.quorum.admission import LIMIT_FIRST, STANDING_SECONDS, TURN_SECONDS, WAIT_SECONDS
 from everwrite.server.quorum.admission_queue import IDLE_LOOKS, LOOK_SECONDS, Gate
 from everwrite.server.reactor.shedding import Shedding
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.priorities import LOW
 from everwrite.server.web.adapter import GONE_KEY, HttpServer
 from everwrite.server.web.fast_path import DataFastPath
 from everwrite.server.web.shedding import admitted

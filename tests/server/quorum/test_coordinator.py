@@ -14,6 +14,7 @@ import trio.testing
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import ReadTimeout, Recovering, Unavailable
 from everwrite.replica.read_repair import keys_in
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.effects import Answered, RegionChanged, RingChanged
 from everwrite.server.placement.ring import NODES_MAX, Assignment, Phase, Ring, RingNode
 from everwrite.server.quorum.coordinator import Coordination
@@ -21,7 +22,6 @@ from everwrite.server.quorum.local_quorum import LocalReplicas
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.remote import Remote, request_of
 from everwrite.server.reactor.hot_cache import HotCache
-from everwrite.server.util.consistency import Level
 from tests.support.serving import Serving, ticking
 
 HELD = (1 << 64) - 1

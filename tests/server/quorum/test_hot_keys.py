@@ -12,11 +12,11 @@ from everwrite.api.database import Database
 from everwrite.errors import StorageError, WriteTimeout
 from everwrite.replica.read_repair import question_about
 from everwrite.replica.store import take_timestamp
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import HOLD
 from everwrite.server.quorum import global_quorum
 from everwrite.server.quorum.read_tracker import Shown
 from everwrite.server.quorum.rpc import Outcome
-from everwrite.server.util.consistency import Level
 from tests.server.quorum.test_overtaken import three_nodes
 from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
 from tests.support.stores import open_store

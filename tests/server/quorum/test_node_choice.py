@@ -13,8 +13,10 @@ import trio
 
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import WriteTimeout
+from everwrite.server.conf.consistency import Level
 from everwrite.server.homes.homes import Homes
 from everwrite.server.peers.effects import ForwardAnswered
+from everwrite.server.peers.failure_detector import SILENT_SECONDS
 from everwrite.server.peers.messages import Forward, Forwarded
 from everwrite.server.peers.request_kinds import HEALTH, HOME, REGION, SESSION
 from everwrite.server.placement.ring import RingNode, initial_ring
@@ -29,8 +31,6 @@ from everwrite.server.quorum.node_choice import (
 )
 from everwrite.server.quorum.region_calls import Reach, RegionCalls
 from everwrite.server.replicator.arrivals import Arrivals
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.failure_detector import SILENT_SECONDS
 from tests.simulation.global_world import run_in_virtual_time
 from tests.support.links import Links
 from tests.support.stores import open_store

@@ -4,11 +4,11 @@ import time
 
 import pytest
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.messages import Forward
+from everwrite.server.peers.request_flags import RELAY
 from everwrite.server.peers.request_kinds import COMMANDS
 from everwrite.server.quorum.command_links import CommandLinks
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.request_flags import RELAY
 from tests.support import eventually
 from tests.support.leased import Leased
 from tests.support.serving import request, ticking

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from everwrite.crdt.tokens import encode_token
+from everwrite.server.peers.request_flags import BLOCKING
 from everwrite.server.reactor import blocking
-from everwrite.server.util.request_flags import BLOCKING
 from tests.support.leased import ALL, BITS, PARTITIONS
 from tests.support.leveled import silent
 from tests.support.serving import request

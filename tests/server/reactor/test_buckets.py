@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.crdt.buckets import Buckets
-from everwrite.server.util.consistency import Level
+from everwrite.server.conf.consistency import Level
 from tests.support.leveled import HELD, Leveled, silent
 from tests.support.serving import request, ticking
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from everwrite.server.conf.consistency import Level
 from everwrite.server.reactor.hot_cache import HotCache, hash_of_key
-from everwrite.server.util.consistency import Level
 from tests.server.reactor.test_forwarding import BITS, PARTITIONS, Node, silent
 from tests.support import eventually
 from tests.support.serving import Peer, request, ticking

@@ -10,8 +10,8 @@ import pytest
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.replica.read_repair import seen_by_writers
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.request_flags import CONTEXT
+from everwrite.server.conf.consistency import Level
+from everwrite.server.peers.request_flags import CONTEXT
 from tests.support.leased import BITS, PARTITIONS, Leased
 from tests.support.leveled import silent
 from tests.support.serving import Peer, request, ticking

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.request_flags import CONTEXT
+from everwrite.server.conf.consistency import Level
+from everwrite.server.peers.request_flags import CONTEXT
 from tests.support.differential import Error
 from tests.support.leased import ALL, BITS, Leased
 from tests.support.leveled import silent

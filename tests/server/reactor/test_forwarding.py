@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import ProtocolError
+from everwrite.server.conf.consistency import Level
 from everwrite.server.reactor.frontend import TICK_MORE
-from everwrite.server.util.consistency import Level
 from tests.support import eventually
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, ticking

@@ -13,8 +13,8 @@ import everwrite
 from everwrite.crdt.digest import partition_of
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
-from everwrite.server.util.consistency import Level
-from everwrite.server.util.request_flags import ASK, LEADERLESS, RELAY
+from everwrite.server.conf.consistency import Level
+from everwrite.server.peers.request_flags import ASK, LEADERLESS, RELAY
 from tests.support import eventually
 from tests.support.leased import ALL, BITS, Leased
 from tests.support.leveled import HELD, silent

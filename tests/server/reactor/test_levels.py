@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.read_repair import question
-from everwrite.server.util.consistency import Level
+from everwrite.server.conf.consistency import Level
 from tests.support import eventually
 from tests.support.leveled import HELD, Leveled, silent
 from tests.support.sampling import examples

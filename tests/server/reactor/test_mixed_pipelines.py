@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.crdt.digest import partition_of
-from everwrite.server.util.consistency import Level
+from everwrite.server.conf.consistency import Level
 from tests.server.reactor.test_forwarding import BITS, PARTITIONS, UNAVAILABLE, Batch, Node, silent
 from tests.support import eventually
 from tests.support.sampling import examples

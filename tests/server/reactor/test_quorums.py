@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from everwrite.crdt.digest import partition_of
 from everwrite.replica.read_repair import question
+from everwrite.server.conf.consistency import Level
 from everwrite.server.reactor.quorums import Quorums
-from everwrite.server.util.consistency import Level
 from tests.support.leveled import HELD, Leveled, silent
 from tests.support.sampling import examples
 from tests.support.serving import Serving, request, ticking

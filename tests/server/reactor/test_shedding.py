@@ -8,8 +8,8 @@ from typing import Any
 
 import trio
 
+from everwrite.server.conf.priorities import LOW, NORMAL
 from everwrite.server.reactor.shedding import Shedding
-from everwrite.server.util.priorities import LOW, NORMAL
 from everwrite.server.web.shedding import shedding_low, turn_seconds
 from tests.support import eventually
 from tests.support.serving import request, ticking

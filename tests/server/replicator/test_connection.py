@@ -12,7 +12,7 @@ import trio.testing
 from everwrite.server.peers.effects import SendFrame
 from everwrite.server.peers.outbox import OUTBOX_BYTES_MAX, WRITE_BYTES
 from everwrite.server.replicator.connection import SEND_SECONDS, PeerConnection
-from everwrite.server.util.tls_socket import TlsSocket
+from everwrite.server.replicator.tls_socket import TlsSocket
 
 STEP_SECONDS = 0.1
 LONG = WRITE_BYTES

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from everwrite.crdt.digest import partition_of
+from everwrite.server.conf.consistency import Level
 from everwrite.server.scripting.catalog import SEEN_BYTES_MAX, SEEN_SETS, SEEN_WAYS, sha_of
-from everwrite.server.util.consistency import Level
 from tests.support import eventually
 from tests.support.differential import Word, decode
 from tests.support.leased import ALL, BITS, PARTITIONS, Leased

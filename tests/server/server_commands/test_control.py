@@ -14,6 +14,7 @@ import redis
 
 from everwrite.client.addresses import Address
 from everwrite.client.news import Leader, LeaderMap, Levels, read_news
+from everwrite.server.conf.consistency import Level
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.redis.command_table import TABLE
@@ -21,7 +22,6 @@ from everwrite.server.redis.resp import encode
 from everwrite.server.server_commands.command_info import TOP_LEVEL
 from everwrite.server.server_commands.info import SECTIONS
 from everwrite.server.server_commands.replication_commands import WAIT_SECONDS_MAX
-from everwrite.server.util.consistency import Level
 from tests.reference.resp_twin import children
 from tests.support import eventually
 from tests.support.serving import Peer, Serving, request, served

@@ -19,8 +19,8 @@ import everwrite
 from everwrite.crdt.tokens import decode_token, encode_token
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
+from everwrite.server.conf.consistency import Level
 from everwrite.server.redis.resp import encode
-from everwrite.server.util.consistency import Level
 from everwrite.server.web.app import make_app
 from everwrite.server.web.data_routes import BODIES_BYTES_MAX, VALUE_BYTES_MAX
 from everwrite.server.web.guard import RULES

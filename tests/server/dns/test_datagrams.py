@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.server.util.datagrams import Datagrams
+from everwrite.server.dns.datagrams import Datagrams
 from tests.support import has_ipv6
 
 Opened = Callable[..., socket.socket]

@@ -14,7 +14,7 @@ import pytest
 from everwrite import Database
 from everwrite.errors import ClosedError, StorageError
 from everwrite.fs.faulty_files import FaultyFiles
-from everwrite.server.util.syncer import Syncer
+from everwrite.server.replicator.syncer import Syncer
 
 TIMEOUT = 20.0
 

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 import trustme
 
-from everwrite.server.util.tls_socket import TlsSocket
+from everwrite.server.replicator.tls_socket import TlsSocket
 
 Use = Callable[[TlsSocket], Awaitable[None]]
 # Far more than the buffers of two sockets hold.

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everwrite.server.util.failure_detector import FailureDetector
+from everwrite.server.peers.failure_detector import FailureDetector
 
 INTERVALS = st.lists(st.floats(0.001, 2.0), max_size=150)
 
