@@ -15,12 +15,12 @@ import click
 
 from everwrite.server.cmdline.cli import cli
 from everwrite.server.cmdline.login import login_options
+from everwrite.server.commands.command_table import GROUP_OF, SUBCOMMANDS, TABLE
+from everwrite.server.commands.rows import Row
 from everwrite.server.conf import global_settings
 from everwrite.server.conf.config import SETTINGS
 from everwrite.server.failover import health
 from everwrite.server.peers import protocol
-from everwrite.server.redis.command_table import GROUP_OF, SUBCOMMANDS, TABLE
-from everwrite.server.redis.rows import Row
 from everwrite.server.web.app import routes_of
 from everwrite.server.web.metrics import FAMILIES
 from everwrite.server.web.openapi import endpoints

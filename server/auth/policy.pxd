@@ -6,7 +6,7 @@ It is driven by the command table and closed by default: a row that no rule allo
 cimport cython
 from libc.stdint cimport uint8_t
 
-from everwrite.server.redis.commands cimport COMMANDS_MAX, KEY_SPECS_MAX, Call, Command
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, KEY_SPECS_MAX, Call, Command
 from everwrite.server.redis.resp cimport Reply
 from everwrite.util.coding cimport Slice
 

@@ -7,7 +7,7 @@ from libc.stdint cimport uint64_t
 from libc.string cimport memchr, memcmp, strncasecmp
 
 from everwrite.crdt.databases cimport without_database
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.dispatch cimport (
     FAMILY_WRITE, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next,
 )
 from everwrite.server.redis.glob cimport glob_literal_prefix, glob_match
@@ -74,7 +74,7 @@ cdef class Policy:
 
     def __cinit__(self):
         # Not at module level: the table imports its handlers, and those of scripts import this module.
-        from everwrite.server.redis.command_table import TABLE
+        from everwrite.server.commands.command_table import TABLE
         for index, row in enumerate(TABLE):
             _INDEXES[row.name.encode()] = index
             self.traits[index] = (

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from everwrite.server.auth.passwords import digest_of
 from everwrite.server.auth.policy import DEFAULT
-from everwrite.server.redis.command_table import BY_NAME, SUBCOMMANDS, TABLE
+from everwrite.server.commands.command_table import BY_NAME, SUBCOMMANDS, TABLE
 
 __all__ = ["CATEGORIES", "DEFAULT", "OPEN_DEFAULT", "READ", "WRITE", "RuleError", "Selector", "User", "apply_rules"]
 

@@ -22,7 +22,7 @@ from everwrite.errors import (
     Unavailable,
     shown_key,
 )
-from everwrite.server.redis.loading import payloads_of
+from everwrite.server.commands.loading import payloads_of
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -19,10 +19,10 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, SiblingsError, WrongTypeError, shown_key
+from everwrite.server.commands.command_table import keys_of
 from everwrite.server.conf.environment import child_environment
 from everwrite.server.conf.policies import CUSTOM, Policies
 from everwrite.server.conflicts.resolver_worker import FRAME, Answer, Question, Sibling
-from everwrite.server.redis.command_table import keys_of
 from everwrite.server.redis.resp import Error, encode
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from everwrite.server.commands.table.pubsub import check_length
 from everwrite.server.pubsub.pushes import Pushes, bulk, push_header
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.topics import CHANNEL, PATTERN, REGIONAL, SHARD, Publication
 from everwrite.server.redis.glob import matches
 from everwrite.server.redis.resp import encode
-from everwrite.server.redis.table.pubsub import check_length
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client

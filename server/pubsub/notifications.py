@@ -8,11 +8,11 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from everwrite.crdt.database_keys import database_of, database_prefix
+from everwrite.server.commands.command_table import TABLE
+from everwrite.server.commands.rows import Row
 from everwrite.server.pubsub.topics import CHANNEL, REGIONAL, Publication
 from everwrite.server.redis.arguments import word
-from everwrite.server.redis.command_table import TABLE
 from everwrite.server.redis.resp import reply_elements
-from everwrite.server.redis.rows import Row
 
 __all__ = ["KeyState", "Notifications", "is_leaf", "split_database"]
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from everwrite.server.commands.command_table import TABLE
 from everwrite.server.conf.pubsub_settings import normalize_keyspace_events
 from everwrite.server.peers.effects import Effect, LeadersChanged, PubSubReceived
 from everwrite.server.pubsub.changes import WITH_COMMANDS, Changes
@@ -20,7 +21,6 @@ from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.topics import CHANNEL, FLUSH, PATTERN, SHARD, TRACKING, Publication
 from everwrite.server.pubsub.tracking import Tracking
 from everwrite.server.redis.arguments import LATER
-from everwrite.server.redis.command_table import TABLE
 from everwrite.server.redis.glob import matches
 
 if TYPE_CHECKING:

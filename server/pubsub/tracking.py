@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from everwrite.server.commands.command_table import TABLE
 from everwrite.server.pubsub.changes import ALL_KEYS, WITH_COMMANDS, fingerprint
 from everwrite.server.pubsub.channels import Confirm
 from everwrite.server.pubsub.pushes import Pushes, bulk
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.topics import FLUSH, TRACKING, Publication
 from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, shown, word
-from everwrite.server.redis.command_table import TABLE
-from everwrite.server.redis.commands import locate
+from everwrite.server.redis.dispatch import locate
 from everwrite.server.redis.resp import Raw, RespParser, encode
 
 if TYPE_CHECKING:

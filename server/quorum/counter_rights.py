@@ -21,8 +21,8 @@ import trio
 
 from everwrite.bindings.ordered_access import bounded_keys
 from everwrite.errors import EverwriteError
+from everwrite.server.commands.lattice_commands import Want, open_quota, quota_shares, rights_wanted
 from everwrite.server.peers.request_kinds import RIGHTS
-from everwrite.server.redis.lattice_commands import Want, open_quota, quota_shares, rights_wanted
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -45,13 +45,13 @@ from everwrite.errors import (
 )
 from everwrite.replica.read_repair import question_about
 from everwrite.replica.store import take_timestamp
+from everwrite.server.commands.windowed import newest_register
 from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import HOLD, REGION
 from everwrite.server.placement.ring import quorum_of
 from everwrite.server.quorum.read_tracker import SHOWN_SECONDS, Shown
 from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, majorities, required_regions
 from everwrite.server.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
-from everwrite.server.redis.windowed import newest_register
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import trio
 
 from everwrite.errors import Recovering
+from everwrite.server.commands.command_table import keys_of
 from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_flags import ASK, LEADERLESS
 from everwrite.server.quorum.error_replies import exception_of
 from everwrite.server.quorum.remote import request_of
 from everwrite.server.quorum.rpc import no_answer
-from everwrite.server.redis.command_table import keys_of
 
 if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination

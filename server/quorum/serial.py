@@ -21,13 +21,13 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.server.commands.windowed import run_windowed
 from everwrite.server.peers.request_kinds import ACCEPTOR, OPERATE, SERIAL
 from everwrite.server.quorum.error_replies import error_reply
 from everwrite.server.quorum.region_calls import Reach, RegionCalls, required_regions
 from everwrite.server.quorum.rpc import Server, no_answer
 from everwrite.server.quorum.serial_rounds import Replicas, Reserved, Rounds
 from everwrite.server.redis.resp import Error, encode
-from everwrite.server.redis.windowed import run_windowed
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

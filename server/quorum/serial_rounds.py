@@ -17,12 +17,12 @@ import trio
 from everwrite.errors import ClockDriftError, EverwriteError, Unavailable, WriteTimeout
 from everwrite.replica.read_repair import question_about
 from everwrite.replica.store import take_timestamp
+from everwrite.server.commands.windowed import newest_write
 from everwrite.server.peers.request_kinds import ACCEPTOR, SERIAL
 from everwrite.server.placement.ring import quorum_of
 from everwrite.server.quorum.region_calls import KeyStates, Reach, RegionCalls, majorities
 from everwrite.server.quorum.reservations import Reservations, Window, Written
 from everwrite.server.quorum.rpc import Outcome, Quorum, Request, call_peers
-from everwrite.server.redis.windowed import newest_write
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -2,7 +2,7 @@
 
 from everwrite.server.auth.policy cimport ALLOWED, Denial, Policy
 from everwrite.server.reactor.connection cimport Connection, output_waiting
-from everwrite.server.redis.commands cimport Command
+from everwrite.server.redis.dispatch cimport Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport buffer_slice, put_bytes
 

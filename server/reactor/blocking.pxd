@@ -19,7 +19,7 @@ from everwrite.server.reactor.connection cimport Connection
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.routes cimport Routes
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Call, Command
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.redis.resp cimport Parser, Reply
 from everwrite.util.coding cimport Buffer, Slice
 

@@ -22,7 +22,7 @@ from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorums cimport LEVEL_LOCAL_QUORUM
 from everwrite.server.reactor.routes cimport TARGET_HERE, Routes
 from everwrite.server.reactor.tls cimport peer_closed
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, run_command,
     stored_arguments,
 )
@@ -38,7 +38,7 @@ from bisect import bisect_left, insort
 from collections import deque
 
 from everwrite.errors import ClosedError, LogCutError
-from everwrite.server.redis.command_table import TABLE
+from everwrite.server.commands.command_table import TABLE
 
 cdef enum:
     NOWHERE = -1

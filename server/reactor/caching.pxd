@@ -21,7 +21,7 @@ from everwrite.crdt.buckets cimport Buckets
 from everwrite.server.reactor.batches cimport Batch
 from everwrite.server.reactor.connection cimport Connection, Slot
 from everwrite.server.reactor.hot_cache cimport Entry, HotCache
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Command
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Buffer, Slice
 

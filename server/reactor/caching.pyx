@@ -15,12 +15,12 @@ from everwrite.server.reactor.context cimport has_context
 from everwrite.server.reactor.databases cimport ALREADY_STORED, stored_command
 from everwrite.server.reactor.hot_cache cimport Entry, HotCache
 from everwrite.server.reactor.quorums cimport LEVEL_ONE, MEMBERS_MAX
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Command, Family, KeyWalk, keys_begin, keys_next
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.resp cimport Parsed, Parser, parser_free, parser_init, parser_next, parser_restart
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, load_u64, put_bytes, put_u64, slice_of
 
-from everwrite.server.redis.command_table import TABLE as _TABLE
+from everwrite.server.commands.command_table import TABLE as _TABLE
 
 # Reads of a key whose answers follow from its state alone: not from the time, and from no cursor.
 CACHED = frozenset(

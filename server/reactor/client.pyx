@@ -9,7 +9,7 @@ from everwrite.server.reactor.caching cimport BYPASS_NONE, BYPASS_ONCE
 from everwrite.server.reactor.connection cimport ConnectionState, capped_wait, monotonic_ns
 from everwrite.util.coding cimport put_bytes
 
-from everwrite.server.redis.command_table import TABLE as _TABLE
+from everwrite.server.commands.command_table import TABLE as _TABLE
 
 
 @cython.final

@@ -8,7 +8,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.reactor.connection cimport Connection, ConnectionState
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.redis.commands cimport Command
+from everwrite.server.redis.dispatch cimport Command
 from everwrite.util.coding cimport Buffer, Slice
 
 

@@ -8,7 +8,7 @@ from libc.string cimport memcmp, memcpy, memset, strlen
 from everwrite.server.reactor.connection cimport Connection, ConnectionState, monotonic_ns, unix_ns
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.context cimport carries_contexts
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Command, arity_fits
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Command, arity_fits
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, put_slice, put_u8,
@@ -17,7 +17,7 @@ from everwrite.util.coding cimport (
 
 import logging
 
-from everwrite.server.redis.command_table import TABLE
+from everwrite.server.commands.command_table import TABLE
 
 cdef dict _INDEXES = {row.name: index for index, row in enumerate(TABLE)}
 

@@ -21,14 +21,14 @@ from everwrite.server.reactor.connection cimport (
 from everwrite.server.reactor.latency cimport latency_note
 from everwrite.server.reactor.subscriptions cimport is_subscription, may_chain
 from everwrite.server.reactor.tls cimport tls_end, tls_send, tls_start, uses_tls
-from everwrite.server.redis.commands cimport FAMILY_CONTROL
+from everwrite.server.redis.dispatch cimport FAMILY_CONTROL
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply
 from everwrite.server.util.poller cimport Interest, poller_add, poller_change, poller_open, poller_remove
 from everwrite.util.coding cimport buffer_free, put_bytes
 
 import os
 
-from everwrite.server.redis.command_table import TABLE as _TABLE
+from everwrite.server.commands.command_table import TABLE as _TABLE
 
 cdef enum:
     ACCEPTS_MAX = 64

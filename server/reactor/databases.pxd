@@ -6,7 +6,7 @@ connection without contexts carries stored keys: those of database 0, or those t
 
 from everwrite.crdt.databases cimport DATABASES, database_of
 from everwrite.server.reactor.connection cimport FLAG_CONTEXT, Connection
-from everwrite.server.redis.commands cimport Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.redis.dispatch cimport Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 

@@ -3,12 +3,12 @@
 from libc.stdint cimport int64_t, uint8_t, uintptr_t
 
 from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_of, without_database
+from everwrite.server.commands.group_commands cimport has_stored_keys
+from everwrite.server.commands.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
 from everwrite.server.reactor.context cimport strip_context
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.dispatch cimport (
     Command, KeyWalk, arity_fits, command_of, find_command, keys_begin, keys_next, put_stored_key,
 )
-from everwrite.server.redis.group_commands cimport has_stored_keys
-from everwrite.server.redis.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice, buffer_reserve, slice_of
 from everwrite.util.decimals cimport parse_integer

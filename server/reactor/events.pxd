@@ -11,7 +11,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.reactor.connection cimport Connection
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.held_replies cimport HeldReplies
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Call, Command
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.util.coding cimport Buffer, Slice
 
 

@@ -21,8 +21,8 @@ from everwrite.server.reactor.quorums cimport Quorums
 from everwrite.server.reactor.script_scope cimport ScriptScope
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.reactor.transactions cimport Transactions
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Call, Command
 from everwrite.server.redis.cursors cimport Cursors
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.util.coding cimport Buffer, Slice
 
 

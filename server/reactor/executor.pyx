@@ -6,6 +6,7 @@ from libc.string cimport strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.server.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
+from everwrite.server.commands.keyspace_commands cimport ALL_DATABASES, is_sweep, keys_in, run_flushall, run_keys
 from everwrite.server.reactor.access cimport anonymous_excess, judge_command
 from everwrite.server.reactor.command_stats cimport CommandStats
 from everwrite.server.reactor.connection cimport (
@@ -29,11 +30,10 @@ from everwrite.server.reactor.sessions cimport session_begin, session_learn
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.reactor.subscriptions cimport is_subscription, may_chain
 from everwrite.server.reactor.transactions cimport VERB_MULTI
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.cursors cimport cursors_free, cursors_init
+from everwrite.server.redis.dispatch cimport (
     FEATURE_REDIS_TYPES, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
 )
-from everwrite.server.redis.cursors cimport cursors_free, cursors_init
-from everwrite.server.redis.keyspace_commands cimport ALL_DATABASES, is_sweep, keys_in, run_flushall, run_keys
 from everwrite.server.redis.replies cimport is_word, reply_status
 from everwrite.server.redis.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,

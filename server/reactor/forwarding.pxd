@@ -30,7 +30,7 @@ from everwrite.server.reactor.quorum_reads cimport QuorumReads
 from everwrite.server.reactor.routes cimport Routes
 from everwrite.server.reactor.transactions cimport Transactions
 from everwrite.server.reactor.waves cimport Waves
-from everwrite.server.redis.commands cimport Command
+from everwrite.server.redis.dispatch cimport Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Buffer, Slice
 

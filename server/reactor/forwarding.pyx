@@ -8,6 +8,7 @@ from libc.string cimport memcmp, memmove, memset, strlen
 from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.auth.policy cimport ALLOWED, Policy
+from everwrite.server.commands.keyspace_commands cimport is_sweep
 from everwrite.server.reactor.access cimport judge_command
 from everwrite.server.reactor.batches cimport (
     BATCH_OPEN, BATCH_PARKED, BATCH_SENT, Batch, batch_add, batch_bytes, batch_find, batch_for, batch_free,
@@ -35,8 +36,7 @@ from everwrite.server.reactor.slots cimport (
 from everwrite.server.reactor.transactions cimport Transactions
 from everwrite.server.reactor.virtual_connections cimport next_replies, open_virtual
 from everwrite.server.reactor.waves cimport GATHER_NS, Waves
-from everwrite.server.redis.commands cimport FAMILY_WRITE, Command, command_at, command_of
-from everwrite.server.redis.keyspace_commands cimport is_sweep
+from everwrite.server.redis.dispatch cimport FAMILY_WRITE, Command, command_at, command_of
 from everwrite.server.redis.resp cimport (
     REPLY_BYTES_MAX, Parsed, Reply, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
 )

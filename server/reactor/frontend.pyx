@@ -41,7 +41,7 @@ from everwrite.util.coding cimport put_bytes
 
 import os
 
-from everwrite.server.redis.command_table import TABLE as _TABLE
+from everwrite.server.commands.command_table import TABLE as _TABLE
 
 cdef enum:
     ROUNDS_MAX = 128

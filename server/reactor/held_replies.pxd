@@ -12,7 +12,7 @@ from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.leaders cimport Leaders
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorums cimport Lack, Quorums
-from everwrite.server.redis.commands cimport Command
+from everwrite.server.redis.dispatch cimport Command
 from everwrite.server.replicator.syncer cimport Syncer
 from everwrite.util.coding cimport Slice
 

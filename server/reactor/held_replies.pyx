@@ -9,6 +9,7 @@ from libc.string cimport memset, strlen
 from everwrite.crdt.clock cimport vector_raise
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.once_commands cimport run_once
 from everwrite.server.reactor.connection cimport (
     KEPT_BUFFER_BYTES, Connection, ConnectionState, SourceKind, input_prepend, list_push, monotonic_ns,
 )
@@ -16,8 +17,7 @@ from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.leaders cimport ROLE_HOLDER, ROLE_NONE, Leaders
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorums cimport LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY, Quorums, required_of
-from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
-from everwrite.server.redis.once_commands cimport run_once
+from everwrite.server.redis.dispatch cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.replies cimport reply_status
 from everwrite.server.redis.resp cimport Reply
 from everwrite.server.replicator.syncer cimport Syncer

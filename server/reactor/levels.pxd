@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.server.reactor.connection cimport Connection, capped_wait
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE
-from everwrite.server.redis.commands cimport FAMILY_READ, Command, arity_fits, command_of
+from everwrite.server.redis.dispatch cimport FAMILY_READ, Command, arity_fits, command_of
 from everwrite.server.redis.resp cimport Parser
 
 

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
-from everwrite.server.redis.commands cimport FAMILY_WRITE, Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.redis.dispatch cimport FAMILY_WRITE, Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.arguments cimport bytes_slice
 

@@ -8,7 +8,7 @@ from everwrite.server.reactor.connection cimport KEPT_BUFFER_BYTES, Connection, 
 from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.latency cimport latency_note
 from everwrite.server.reactor.subscriptions cimport is_subscription, may_chain
-from everwrite.server.redis.commands cimport Family
+from everwrite.server.redis.dispatch cimport Family
 from everwrite.server.redis.resp cimport reply_error
 from everwrite.util.coding cimport (
     Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_varint, put_slice, put_u8, put_varint,

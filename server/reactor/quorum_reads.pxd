@@ -15,7 +15,7 @@ from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.leaders cimport Leaders
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorums cimport LEVELS, Lack, Quorums
-from everwrite.server.redis.commands cimport Command
+from everwrite.server.redis.dispatch cimport Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Buffer
 

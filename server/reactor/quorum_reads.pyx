@@ -9,6 +9,7 @@ from cpython.bytearray cimport PyByteArray_AS_STRING
 
 from everwrite.replica.read_repair cimport put_question
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.once_commands cimport ID_BYTES, put_record_key, run_once
 from everwrite.server.reactor.connection cimport (
     KEPT_BUFFER_BYTES, Connection, ConnectionState, list_push, monotonic_ns,
 )
@@ -18,8 +19,7 @@ from everwrite.server.reactor.databases cimport key_database, stored_command
 from everwrite.server.reactor.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorums cimport LEVELS, Lack, Placement, required_of
-from everwrite.server.redis.commands cimport KEY_BYTES_MAX, Command, Family, KeyWalk, keys_begin, keys_next
-from everwrite.server.redis.once_commands cimport ID_BYTES, put_record_key, run_once
+from everwrite.server.redis.dispatch cimport KEY_BYTES_MAX, Command, Family, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.replies cimport reply_status
 from everwrite.server.redis.resp cimport Parsed, parser_free, parser_init, parser_next, parser_restart, reply_raw
 from everwrite.util.arguments cimport bytes_slice

@@ -5,7 +5,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from everwrite.server.reactor.leaders cimport Leaders
 from everwrite.server.reactor.quorums cimport Lack, Quorums
-from everwrite.server.redis.commands cimport COMMANDS_MAX, Command
+from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Command
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 

@@ -5,20 +5,20 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memset, strcmp
 
+from everwrite.server.commands.keyspace_commands cimport run_dbsize, run_scan
+from everwrite.server.commands.once_commands cimport run_once
 from everwrite.server.reactor.connection cimport monotonic_ns
 from everwrite.server.reactor.leaders cimport NO_MEMBER, ROLE_CATCHING_UP, Leaders
 from everwrite.server.reactor.levels cimport is_data_command
 from everwrite.server.reactor.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Placement, Quorums
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.dispatch cimport (
     FAMILY_READ, FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,
 )
-from everwrite.server.redis.keyspace_commands cimport run_dbsize, run_scan
-from everwrite.server.redis.once_commands cimport run_once
 from everwrite.server.redis.replies cimport is_word
 from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Slice
 
-from everwrite.server.redis.command_table import TABLE
+from everwrite.server.commands.command_table import TABLE
 
 # The commands with keys that scatter/scatter.py divides.
 DIVISIBLE = frozenset({"mget", "mset", "del", "unlink", "exists", "touch"})

@@ -13,7 +13,7 @@ from everwrite.server.reactor.leaders cimport Leaders
 from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.quorum_reads cimport QuorumReads
 from everwrite.server.reactor.quorums cimport Quorums
-from everwrite.server.redis.commands cimport Call
+from everwrite.server.redis.dispatch cimport Call
 from everwrite.server.scripting.redis_library cimport KeyScope
 from everwrite.util.coding cimport Slice
 

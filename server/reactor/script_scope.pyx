@@ -6,7 +6,7 @@ from everwrite.server.reactor.connection cimport Connection, monotonic_ns
 from everwrite.server.reactor.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.reactor.quorum_reads cimport QuorumReads
 from everwrite.server.reactor.quorums cimport Placement
-from everwrite.server.redis.commands cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
+from everwrite.server.redis.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
 from everwrite.server.scripting.redis_library cimport KeyScope
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, slice_equal

@@ -6,7 +6,7 @@ from everwrite.crdt.state cimport SPACE_USER, ContextWalk, Row, context_next, co
 from everwrite.replica.read_repair cimport put_dependencies
 from everwrite.replica.store cimport Store
 from everwrite.server.reactor.connection cimport Connection
-from everwrite.server.redis.commands cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.redis.dispatch cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
 from everwrite.util.coding cimport Slice
 
 cdef enum:

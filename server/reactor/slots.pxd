@@ -11,7 +11,7 @@ from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.server.reactor.connection cimport Connection, Slot
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.redis.commands cimport Command
+from everwrite.server.redis.dispatch cimport Command
 from everwrite.util.prefetch cimport prefetch_line
 
 

@@ -4,6 +4,7 @@ from libc.stdint cimport int64_t, uint8_t
 from libc.stdlib cimport malloc
 from libc.string cimport memset, strlen
 
+from everwrite.server.commands.once_commands cimport run_once
 from everwrite.server.reactor.connection cimport (
     KEPT_BUFFER_BYTES,
     OUTPUT_SOFT_BYTES_MAX,
@@ -15,8 +16,7 @@ from everwrite.server.reactor.connection cimport (
     slot_free,
 )
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.redis.commands cimport Command, Family
-from everwrite.server.redis.once_commands cimport run_once
+from everwrite.server.redis.dispatch cimport Command, Family
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:

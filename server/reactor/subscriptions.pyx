@@ -2,7 +2,7 @@
 
 from everwrite.server.reactor.connection cimport Connection, has_sequel
 
-from everwrite.server.redis.command_table import TABLE as _TABLE
+from everwrite.server.commands.command_table import TABLE as _TABLE
 
 cdef enum:
     COMMANDS = 6

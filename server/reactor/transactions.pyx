@@ -4,15 +4,15 @@ cimport cython
 from libc.stdint cimport uint8_t
 from libc.string cimport memset, strlen
 
+from everwrite.server.commands.group_commands cimport database_after, runs_at_client
 from everwrite.server.reactor.connection cimport (
     AWAITS_NOTHING, AWAITS_RESULTS, AWAITS_VERSIONS, Connection, Transaction, buffer_reset,
 )
 from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.dispatch cimport (
     Call, Command, KeyWalk, check_call, command_of, keys_begin, keys_next, put_stored_key, reply_unknown,
     require_types,
 )
-from everwrite.server.redis.group_commands cimport database_after, runs_at_client
 from everwrite.server.redis.replies cimport is_word, reply_sent
 from everwrite.server.redis.resp cimport (
     ARGUMENTS_MAX, BULK_BYTES_MAX, REPLY_BYTES_MAX, Parsed, Parser, Reply, ReplyScan, parser_free, parser_init,
@@ -21,7 +21,7 @@ from everwrite.server.redis.resp cimport (
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport write_decimal
 
-from everwrite.server.redis.command_table import TABLE
+from everwrite.server.commands.command_table import TABLE
 
 cdef enum:
     # The keys share one request with the other arguments of EW.EXEC and a context.

@@ -1,1 +1,1 @@
-"""The RESP codec, the command table and the native command handlers."""
+"""The Redis protocol: the RESP codec, argument parsing, replies, cursors and command dispatch."""

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport INT64_MIN, int64_t
 
-from everwrite.server.redis.commands cimport Call
+from everwrite.server.redis.dispatch cimport Call
 from everwrite.server.redis.resp cimport reply_error
 from everwrite.server.redis.values cimport integer_argument
 from everwrite.util.decimals cimport parse_integer

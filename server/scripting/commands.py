@@ -15,7 +15,7 @@ from everwrite.server.scripting.interpreter import interpreter_of
 from everwrite.server.scripting.redis_library import FLAG_NAMES
 
 if TYPE_CHECKING:
-    from everwrite.server.redis.store_calls import StoreCall
+    from everwrite.server.commands.store_calls import StoreCall
     from everwrite.server.scripting.catalog import Function
 
 __all__ = [

@@ -8,7 +8,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.replica.store cimport Store
-from everwrite.server.redis.commands cimport Call
+from everwrite.server.redis.dispatch cimport Call
 from everwrite.server.redis.resp cimport Reply
 from everwrite.server.scripting.limits cimport Limits
 from everwrite.server.scripting.lua cimport Function, State

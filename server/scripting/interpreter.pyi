@@ -1,7 +1,7 @@
 from typing import Self, final
 
 from everwrite.replica.store import Store
-from everwrite.server.redis.store_calls import StoreCall
+from everwrite.server.commands.store_calls import StoreCall
 from everwrite.server.scripting.catalog import Catalog, Function
 
 @final

@@ -9,9 +9,9 @@ from libc.string cimport strlen, strstr
 from everwrite.crdt.state cimport SPACE_SYSTEM
 from everwrite.keys.atomic cimport Savepoint, atomic_begin, atomic_end, atomic_mark, atomic_rewind
 from everwrite.replica.store cimport Store
-from everwrite.server.redis.commands cimport Call, client_key
+from everwrite.server.commands.store_calls cimport StoreCall
+from everwrite.server.redis.dispatch cimport Call, client_key
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply, reply_error, reply_raw
-from everwrite.server.redis.store_calls cimport StoreCall
 from everwrite.server.scripting.conversions cimport push_tagged, reply_line_part, reply_with_value
 from everwrite.server.scripting.limits cimport (
     Abort, Limits, extend_text, impose, lift, limited_state, limits_of, monotonic_ms, spend,

@@ -2,7 +2,7 @@
 
 from cpython.ref cimport PyObject
 
-from everwrite.server.redis.commands cimport Call
+from everwrite.server.redis.dispatch cimport Call
 from everwrite.server.redis.resp cimport Reply
 from everwrite.server.scripting.lua cimport State
 from everwrite.util.coding cimport Buffer, Slice

@@ -8,7 +8,7 @@ from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 from everwrite.crdt.databases cimport DATABASES
 from everwrite.replica.store cimport Store
 from everwrite.server.auth.policy cimport ALLOWED, Policy
-from everwrite.server.redis.commands cimport (
+from everwrite.server.redis.dispatch cimport (
     FAMILY_WRITE, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, put_stored_key, require_types,
     run_nested,
 )

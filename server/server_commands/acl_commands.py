@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from everwrite.server.auth.directory import NAME, NO_PASSWORD, decode_user, encode_user
 from everwrite.server.auth.passwords import SALT_BYTES, derive
 from everwrite.server.auth.rules import CATEGORIES, DEFAULT, OPEN_DEFAULT, RuleError, User, apply_rules
+from everwrite.server.commands.command_table import TABLE, row_of
 from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, shown, word, wrong_arity
-from everwrite.server.redis.command_table import TABLE, row_of
 from everwrite.server.redis.resp import Error, encode
 
 if TYPE_CHECKING:

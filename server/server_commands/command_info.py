@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from everwrite.server.commands.command_table import BY_NAME, GROUP_OF, SUBCOMMANDS, TABLE, key_positions, row_of
+from everwrite.server.commands.rows import OWN_FLAGS, KeySpec, Row
 from everwrite.server.redis.arguments import SYNTAX, CommandError, shown, word
-from everwrite.server.redis.command_table import BY_NAME, GROUP_OF, SUBCOMMANDS, TABLE, key_positions, row_of
 from everwrite.server.redis.glob import matches
 from everwrite.server.redis.resp import Simple
-from everwrite.server.redis.rows import OWN_FLAGS, KeySpec, Row
 
 if TYPE_CHECKING:
     from everwrite.server.reactor.client import Client

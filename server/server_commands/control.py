@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from everwrite.errors import EverwriteError
+from everwrite.server.commands.command_table import keys_of, row_of
 from everwrite.server.conf.consistency import Level
 from everwrite.server.redis.arguments import LATER, OK, CommandError, shown, word
-from everwrite.server.redis.command_table import keys_of, row_of
 from everwrite.server.redis.resp import Error, Verbatim, encode
 from everwrite.server.server_commands import command_info
 from everwrite.server.server_commands.client_commands import ClientCommands

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
+from everwrite.server.commands.command_table import row_of
+from everwrite.server.commands.rows import Row
 from everwrite.server.redis.arguments import OK, CommandError, integer, shown, word
-from everwrite.server.redis.command_table import row_of
 from everwrite.server.redis.resp import Error, RespParser, Verbatim
-from everwrite.server.redis.rows import Row
 from everwrite.server.server_commands.parameters import LONG_MAX, Parameters, parse_number
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from everwrite.crdt.database_keys import database_of, database_prefix
+from everwrite.server.commands.command_table import key_positions, row_of
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.token_keys import tokens_of
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.redis.arguments import LATER, OK, RESERVED_KEY, SYNTAX, CommandError, integer, word
-from everwrite.server.redis.command_table import key_positions, row_of
 from everwrite.server.redis.resp import Error, encode
 
 if TYPE_CHECKING:

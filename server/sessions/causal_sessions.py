@@ -32,6 +32,7 @@ from everwrite.errors import (
     WriteTimeout,
 )
 from everwrite.replica.read_repair import seen_by_writers, write_after
+from everwrite.server.commands.command_table import key_positions, keys_of, row_of
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.token_keys import tokens_of
 from everwrite.server.peers.expulsions import is_over
@@ -42,7 +43,6 @@ from everwrite.server.quorum.error_replies import error_reply
 from everwrite.server.quorum.remote import ask_for_key, request_in, request_of
 from everwrite.server.quorum.rpc import no_answer
 from everwrite.server.quorum.serial import TIMESTAMP_MAX, refusal_of
-from everwrite.server.redis.command_table import key_positions, keys_of, row_of
 from everwrite.server.redis.resp import Error, encode
 from everwrite.server.scatter.scatter import failure_of
 from everwrite.server.scripting.catalog import Catalog

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from everwrite.client.replies import ErrorReply
-from everwrite.server.redis.command_table import key_positions, row_of
+from everwrite.server.commands.command_table import key_positions, row_of
 from everwrite.server.transfer.connection import Words
 
 __all__ = ["Key", "Step", "has_diverged", "step_of"]

@@ -8,9 +8,9 @@ import msgspec
 
 from everwrite.client.replies import ErrorReply
 from everwrite.crdt.database_keys import database_of
+from everwrite.server.commands.command_table import row_of
+from everwrite.server.commands.rest_commands import batch_failure, batch_keys
 from everwrite.server.quorum.remote import request_of
-from everwrite.server.redis.command_table import row_of
-from everwrite.server.redis.rest_commands import batch_failure, batch_keys
 from everwrite.server.web.error_responses import bad_request, error_of
 from everwrite.server.web.operations import Call, Steps, json_reply, operation
 from everwrite.server.web.specs import Base64, binary, raw

@@ -16,10 +16,10 @@ import hiredis
 
 from everwrite import errors
 from everwrite.client.replies import ErrorReply
+from everwrite.server.commands.command_table import keys_of, row_of
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.token_keys import tokens_of
 from everwrite.server.quorum.remote import request_of
-from everwrite.server.redis.command_table import keys_of, row_of
 from everwrite.server.sessions.causal_sessions import Result
 from everwrite.server.web import type_operations, value_operations
 from everwrite.server.web.batch_operation import run_batch

@@ -26,8 +26,8 @@ from starlette.applications import Starlette
 import everwrite
 from everwrite import client
 from everwrite.server.cmdline.cli import cli
+from everwrite.server.commands.command_table import TABLE
 from everwrite.server.conf.config import SETTINGS
-from everwrite.server.redis.command_table import TABLE
 from everwrite.server.web.app import make_app
 
 FOLDER = Path(__file__).resolve().parent

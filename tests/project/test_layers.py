@@ -11,7 +11,7 @@ from tests.project.sources import module_of, sources
 
 ENGINE = "_moved errors util fs wal storage crdt keys replica bindings integrity feed api tools reconcile"
 SERVER = (
-    "util placement dns conf peers leases replicator rdb redis auth scripting reactor pubsub quorum "
+    "util placement dns conf peers leases replicator rdb redis commands auth scripting reactor pubsub quorum "
     "homes conflicts scatter sessions feed failover cluster_config ring_control inspection server_commands "
     "backup traffic process web subsystems node transfer sink labs cmdline"
 )

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
 from everwrite.errors import Unavailable
+from everwrite.server.commands.windowed import run_windowed
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
 from everwrite.server.failover.health import State
 from everwrite.server.failover.plan import Action, Situation, plan
-from everwrite.server.redis.windowed import run_windowed
 from everwrite.server.sessions.causal_sessions import Result
 from everwrite.server.web.adapter import HttpStatistics
 from tests.support.config import alone

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 
 from everwrite.errors import ProtocolError
-from everwrite.server.redis.command_table import TABLE, row_of
+from everwrite.server.commands.command_table import TABLE, row_of
 from everwrite.server.redis.resp import RespParser
 from tests.support import ROOT
 from tests.support.serving import request, serving

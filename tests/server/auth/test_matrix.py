@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from everwrite.server.redis.command_table import SUBCOMMANDS, TABLE, key_positions
+from everwrite.server.commands.command_table import SUBCOMMANDS, TABLE, key_positions
 from everwrite.server.web import app
 from everwrite.server.web.guard import ADMIN, OPEN, RULES
 from tests.support.differential import Error, decode

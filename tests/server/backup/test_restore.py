@@ -19,7 +19,7 @@ from everwrite.server.backup.nodes import Nodes
 from everwrite.server.backup.repository import Repository
 from everwrite.server.cmdline.backup import _parse_time
 from everwrite.server.cmdline.node_api import node_session
-from everwrite.server.redis import loading
+from everwrite.server.commands import loading
 from tests.server.backup.conftest import moment, serving
 from tests.support import eventually
 from tests.support.stores import open_store, send_changes

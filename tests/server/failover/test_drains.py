@@ -15,13 +15,13 @@ import trio.testing
 from everwrite.errors import EverwriteError, Unavailable, UnreachableError
 from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import region as region_command
+from everwrite.server.commands.lattice_commands import quota_shares, rights_wanted
 from everwrite.server.failover import drains as drains_module
 from everwrite.server.failover.drains import SILENCE_SECONDS, Drains
 from everwrite.server.homes.homes import Homes
 from everwrite.server.quorum import counter_rights as rights_module
 from everwrite.server.quorum.counter_rights import Rights
 from everwrite.server.quorum.rpc import Outcome, Server
-from everwrite.server.redis.lattice_commands import quota_shares, rights_wanted
 from everwrite.server.replicator.arrivals import Arrivals
 from tests.server.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from everwrite.replica.read_repair import question_about
+from everwrite.server.commands.windowed import newest_register
 from everwrite.server.conf.consistency import Level
 from everwrite.server.quorum import read_tracker
 from everwrite.server.quorum.read_tracker import Shown
-from everwrite.server.redis.windowed import newest_register
 from tests.simulation.global_world import World, WorldNode, play, run_in_virtual_time
 
 # A question of somebody who knows nothing of it.

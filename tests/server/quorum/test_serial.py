@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from everwrite.errors import ReadTimeout, WriteTimeout
 from everwrite.replica.store import take_timestamp
+from everwrite.server.commands.windowed import newest_write, run_windowed
 from everwrite.server.quorum import reservations
 from everwrite.server.quorum.reservations import RESERVATIONS_MAX, Reservations, Window, Written
-from everwrite.server.redis.windowed import newest_write, run_windowed
 from tests.reference.serial_history import Call, explained, run
 from tests.simulation.global_world import run_in_virtual_time
 from tests.simulation.history_soak import check

@@ -14,10 +14,10 @@ import redis
 
 from everwrite.client.addresses import Address
 from everwrite.client.news import Leader, LeaderMap, Levels, read_news
+from everwrite.server.commands.command_table import TABLE
 from everwrite.server.conf.consistency import Level
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.peers.effects import LeadersChanged
-from everwrite.server.redis.command_table import TABLE
 from everwrite.server.redis.resp import encode
 from everwrite.server.server_commands.command_info import TOP_LEVEL
 from everwrite.server.server_commands.info import SECTIONS

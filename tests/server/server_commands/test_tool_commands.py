@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import redis
 
-from everwrite.server.redis.command_table import BY_NAME
+from everwrite.server.commands.command_table import BY_NAME
 from everwrite.server.server_commands import keyspace_info
 from everwrite.server.server_commands.diagnostics import LatencySpikes, redacted
 from everwrite.server.server_commands.parameters import ALIASES, INERT

@@ -1,0 +1,16 @@
+"""Commands on hash fields that need the newer encodings: TTLs and float increments."""
+
+from everwrite.replica.store cimport Store
+from everwrite.server.redis.dispatch cimport Call
+
+
+cdef void run_hexpire(Store store, Call* call) noexcept nogil
+cdef void run_hpexpire(Store store, Call* call) noexcept nogil
+cdef void run_hexpireat(Store store, Call* call) noexcept nogil
+cdef void run_hpexpireat(Store store, Call* call) noexcept nogil
+cdef void run_httl(Store store, Call* call) noexcept nogil
+cdef void run_hpttl(Store store, Call* call) noexcept nogil
+cdef void run_hexpiretime(Store store, Call* call) noexcept nogil
+cdef void run_hpexpiretime(Store store, Call* call) noexcept nogil
+cdef void run_hpersist(Store store, Call* call) noexcept nogil
+cdef void run_hincrbyfloat(Store store, Call* call) noexcept nogil

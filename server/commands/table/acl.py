@@ -1,0 +1,43 @@
+"""Rows of the command table: access control."""
+
+from everwrite.server.commands.rows import Row
+from everwrite.server.commands.store_calls import StoreCall
+from everwrite.server.redis.arguments import OK, CommandError
+
+_ADMIN = "admin noscript loading stale"
+_OPEN = "noscript loading stale"
+_SECRET = f"{_ADMIN} skip_monitor skip_slowlog"
+_LAST_CHANGE = "Of concurrent changes to one user, the last one wins as a whole."
+
+
+def _put_user(call: StoreCall) -> object:
+    call.require_types()
+    try:
+        current = call.host.access.put_user(*call.args[1:])
+    except ValueError as error:
+        raise CommandError(f"ERR EW.PUTUSER: {error}") from None
+    return OK if current is None else current
+
+
+ROWS: tuple[Row, ...] = (
+    Row("acl", -2, "", "", "6.0.0", "Manage users and their permissions"),
+    Row("acl|cat", -2, _OPEN, "", "6.0.0", "List the categories, or the commands of one"),
+    Row("acl|deluser", -3, _ADMIN, "", "6.0.0", "Delete users and close their connections", merge=_LAST_CHANGE),
+    Row("acl|dryrun", -4, _SECRET, "", "7.0.0", "Check whether a user may run a command"),
+    Row("acl|genpass", -2, _OPEN, "", "6.0.0", "Generate a random password"),
+    Row("acl|getuser", 3, _ADMIN, "", "6.0.0", "Get the rules of a user",
+        differs="Passwords are shown as salted scrypt hashes."),
+    Row("acl|list", 2, _ADMIN, "", "6.0.0", "List the users with their rules",
+        differs="Passwords are shown as salted scrypt hashes."),
+    Row("acl|load", 2, _ADMIN, "", "6.0.0", "Not supported: users are stored in the database, not in a file"),
+    Row("acl|log", -2, _ADMIN, "", "6.0.0", "List this node's recent denials and failed logins"),
+    Row("acl|save", 2, _ADMIN, "", "6.0.0", "Do nothing: changes to users are already durable"),
+    Row("acl|setuser", -3, _SECRET, "", "6.0.0", "Create or change a user, in all regions", merge=_LAST_CHANGE,
+        differs="Disabling a user, or removing a password, closes the connections that used it."),
+    Row("acl|users", 2, _ADMIN, "", "6.0.0", "List the users"),
+    Row("acl|whoami", 2, _OPEN, "", "6.0.0", "Get the connection's user"),
+    Row("ew.admin", 1, _ADMIN, "", "0.2.0", "Do nothing: the right to this command opens the HTTP admin routes"),
+    Row("ew.putuser", 4, f"{_SECRET} may_replicate routed everywhere internal", "", "0.2.0",
+        "Used between nodes: replace the record of a user if it is the expected one", run=_put_user,
+        merge=_LAST_CHANGE),
+)  # fmt: skip

@@ -1,0 +1,37 @@
+"""Rows of the command table: connection commands."""
+
+from everwrite.server.commands.rows import Native, Row
+
+_OWN = "noscript loading stale"
+_ADMIN = f"admin {_OWN}"
+
+ROWS: tuple[Row, ...] = (
+    Row("ping", -1, "fast", "@connection", "1.0.0", "Answer PONG, or the message", run=Native("key_commands")),
+    Row("echo", 2, "loading stale fast", "@connection", "1.0.0", "Answer the message", run=Native("key_commands")),
+    Row("hello", -1, "noscript loading stale fast no_auth", "@connection", "6.0.0", "Shake hands: protocol, name"),
+    Row("auth", -2, "noscript loading stale fast no_auth", "@connection", "1.0.0", "Authenticate the connection"),
+    Row("select", 2, "loading stale fast", "@connection", "1.0.0", "Select database 0"),
+    Row("client", -2, "noscript loading stale", "@connection", "2.4.0", "Inspect and manage connections"),
+    Row("client|id", 2, _OWN, "@connection", "5.0.0", "Get the ID of the connection"),
+    Row("client|getname", 2, _OWN, "@connection", "2.6.9", "Get the name of the connection"),
+    Row("client|setname", 3, _OWN, "@connection", "2.6.9", "Set the name of the connection"),
+    Row("client|setinfo", 4, _OWN, "@connection", "7.2.0", "Set the name or version of the client library"),
+    Row("client|info", 2, _OWN, "@connection", "6.2.0", "Describe the connection"),
+    Row("client|list", -2, _ADMIN, "@connection", "2.4.0", "Describe this node's connections"),
+    Row("client|kill", -3, _ADMIN, "@connection", "2.4.0", "Close connections to this node"),
+    Row("client|no-evict", 3, _ADMIN, "@connection", "7.0.0", "No effect: clients are never evicted"),
+    Row("client|no-touch", 3, _OWN, "@connection", "7.2.0", "No effect: access times are not recorded"),
+    Row("client|reply", 3, _OWN, "@connection", "3.2.0", "Turn replies on", differs="OFF and SKIP are refused."),
+    Row("client|pause", -3, _ADMIN, "@connection", "3.0.0", "Not supported: failover needs no pause"),
+    Row("client|unpause", 2, _ADMIN, "@connection", "6.2.0", "No effect: clients are never paused"),
+    Row("readonly", 1, "loading stale fast", "@connection", "3.0.0", "Not supported: there is no slot cluster"),
+    Row("readwrite", 1, "loading stale fast", "@connection", "3.0.0", "Not supported: there is no slot cluster"),
+    Row("asking", 1, "fast", "@connection", "3.0.0", "Not supported: there is no slot cluster"),
+    Row("reset", 1, "noscript loading stale fast no_auth", "@connection", "6.2.0", "Reset the connection"),
+    Row("quit", -1, "noscript loading stale fast no_auth", "@connection", "1.0.0", "Close the connection"),
+    Row("wait", 3, "", "@connection @blocking", "3.0.0",
+        "Wait until other regions have acknowledged this connection's writes"),
+    Row("waitaof", 4, "noscript", "@connection @blocking", "7.2.0",
+        "Confirm that this connection's writes are on disk",
+        differs="numreplicas counts other regions, as in WAIT. To wait for anything needs the durability `always`."),
+)  # fmt: skip

@@ -1,0 +1,33 @@
+"""Rows of the command table: TTLs and float increments of hash fields."""
+
+from typing import Final
+
+from everwrite.server.commands.rows import Native, Row, key
+from everwrite.server.commands.table.strings import FLOAT_INCREMENTS
+
+_RUN: Final = Native("field_commands")
+_READS: Final = (key(1, "RO access"),)
+_UPDATES: Final = (key(1, "RW update"),)
+_NEWEST: Final = "The newest TTL wins, unless a newer HSET of the field has cleared it."
+
+ROWS: tuple[Row, ...] = (
+    Row("hincrbyfloat", 4, "write denyoom fast", "@hash", "2.6.0", "Add a float to a counter in a hash",
+        keys=(key(1, "RW access update"),), run=_RUN, merge=FLOAT_INCREMENTS),
+    Row("hexpire", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the TTL of fields in seconds",
+        keys=_UPDATES, run=_RUN, merge=_NEWEST),
+    Row("hpexpire", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the TTL of fields in milliseconds",
+        keys=_UPDATES, run=_RUN, merge=_NEWEST),
+    Row("hexpireat", -6, "write denyoom fast atomic", "@hash", "7.4.0",
+        "Set the expiry time of fields in Unix seconds", keys=_UPDATES, run=_RUN, merge=_NEWEST),
+    Row("hpexpireat", -6, "write denyoom fast atomic", "@hash", "7.4.0",
+        "Set the expiry time of fields in Unix milliseconds", keys=_UPDATES, run=_RUN, merge=_NEWEST),
+    Row("hpersist", -5, "write fast atomic", "@hash", "7.4.0", "Remove the TTL of fields", keys=_UPDATES, run=_RUN,
+        merge="Removes the TTLs that it has seen; one that was set concurrently applies."),
+    Row("httl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in seconds", keys=_READS, run=_RUN),
+    Row("hpttl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in milliseconds", keys=_READS,
+        run=_RUN),
+    Row("hexpiretime", -5, "readonly fast", "@hash", "7.4.0", "Get the expiry time of fields in Unix seconds",
+        keys=_READS, run=_RUN),
+    Row("hpexpiretime", -5, "readonly fast", "@hash", "7.4.0", "Get the expiry time of fields in Unix milliseconds",
+        keys=_READS, run=_RUN),
+)  # fmt: skip

@@ -1,0 +1,86 @@
+"""Rows of the command table: pub/sub and client tracking.
+
+The handlers here also run inside transactions and scripts. `everwrite.server.pubsub` answers the other commands.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from everwrite.server.commands.rows import Row
+from everwrite.server.redis.arguments import CommandError, shown
+
+if TYPE_CHECKING:
+    from everwrite.server.commands.store_calls import StoreCall
+
+# Matching a pattern takes up to the product of the two lengths. A channel has room for the longest key.
+CHANNEL_BYTES_MAX: Final = 66 << 10
+PATTERN_BYTES_MAX: Final = 1 << 10
+
+
+def check_length(name: bytes, *, pattern: bool = False) -> bytes:
+    """Return a channel name or pattern. Raises `CommandError` if it is too long."""
+    what, limit = ("pattern", PATTERN_BYTES_MAX) if pattern else ("channel name", CHANNEL_BYTES_MAX)
+    if len(name) > limit:
+        raise CommandError(f"ERR a {what} may have at most {limit} bytes")
+    return name
+
+
+def _publish(call: StoreCall) -> object:
+    name, channel, payload = call.args
+    return call.host.pubsub.publish(check_length(channel), payload, shard=len(name) > len("publish"))
+
+
+def _is_shard(call: StoreCall) -> bool:
+    return call.args[1].lower().startswith(b"shard")
+
+
+def _channels(call: StoreCall) -> object:
+    args = call.args
+    if len(args) > 3:
+        raise CommandError(
+            f"ERR unknown subcommand or wrong number of arguments for '{shown(args[1])}'. Try PUBSUB HELP."
+        )
+    pattern = check_length(args[2], pattern=True) if len(args) == 3 else b"*"
+    return call.host.pubsub.channels_matching(pattern, shard=_is_shard(call))
+
+
+def _numsub(call: StoreCall) -> object:
+    shard = _is_shard(call)
+    return [each for name in call.args[2:] for each in (name, call.host.pubsub.subscribers(name, shard=shard))]
+
+
+def _numpat(call: StoreCall) -> object:
+    return call.host.pubsub.pattern_count()
+
+
+_SUBSCRIBES: Final = "pubsub noscript loading stale"
+_PUBLISHES: Final = "pubsub loading stale fast may_replicate"
+_READS: Final = "pubsub loading stale"
+_TRACKS: Final = "noscript loading stale"
+_REGION: Final = "Counts the subscribers of the region; those of other regions get the message too."
+
+ROWS: tuple[Row, ...] = (
+    Row("subscribe", -2, _SUBSCRIBES, "@pubsub", "2.0.0", "Subscribe to channels"),
+    Row("psubscribe", -2, _SUBSCRIBES, "@pubsub", "2.0.0", "Subscribe to the channels that match patterns",
+        differs=f"A pattern has at most {PATTERN_BYTES_MAX} bytes."),
+    Row("ssubscribe", -2, _SUBSCRIBES, "@pubsub", "7.0.0", "Subscribe to shard channels"),
+    Row("unsubscribe", -1, _SUBSCRIBES, "@pubsub", "2.0.0", "Unsubscribe from channels"),
+    Row("punsubscribe", -1, _SUBSCRIBES, "@pubsub", "2.0.0", "Unsubscribe from patterns"),
+    Row("sunsubscribe", -1, _SUBSCRIBES, "@pubsub", "7.0.0", "Unsubscribe from shard channels"),
+    Row("publish", 3, _PUBLISHES, "@pubsub", "2.0.0", "Send a message to a channel", run=_publish, differs=_REGION),
+    Row("spublish", 3, _PUBLISHES, "@pubsub", "7.0.0", "Send a message to a shard channel", run=_publish,
+        differs=_REGION),
+    Row("pubsub", -2, "", "", "2.8.0", "Inspect the subscriptions of the region"),
+    Row("pubsub|channels", -2, _READS, "@pubsub", "2.8.0", "List the channels with subscribers", run=_channels),
+    Row("pubsub|numsub", -2, _READS, "@pubsub", "2.8.0", "Count the subscribers of channels", run=_numsub),
+    Row("pubsub|numpat", 2, _READS, "@pubsub", "2.8.0", "Count the patterns with subscribers", run=_numpat),
+    Row("pubsub|shardchannels", -2, _READS, "@pubsub", "7.0.0", "List the shard channels with subscribers",
+        run=_channels),
+    Row("pubsub|shardnumsub", -2, _READS, "@pubsub", "7.0.0", "Count the subscribers of shard channels", run=_numsub),
+    Row("client|tracking", -3, _TRACKS, "@connection", "6.0.0", "Turn invalidation messages on or off",
+        differs="REDIRECT names a connection to the same node. Reads at level ONE run at LOCAL_QUORUM."),
+    Row("client|caching", 3, _TRACKS, "@connection", "6.0.0", "Choose whether the next command's keys are tracked"),
+    Row("client|getredir", 2, _TRACKS, "@connection", "6.0.0", "Get the client that receives the invalidations"),
+    Row("client|trackinginfo", 2, _TRACKS, "@connection", "6.2.0", "Get the connection's tracking options"),
+)  # fmt: skip

@@ -1,0 +1,57 @@
+"""Rows of the command table: scripting commands."""
+
+import importlib
+
+from everwrite.server.commands import merges
+from everwrite.server.commands.rows import Native, Row, key_count
+
+# The handlers are in a later layer, so both kinds are found by name.
+commands = importlib.import_module("everwrite.server.scripting.commands")
+RUN = Native("everwrite.server.scripting.interpreter")
+WRITES = "noscript stale skip_monitor may_replicate no_mandatory_keys routed atomic"
+READS = "readonly noscript stale skip_monitor no_mandatory_keys routed"
+WRITTEN_KEYS = (key_count(2, "RW access update"),)
+READ_KEYS = (key_count(2, "RO access"),)
+LIMITS = "A script that exceeds its time or memory limit is stopped and rolled back."
+LIBRARY_WINS = "For one library the last writer wins."
+
+ROWS = (
+    Row("eval", -3, WRITES, "@scripting", "2.6.0", "Run a Lua script",
+        keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED, differs=LIMITS),
+    Row("evalsha", -3, WRITES, "@scripting", "2.6.0", "Run a Lua script by its SHA-1",
+        keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED, differs=LIMITS),
+    Row("fcall", -3, WRITES, "@scripting", "7.0.0", "Call a function",
+        keys=WRITTEN_KEYS, run=RUN, merge=merges.AS_ENCLOSED, differs=LIMITS),
+    Row("eval_ro", -3, READS, "@scripting", "7.0.0", "Run a Lua script that does not write", keys=READ_KEYS, run=RUN),
+    Row("evalsha_ro", -3, READS, "@scripting", "7.0.0", "Run a Lua script that does not write, by its SHA-1",
+        keys=READ_KEYS, run=RUN),
+    Row("fcall_ro", -3, READS, "@scripting", "7.0.0", "Call a function that does not write", keys=READ_KEYS, run=RUN),
+    Row("script", -2, "", "", "2.6.0", "Manage Lua scripts"),
+    Row("script|load", 3, "noscript stale may_replicate routed everywhere", "@scripting", "2.6.0",
+        "Store a script at every node", run=commands.script_load, merge="All loaded scripts survive."),
+    Row("script|exists", -3, "noscript routed", "@scripting", "2.6.0", "Check which scripts are stored",
+        run=commands.script_exists),
+    Row("script|flush", -2, "noscript may_replicate routed everywhere", "@scripting", "2.6.0", "Remove all scripts",
+        run=commands.script_flush, merge=merges.REMOVES_SEEN),
+    Row("script|kill", 2, "noscript allow_busy", "@scripting", "2.6.0", "Stop the running script",
+        run=commands.kill, differs="Always NOTBUSY: the time limit stops scripts."),
+    Row("script|debug", 3, "noscript", "@scripting", "3.2.0", "Set the debug mode of scripts",
+        run=commands.script_debug, differs="Only NO is accepted."),
+    Row("function", -2, "", "", "7.0.0", "Manage function libraries"),
+    Row("function|load", -3, "write denyoom noscript routed everywhere", "@scripting", "7.0.0",
+        "Store a library at every node", run=commands.function_load, merge=LIBRARY_WINS),
+    Row("function|delete", 3, "write noscript routed everywhere", "@scripting", "7.0.0", "Remove a library",
+        run=commands.function_delete, merge=LIBRARY_WINS),
+    Row("function|flush", -2, "write noscript routed everywhere", "@scripting", "7.0.0", "Remove all libraries",
+        run=commands.function_flush, merge=merges.REMOVES_SEEN),
+    Row("function|dump", 2, "noscript routed", "@scripting", "7.0.0", "Serialize all libraries in Redis's format",
+        run=commands.function_dump),
+    Row("function|restore", -3, "write denyoom noscript routed everywhere", "@scripting", "7.0.0",
+        "Store the libraries of a dump", run=commands.function_restore, merge=LIBRARY_WINS),
+    Row("function|list", -2, "noscript routed", "@scripting", "7.0.0", "Describe the libraries",
+        run=commands.function_list),
+    Row("function|stats", 2, "noscript allow_busy routed", "@scripting", "7.0.0", "Count the libraries and functions",
+        run=commands.function_stats),
+    Row("function|kill", 2, "noscript allow_busy", "@scripting", "7.0.0", "Stop the running function",
+        run=commands.kill, differs="Always NOTBUSY: the time limit stops functions."),
+)  # fmt: skip

@@ -1,6 +1,0 @@
-from collections.abc import Sequence
-
-from everwrite.server.redis.rows import Row
-
-def define(row: Row, handler: object) -> int: ...
-def locate(words: Sequence[bytes]) -> tuple[int, list[int]] | None: ...

@@ -1,0 +1,6 @@
+from collections.abc import Sequence
+
+from everwrite.server.commands.rows import Row
+
+def define(row: Row, handler: object) -> int: ...
+def locate(words: Sequence[bytes]) -> tuple[int, list[int]] | None: ...
