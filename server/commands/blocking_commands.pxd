@@ -1,4 +1,4 @@
-"""Blocking pops from lists and sorted sets. reactor/blocking.pxd describes how a client waits."""
+"""Blocking pops from lists and sorted sets. routing/blocking.pxd describes how a client waits."""
 
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.dispatch cimport Call

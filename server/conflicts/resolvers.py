@@ -28,8 +28,8 @@ from everwrite.server.redis.resp import Error, encode
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.bindings.siblings import Siblings
+    from everwrite.server.connections.client import Client
     from everwrite.server.quorum.local_quorum import LocalReplicas
-    from everwrite.server.reactor.client import Client
 
 __all__ = ["Resolvers"]
 

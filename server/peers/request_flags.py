@@ -8,7 +8,7 @@ LEADERLESS: Final = 1
 ASK: Final = 2
 # The sender cannot reach the leader: the target may forward the commands once more.
 RELAY: Final = 4
-# Each command comes with its database, user and session token; see reactor/context.pxd.
+# Each command comes with its database, user and session token; see connections/context.pxd.
 CONTEXT: Final = 8
-# A wait for a blocked client; see reactor/blocking.pxd. The same number with no commands cancels it.
+# A wait for a blocked client; see routing/blocking.pxd. The same number with no commands cancels it.
 BLOCKING: Final = 16

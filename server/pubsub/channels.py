@@ -14,7 +14,7 @@ from everwrite.server.redis.glob import matches
 from everwrite.server.redis.resp import encode
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
 
 __all__ = ["Channels", "Confirm"]
 

@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.reactor.frontend import Frontend
 
 __all__ = ["OutputLimit", "Pushes", "bulk", "push_header"]

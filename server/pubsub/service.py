@@ -26,7 +26,7 @@ from everwrite.server.redis.glob import matches
 if TYPE_CHECKING:
     from everwrite.replica.store import Store
     from everwrite.server.conf.node_config import NodeConfig
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.reactor.frontend import Frontend
 
 __all__ = ["PubSub"]
@@ -257,7 +257,7 @@ class PubSub:
         self.tracking.deliver(messages)
 
     def _chain(self, run: Callable[[Client, list[bytes]], object], client: Client, args: list[bytes]) -> object:
-        """Run a subscription command, which may follow an unconfirmed one; see reactor/subscriptions.pxd."""
+        """Run a subscription command, which may follow an unconfirmed one; see connections/subscriptions.pxd."""
         if (earlier := self._confirmations.get(client)) is not None:
             earlier.finish()
         return run(client, args)

@@ -24,7 +24,7 @@ from everwrite.server.redis.dispatch import locate
 from everwrite.server.redis.resp import Raw, RespParser, encode
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.reactor.frontend import Frontend
 
 __all__ = ["Tracking"]

@@ -23,7 +23,7 @@ from everwrite.server.placement.ring import NODES_MAX, bitmap_of
 from everwrite.server.quorum.admission_queue import Gate
 from everwrite.server.quorum.leadership import Leadership
 from everwrite.server.quorum.members import Members
-from everwrite.server.reactor.hot_cache import HotCache
+from everwrite.server.routing.hot_cache import HotCache
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database

@@ -319,7 +319,7 @@ def request_of(words: Sequence[bytes]) -> bytes:
 def request_in(database: int, words: Sequence[bytes], user: bytes = b"") -> tuple[bytes, int]:
     """A command of a database, with its keys as clients name them, and the flags to run it with.
 
-    Above database 0 it has a context (reactor/context.pxd), which also replaces the user of its connection.
+    Above database 0 it has a context (connections/context.pxd), which also replaces the user of its connection.
     """
     if database == 0:
         return request_of(words), 0

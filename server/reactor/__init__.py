@@ -1,1 +1,1 @@
-"""The native event loop that serves Redis clients."""
+"""The native event loop that executes the commands of Redis clients."""

@@ -6,8 +6,8 @@ A command is timed from the end of the one before it, so that it costs one readi
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.server.reactor.connection cimport Connection, ConnectionState
-from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.connections.connection cimport Connection, ConnectionState
+from everwrite.server.connections.connections cimport Connections
 from everwrite.server.redis.dispatch cimport Command
 from everwrite.util.coding cimport Buffer, Slice
 

@@ -1,7 +1,7 @@
 from collections.abc import Callable
 from typing import final
 
-from everwrite.server.reactor.client import Client
+from everwrite.server.connections.client import Client
 
 @final
 class CommandStats:

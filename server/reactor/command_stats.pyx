@@ -5,9 +5,9 @@ from libc.stdint cimport INT64_MAX, int64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset, strlen
 
-from everwrite.server.reactor.connection cimport Connection, ConnectionState, monotonic_ns, unix_ns
-from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.reactor.context cimport carries_contexts
+from everwrite.server.connections.connection cimport Connection, ConnectionState, monotonic_ns, unix_ns
+from everwrite.server.connections.connections cimport Connections
+from everwrite.server.connections.context cimport carries_contexts
 from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Command, arity_fits
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (

@@ -8,10 +8,10 @@ cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.replica.store cimport Store
-from everwrite.server.reactor.connection cimport Connection
-from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.reactor.held_replies cimport HeldReplies
+from everwrite.server.connections.connection cimport Connection
+from everwrite.server.connections.connections cimport Connections
 from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Call, Command
+from everwrite.server.routing.held_replies cimport HeldReplies
 from everwrite.util.coding cimport Buffer, Slice
 
 

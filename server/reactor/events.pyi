@@ -1,7 +1,7 @@
 from collections.abc import Container
 from typing import final
 
-from everwrite.server.reactor.held_replies import HeldReplies
+from everwrite.server.routing.held_replies import HeldReplies
 
 @final
 class Events:

@@ -10,14 +10,14 @@ from everwrite.keys.expiry cimport reap_due
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.once_commands cimport is_record
-from everwrite.server.reactor.connection cimport KEPT_BUFFER_BYTES, Connection, monotonic_ns
-from everwrite.server.reactor.held_replies cimport HeldReplies
-from everwrite.server.reactor.leaders cimport ROLE_NONE
-from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_ONE, PARTITION_ANY
+from everwrite.server.connections.connection cimport KEPT_BUFFER_BYTES, Connection, monotonic_ns
 from everwrite.server.redis.dispatch cimport (
     COMMANDS_MAX, FAMILY_CONNECTION, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, keys_begin, keys_next,
 )
 from everwrite.server.redis.resp cimport Reply, reply_array, reply_bulk, reply_error
+from everwrite.server.routing.held_replies cimport HeldReplies
+from everwrite.server.routing.leaders cimport ROLE_NONE
+from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, PARTITION_ANY
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport (

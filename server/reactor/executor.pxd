@@ -6,23 +6,23 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.clock cimport Vector
 from everwrite.replica.store cimport Store
 from everwrite.server.auth.policy cimport Policy
-from everwrite.server.reactor.blocking cimport Blocking
+from everwrite.server.connections.connection cimport Connection
+from everwrite.server.connections.connections cimport Connections
 from everwrite.server.reactor.command_stats cimport CommandStats
-from everwrite.server.reactor.connection cimport Connection
-from everwrite.server.reactor.connections cimport Connections
 from everwrite.server.reactor.events cimport Events
-from everwrite.server.reactor.forwarding cimport Forwarder
-from everwrite.server.reactor.held_replies cimport HeldReplies
-from everwrite.server.reactor.leaders cimport Leaders
-from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.python_commands cimport PythonCommands
-from everwrite.server.reactor.quorum_reads cimport QuorumReads
-from everwrite.server.reactor.quorums cimport Quorums
-from everwrite.server.reactor.script_scope cimport ScriptScope
 from everwrite.server.reactor.shedding cimport Shedding
-from everwrite.server.reactor.transactions cimport Transactions
 from everwrite.server.redis.cursors cimport Cursors
 from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Call, Command
+from everwrite.server.routing.blocking cimport Blocking
+from everwrite.server.routing.forwarding cimport Forwarder
+from everwrite.server.routing.held_replies cimport HeldReplies
+from everwrite.server.routing.leaders cimport Leaders
+from everwrite.server.routing.levels cimport Levels
+from everwrite.server.routing.quorum_reads cimport QuorumReads
+from everwrite.server.routing.quorums cimport Quorums
+from everwrite.server.routing.script_scope cimport ScriptScope
+from everwrite.server.routing.transactions cimport Transactions
 from everwrite.util.coding cimport Buffer, Slice
 
 

@@ -1,9 +1,9 @@
 from typing import Self, final
 
-from everwrite.server.reactor.forwarding import Forwarder
-from everwrite.server.reactor.held_replies import HeldReplies
 from everwrite.server.reactor.python_commands import PythonCommands
 from everwrite.server.reactor.shedding import Shedding
+from everwrite.server.routing.forwarding import Forwarder
+from everwrite.server.routing.held_replies import HeldReplies
 
 @final
 class Executor:

@@ -7,29 +7,21 @@ from libc.string cimport strlen
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.server.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
 from everwrite.server.commands.keyspace_commands cimport ALL_DATABASES, is_sweep, keys_in, run_flushall, run_keys
-from everwrite.server.reactor.access cimport anonymous_excess, judge_command
-from everwrite.server.reactor.command_stats cimport CommandStats
-from everwrite.server.reactor.connection cimport (
+from everwrite.server.connections.access cimport anonymous_excess, judge_command
+from everwrite.server.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection, ConnectionState,
     buffer_reset, connection_stamp, has_sequel, input_drop, monotonic_ns, must_wait, output_waiting, unix_ms, unix_ns,
 )
-from everwrite.server.reactor.connections cimport REPLY_BYTES_MIN
-from everwrite.server.reactor.context cimport adopt_context, carries_contexts, put_vector, strip_context
-from everwrite.server.reactor.databases cimport call_database, key_database, store_keys
+from everwrite.server.connections.connections cimport REPLY_BYTES_MIN
+from everwrite.server.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
+from everwrite.server.connections.databases cimport call_database, key_database, store_keys
+from everwrite.server.connections.subscriptions cimport is_subscription, may_chain
+from everwrite.server.reactor.command_stats cimport CommandStats
 from everwrite.server.reactor.events cimport Events
-from everwrite.server.reactor.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
-from everwrite.server.reactor.held_replies cimport HeldReplies
-from everwrite.server.reactor.leaders cimport ROLE_LEADER
-from everwrite.server.reactor.levels cimport is_data_command
 from everwrite.server.reactor.lookahead cimport look_ahead
 from everwrite.server.reactor.python_commands cimport PythonCommands
-from everwrite.server.reactor.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
-from everwrite.server.reactor.quorums cimport LEVEL_ALL
-from everwrite.server.reactor.script_scope cimport ScriptScope
 from everwrite.server.reactor.sessions cimport session_begin, session_learn
 from everwrite.server.reactor.shedding cimport Shedding
-from everwrite.server.reactor.subscriptions cimport is_subscription, may_chain
-from everwrite.server.reactor.transactions cimport VERB_MULTI
 from everwrite.server.redis.cursors cimport cursors_free, cursors_init
 from everwrite.server.redis.dispatch cimport (
     FEATURE_REDIS_TYPES, Command, Family, arity_fits, check_call, command_of, find_command, reply_unknown, run_command,
@@ -38,6 +30,14 @@ from everwrite.server.redis.replies cimport is_word, reply_status
 from everwrite.server.redis.resp cimport (
     REQUEST_BYTES_MAX, Parsed, Reply, parser_next, reply_array, reply_bulk, reply_error, reply_integer, reply_raw,
 )
+from everwrite.server.routing.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
+from everwrite.server.routing.held_replies cimport HeldReplies
+from everwrite.server.routing.leaders cimport ROLE_LEADER
+from everwrite.server.routing.levels cimport is_data_command
+from everwrite.server.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
+from everwrite.server.routing.quorums cimport LEVEL_ALL
+from everwrite.server.routing.script_scope cimport ScriptScope
+from everwrite.server.routing.transactions cimport VERB_MULTI
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.status cimport Status

@@ -5,12 +5,12 @@ from typing import Any, Protocol, Self, SupportsInt, final
 
 from everwrite.replica.store import Store
 from everwrite.server.auth.policy import Policy
-from everwrite.server.reactor.caching import Caching
-from everwrite.server.reactor.client import Client
+from everwrite.server.connections.client import Client
 from everwrite.server.reactor.command_stats import CommandStats
 from everwrite.server.reactor.events import Events
-from everwrite.server.reactor.quorums import Quorums
 from everwrite.server.reactor.shedding import Shedding
+from everwrite.server.routing.caching import Caching
+from everwrite.server.routing.quorums import Quorums
 from everwrite.server.scripting.interpreter import Interpreter
 
 TICK_WROTE: int

@@ -12,27 +12,27 @@ from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.replica.store cimport Store
-from everwrite.server.reactor.blocking cimport Blocking
-from everwrite.server.reactor.command_stats cimport CommandStats
-from everwrite.server.reactor.connection cimport (
+from everwrite.server.connections.connection cimport (
     FLAG_BLOCKING, Connection, ConnectionState, Source, SourceKind, monotonic_ns,
 )
-from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.connections.connections cimport Connections
+from everwrite.server.connections.latency cimport latency_shown, latency_sums_shown
+from everwrite.server.connections.tls cimport tls_in_handshake
+from everwrite.server.reactor.command_stats cimport CommandStats
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.executor cimport Executor
-from everwrite.server.reactor.followers cimport Followers
-from everwrite.server.reactor.forwarding cimport Forwarder
-from everwrite.server.reactor.held_replies cimport HeldReplies
-from everwrite.server.reactor.latency cimport latency_shown, latency_sums_shown
-from everwrite.server.reactor.leaders cimport Leaders
-from everwrite.server.reactor.levels cimport Levels
 from everwrite.server.reactor.python_commands cimport PythonCommands
-from everwrite.server.reactor.quorum_reads cimport QuorumReads
-from everwrite.server.reactor.quorums cimport LEVEL_ALL, LEVEL_ONE, Quorums, count_bits
 from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
-from everwrite.server.reactor.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO_QUORUM, Routes
 from everwrite.server.reactor.shedding cimport Shedding
-from everwrite.server.reactor.tls cimport tls_in_handshake
+from everwrite.server.routing.blocking cimport Blocking
+from everwrite.server.routing.followers cimport Followers
+from everwrite.server.routing.forwarding cimport Forwarder
+from everwrite.server.routing.held_replies cimport HeldReplies
+from everwrite.server.routing.leaders cimport Leaders
+from everwrite.server.routing.levels cimport Levels
+from everwrite.server.routing.quorum_reads cimport QuorumReads
+from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, Quorums, count_bits
+from everwrite.server.routing.routes cimport TARGET_GONE, TARGET_HERE, TARGET_NO_QUORUM, Routes
 from everwrite.server.scripting.interpreter cimport Interpreter
 from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.poller cimport Interest, poller_add

@@ -2,8 +2,8 @@
 
 cimport cython
 
-from everwrite.server.reactor.connection cimport Connection
-from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.connections.connection cimport Connection
+from everwrite.server.connections.connections cimport Connections
 from everwrite.util.coding cimport Buffer
 
 

@@ -1,8 +1,8 @@
 from collections.abc import Callable
 from typing import Self, final
 
-from everwrite.server.reactor.client import Client
-from everwrite.server.reactor.connections import Connections
+from everwrite.server.connections.client import Client
+from everwrite.server.connections.connections import Connections
 
 @final
 class PythonCommands:

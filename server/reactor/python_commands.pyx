@@ -4,10 +4,12 @@ cimport cython
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
 
-from everwrite.server.reactor.connection cimport KEPT_BUFFER_BYTES, Connection, ConnectionState, list_push, monotonic_ns
-from everwrite.server.reactor.connections cimport Connections
-from everwrite.server.reactor.latency cimport latency_note
-from everwrite.server.reactor.subscriptions cimport is_subscription, may_chain
+from everwrite.server.connections.connection cimport (
+    KEPT_BUFFER_BYTES, Connection, ConnectionState, list_push, monotonic_ns,
+)
+from everwrite.server.connections.connections cimport Connections
+from everwrite.server.connections.latency cimport latency_note
+from everwrite.server.connections.subscriptions cimport is_subscription, may_chain
 from everwrite.server.redis.dispatch cimport Family
 from everwrite.server.redis.resp cimport reply_error
 from everwrite.util.coding cimport (

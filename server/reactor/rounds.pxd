@@ -3,10 +3,10 @@
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.server.reactor.connection cimport Connection
-from everwrite.server.reactor.connections cimport Connections
+from everwrite.server.connections.connection cimport Connection
+from everwrite.server.connections.connections cimport Connections
 from everwrite.server.reactor.executor cimport Executor
-from everwrite.server.reactor.held_replies cimport HeldReplies
+from everwrite.server.routing.held_replies cimport HeldReplies
 from everwrite.server.util.poller cimport POLL_EVENTS_MAX, PollEvent
 
 

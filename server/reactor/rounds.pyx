@@ -5,13 +5,13 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free, malloc
 from posix.unistd cimport read
 
-from everwrite.server.reactor.connection cimport (
+from everwrite.server.connections.connection cimport (
     LINGER_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive, monotonic_ns,
     must_wait, output_waiting, socket_broken,
 )
+from everwrite.server.connections.subscriptions cimport may_chain
+from everwrite.server.connections.tls cimport SOURCE_TLS_CLIENT, peer_closed, tls_receive, uses_tls
 from everwrite.server.reactor.executor cimport Executor
-from everwrite.server.reactor.subscriptions cimport may_chain
-from everwrite.server.reactor.tls cimport SOURCE_TLS_CLIENT, peer_closed, tls_receive, uses_tls
 from everwrite.server.redis.replies cimport reply_status
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX
 from everwrite.server.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take

@@ -5,7 +5,7 @@ All functions need the store's lock.
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.replica.store cimport Store
-from everwrite.server.reactor.connection cimport Connection
+from everwrite.server.connections.connection cimport Connection
 from everwrite.server.redis.dispatch cimport Command
 
 # Prepare the command that the connection's parser holds: set `seen` to what its keys show, and record a write's

@@ -5,7 +5,7 @@ from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.crdt.state cimport SPACE_USER, ContextWalk, Row, context_next, context_walk
 from everwrite.replica.read_repair cimport put_dependencies
 from everwrite.replica.store cimport Store
-from everwrite.server.reactor.connection cimport Connection
+from everwrite.server.connections.connection cimport Connection
 from everwrite.server.redis.dispatch cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
 from everwrite.util.coding cimport Slice
 

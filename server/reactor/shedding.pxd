@@ -4,7 +4,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.server.reactor.connection cimport Connection
+from everwrite.server.connections.connection cimport Connection
 
 
 @cython.final

@@ -4,7 +4,7 @@ cimport cython
 from libc.stdint cimport INT64_MAX, int64_t
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.server.reactor.connection cimport Connection, connection_stamp
+from everwrite.server.connections.connection cimport Connection, connection_stamp
 from everwrite.server.redis.dispatch cimport Command, KeyWalk, command_of, keys_begin, keys_next
 from everwrite.util.arguments cimport bytes_slice
 

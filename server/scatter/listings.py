@@ -14,8 +14,8 @@ from everwrite.server.conf.consistency import Level
 from everwrite.server.quorum.remote import request_in
 
 if TYPE_CHECKING:
+    from everwrite.server.connections.client import Client
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.reactor.client import Client
     from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["Listings"]

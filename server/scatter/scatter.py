@@ -24,9 +24,9 @@ from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.redis.resp import Error, encode, reply_elements
 
 if TYPE_CHECKING:
+    from everwrite.server.connections.client import Client
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.frontend import Frontend
 
 __all__ = ["Scatter", "failure_of"]

@@ -22,9 +22,9 @@ from everwrite.server.redis.arguments import LATER, OK, SYNTAX, CommandError, wo
 from everwrite.server.redis.resp import encode
 
 if TYPE_CHECKING:
+    from everwrite.server.connections.client import Client
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.frontend import Frontend
 
 __all__ = ["Sweeps"]

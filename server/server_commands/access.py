@@ -26,7 +26,7 @@ from everwrite.util.resources import out_of_descriptors
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.conf.node_config import NodeConfig
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.reactor.frontend import Frontend
 
 __all__ = ["Access", "AccessHost"]

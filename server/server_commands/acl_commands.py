@@ -18,7 +18,7 @@ from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, 
 from everwrite.server.redis.resp import Error, encode
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.server_commands.access import Access
     from everwrite.server.server_commands.host import Handlers
 

@@ -11,7 +11,7 @@ from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, 
 from everwrite.server.redis.resp import Error, Verbatim
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["ClientCommands", "plain_name"]

@@ -12,7 +12,7 @@ from everwrite.server.redis.glob import matches
 from everwrite.server.redis.resp import Simple
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
 
 __all__ = ["COMMANDS", "help_of"]
 

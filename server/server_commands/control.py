@@ -24,7 +24,7 @@ from everwrite.server.server_commands.replication_commands import ReplicationCom
 from everwrite.server.server_commands.server_commands import ServerCommands
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["Control"]

@@ -17,7 +17,7 @@ from everwrite.server.redis.resp import Error, RespParser, Verbatim
 from everwrite.server.server_commands.parameters import LONG_MAX, Parameters, parse_number
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.reactor.command_stats import CommandStats
     from everwrite.server.server_commands.host import Handlers
 

@@ -14,8 +14,8 @@ from everwrite.server.feed.subscriptions import Subscription
 from everwrite.server.redis.arguments import SYNTAX, CommandError, word
 
 if TYPE_CHECKING:
+    from everwrite.server.connections.client import Client
     from everwrite.server.feed.subscriptions import Subscriptions
-    from everwrite.server.reactor.client import Client
     from everwrite.server.server_commands.access import Access
     from everwrite.server.server_commands.host import Handlers
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from everwrite.server.conf.policies import Policies
     from everwrite.server.conflicts.journal import Journal
     from everwrite.server.conflicts.resolvers import Resolvers
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.reactor.frontend import Frontend
     from everwrite.server.server_commands.access import Access
 

@@ -11,7 +11,7 @@ from everwrite.server.redis.glob import matches
 from everwrite.server.redis.resp import Error
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["Parameters", "parse_number"]

@@ -14,7 +14,7 @@ from everwrite.server.redis.arguments import LATER, OK, RESERVED_KEY, SYNTAX, Co
 from everwrite.server.redis.resp import Error, encode
 
 if TYPE_CHECKING:
-    from everwrite.server.reactor.client import Client
+    from everwrite.server.connections.client import Client
     from everwrite.server.server_commands.host import Handlers, Host
 
 __all__ = ["WAIT_SECONDS_MAX", "WITHIN_MS_MAX", "ReplicationCommands"]

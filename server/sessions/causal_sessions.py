@@ -50,10 +50,10 @@ from everwrite.server.sessions.fetches import Fetches
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.connections.client import Client
     from everwrite.server.homes.homes import Homes
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
-    from everwrite.server.reactor.client import Client
     from everwrite.server.reactor.frontend import Frontend
     from everwrite.server.replicator.arrivals import Arrivals
     from everwrite.server.sessions.watermarks import Watermarks

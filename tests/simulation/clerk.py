@@ -15,9 +15,9 @@ from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.peers.messages import Forward
 from everwrite.server.quorum.coordinator import Coordination
-from everwrite.server.reactor.caching import Caching
-from everwrite.server.reactor.quorums import Quorums
 from everwrite.server.reactor.shedding import Shedding
+from everwrite.server.routing.caching import Caching
+from everwrite.server.routing.quorums import Quorums
 from tests.reference.vocabulary import Dot, Request
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
 from everwrite.server.conflicts.journal import Journal
 from everwrite.server.conflicts.resolvers import Resolvers
+from everwrite.server.connections.client import Client
 from everwrite.server.failover.endpoints import Place
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.service import PubSub
@@ -30,7 +31,6 @@ from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.region_calls import Reach
 from everwrite.server.quorum.remote import Remote
 from everwrite.server.quorum.serial import Serial
-from everwrite.server.reactor.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.replicator.arrivals import Arrivals

@@ -1,4 +1,4 @@
-"""Rows of the command table: transaction commands. reactor/transactions.pyx answers those without a handler."""
+"""Rows of the command table: transaction commands. routing/transactions.pyx answers those without a handler."""
 
 from everwrite.server.commands import merges
 from everwrite.server.commands.rows import Native, Row, key_range

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from everwrite.crdt.digest import partition_of
 from everwrite.replica.read_repair import question
 from everwrite.server.redis.resp import encode
-from tests.server.reactor.test_levels import Region
+from tests.server.routing.test_levels import Region
 from tests.support.leveled import HELD, Leveled
 from tests.support.sampling import examples
 from tests.support.serving import Peer, Serving, request, served, ticking

@@ -21,7 +21,7 @@ from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.local_quorum import LocalReplicas
 from everwrite.server.quorum.node_choice import NodeChoice
 from everwrite.server.quorum.remote import Remote, request_of
-from everwrite.server.reactor.hot_cache import HotCache
+from everwrite.server.routing.hot_cache import HotCache
 from tests.support.serving import Serving, ticking
 
 HELD = (1 << 64) - 1

@@ -23,9 +23,9 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
-from everwrite.server.reactor.client import Client
+from everwrite.server.connections.client import Client
+from everwrite.server.connections.latency import LATENCY_BOUNDS
 from everwrite.server.reactor.frontend import TICK_MORE, TICK_WROTE, Frontend
-from everwrite.server.reactor.latency import LATENCY_BOUNDS
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
 from tests.faults.full_disk import Space
 from tests.support import eventually, eventually_async

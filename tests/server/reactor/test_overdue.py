@@ -6,7 +6,7 @@ import socket
 import time
 from pathlib import Path
 
-from everwrite.server.reactor.client import Client
+from everwrite.server.connections.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from tests.support import eventually
 from tests.support.serving import Peer, request, ticking

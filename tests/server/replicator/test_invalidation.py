@@ -12,8 +12,8 @@ from everwrite.server.peers.effects import CachesChanged, Effect, KeysChanged
 from everwrite.server.peers.membership import RingSetup
 from everwrite.server.peers.messages import Changed, Message, Watch
 from everwrite.server.placement.ring import RingNode, initial_ring
-from everwrite.server.reactor.hot_cache import hash_of_key
 from everwrite.server.replicator.invalidation import FRAMES_MAX, FRAMES_TAKEN, KEYS_MAX
+from everwrite.server.routing.hot_cache import hash_of_key
 from tests.support.fake_store import EPOCH_MS
 from tests.support.replication import Network, Node, errors
 

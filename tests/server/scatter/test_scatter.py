@@ -11,12 +11,12 @@ import trio
 
 from everwrite import errors
 from everwrite.client.replies import Remedy, error_of
+from everwrite.server.connections.client import Client
 from everwrite.server.peers.request_kinds import COMMANDS, WAIT
 from everwrite.server.placement.ring import bitmap_of, partitions_in
 from everwrite.server.quorum.coordinator import Coordination
 from everwrite.server.quorum.remote import Remote
 from everwrite.server.quorum.rpc import Outcome
-from everwrite.server.reactor.client import Client
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.redis.resp import encode
 from everwrite.server.scatter.scatter import Scatter, failure_of

@@ -1,0 +1,1 @@
+"""Client connections: sockets, buffers, TLS and per-connection state."""

@@ -1,0 +1,54 @@
+"""Turns the keys of a parsed command into stored keys, so that every later step sees the keys of its database.
+
+The text of a command has the keys as its client names them, also where it is forwarded with a context. Only a virtual
+connection without contexts carries stored keys: those of database 0, or those that Python has been handed.
+"""
+
+from everwrite.crdt.databases cimport DATABASES, database_of
+from everwrite.server.connections.connection cimport FLAG_CONTEXT, Connection
+from everwrite.server.redis.dispatch cimport Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.redis.resp cimport Parser
+from everwrite.util.coding cimport Slice
+
+
+cdef enum:
+    ALREADY_STORED = -1         # in place of a database
+
+
+cdef inline int key_database(const Connection* c) noexcept nogil:
+    """The database whose prefix the keys in the connection's input lack, or ALREADY_STORED."""
+    return c.database if c.token == 0 or c.flags & FLAG_CONTEXT else ALREADY_STORED
+
+
+cdef inline int database_in(Slice context) noexcept nogil:
+    """The database of a context; 0 for a malformed one, which `adopt_context` refuses."""
+    return context.data[0] if context.size and context.data[0] < DATABASES else 0
+
+
+cdef inline int call_database(const Connection* c, const Command* command) noexcept nogil:
+    """The database of the command that the connection's parser holds."""
+    cdef KeyWalk walk
+    if key_database(c) != ALREADY_STORED or command == NULL:
+        return c.database
+    walk = keys_begin(command, c.parser.args, c.parser.count)
+    return database_of(walk.key) if keys_next(&walk) else 0
+
+
+cdef const char* rewrite_keys(Parser* parsed, int database, const Command** command) noexcept nogil
+
+
+cdef inline const char* store_keys(Parser* parsed, int database, const Command** command) noexcept nogil:
+    """Give the keys in `parsed` the prefix of `database`; MOVE becomes EW.MOVE. Returns NULL, or an error to reply."""
+    cdef const Command* found = command[0]
+    if found == NULL or not found.keyed:
+        return NULL
+    # MOVE and COPY are atomic.
+    if database <= 0 and not found.atomic and 0 < <size_t>found.only_key < parsed.count:
+        if database_of(parsed.args[found.only_key]) == 0:
+            return NULL
+    return rewrite_keys(parsed, database, command)
+
+
+# Look up a command that was parsed ahead or again, strip its context if it has one, and apply `store_keys`. `database`
+# counts if it has none. NULL: the command is unknown, or is going to be refused.
+cdef const Command* stored_command(Parser* parsed, bint has_context, int database) noexcept nogil

@@ -1,8 +1,0 @@
-from typing import Self, final
-
-from everwrite.server.reactor.quorum_reads import QuorumReads
-from everwrite.server.scripting.redis_library import KeyScope
-
-@final
-class ScriptScope(KeyScope):
-    def __new__(cls, reads: QuorumReads) -> Self: ...
