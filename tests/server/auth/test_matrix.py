@@ -114,6 +114,8 @@ def test_verdicts_equal_those_of_redis(secured, real_redis, rules):
             mine, expected = (decode(peer.ask("ACL", "DRYRUN", "compared", *words)) for peer in (ours, theirs))
             if mine != expected and not isinstance(expected, Error) and row.name not in REFUSED:
                 different.append((row.name, mine, expected))
+        # Other tests list the users of this Redis.
+        assert theirs.ask("ACL", "DELUSER", "compared") == b":1\r\n"
     # These need more rights here than in Redis: see docs/guides/security.md.
     stricter = SHOW_ALL_KEYS | {"bitfield"}
     assert [each for each in different if each[0] not in stricter or each[1] == b"OK"] == []
