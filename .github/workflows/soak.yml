@@ -13,7 +13,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        area: [engine, crash, server, simulation, histories, cluster, apps, chaos, sanitizers, upgrade, bench, lowest]
+        area: [engine, crash, server, simulation, histories, cluster, deploy, import, backup, apps, kafka, chaos,
+               sanitizers, fuzz, upgrade, docs, bench, lowest]
         python: ["3.11"]
         include:
           - {area: wheels, python: "3.12"}
@@ -31,6 +32,9 @@ jobs:
           # The upgrade builds the release from its commit.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # For the servers that Debian lacks, such as Redis 7.4.
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
       - if: matrix.area == 'apps'
         uses: actions/setup-node@v5
         with: {node-version: 22}
