@@ -432,15 +432,17 @@ def test_a_quota_holds_for_all_regions_together(regions: Regions) -> None:
     regions.wait_replicated()
     with ExitStack() as stack:
         clients = regions.python(stack)
-        granted = 0
-        for _ in range(200):
-            for client in clients:
-                found = client.quota(b"quota", 100, 3600)
-                granted += found.granted
-        assert granted <= 100
-        eventually(lambda: any(client.quota(b"quota", 100, 3600).granted for client in clients) or True)
-        assert granted >= 90
-        assert 0 < found.resets_in <= 3600
+        # A year: no window may end during the test.
+        window, answers = 365 * 86400, []
+
+        def take() -> int:
+            answers.extend(client.quota(b"quota", 100, window) for client in clients)
+            return sum(each.granted for each in answers)
+
+        # Rights move between the regions in the background.
+        eventually(lambda: take() >= 90)
+        assert max(take() for _ in range(200)) <= 100
+        assert 0 < answers[-1].resets_in <= window
 
 
 def test_a_set_that_a_string_has_hidden_comes_back(regions: Regions) -> None:
