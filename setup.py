@@ -1,29 +1,42 @@
-"""Build the Cython modules.
+"""Build the Cython modules; docs/internals/build.md describes the steps.
 
-The folders `engine/`, `server/` and `server/pyclient/` are the import packages `everwrite`,
-`everwrite.server` and `everwrite.client`. Cython resolves `cimport` by import name, so a tree of
-symbolic links under `build/links` shows the sources under those names. mypy
-reads the same tree, and after `build_ext --inplace` it can be imported from:
-`PYTHONPATH=build/links`.
+The folders `engine/`, `server/` and `server/pyclient/` are the import packages `everwrite`, `everwrite.server` and
+`everwrite.client`. A tree of symbolic links under `build/links` shows the sources under those names. mypy reads it,
+and after `build_ext --inplace` it can be imported from: `PYTHONPATH=build/links`.
 """
 
+import contextlib
 import gc
 import multiprocessing
 import os
+import sys
 from pathlib import Path
 
-import Cython
-from Cython.Build import cythonize
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 ROOT = Path(__file__).resolve().parent
+# Build frontends do not put this file's folder on the path.
+sys.path.insert(0, str(ROOT))
+
+from wheels.native.generation import generate, source_of  # noqa: E402
+from wheels.native.units import Unit, UnitError, package_of, plan_units, read_sources  # noqa: E402
+
 LINKS = Path("build") / "links"
-INCLUDES = Path("build") / "includes"
+GENERATED = Path("build") / "units"
+INCLUDES = Path("includes")  # in GENERATED
 ROOTS = {"everwrite": "engine", "everwrite.server": "server", "everwrite.client": "server/pyclient"}
 CHECKED = bool(os.environ.get("EVERWRITE_CHECKED"))
 # SLP vectorization copies two-word structs through the stack, which stalls store forwarding.
-CFLAGS = "-O2 -g0 -fno-plt -fno-tree-slp-vectorize -Wno-unreachable-code"
+# The indentation check takes a quarter of gcc's time on a large file.
+CFLAGS = "-g0 -fno-plt -fno-tree-slp-vectorize -Wno-unreachable-code -Wno-misleading-indentation"
+# These packages mostly call Python or the kernel: -O2 makes them no faster, and compiles 50% longer.
+CALL_BOUND = {
+    *(f"everwrite.{name}" for name in ("bindings", "feed", "fs", "integrity")),
+    *(f"everwrite.server.{name}" for name in ("quorum", "sink", "transfer", "util", "web")),
+}
+# Module initialization is a fifth of the code, and runs once.
+MACROS = [("CYTHON_SMALL_CODE", '__attribute__((cold, optimize("O0")))')]
 DIRECTIVES = {
     "language_level": 3,
     "cdivision": True,
@@ -31,6 +44,7 @@ DIRECTIVES = {
     "boundscheck": CHECKED,
     "initializedcheck": CHECKED,
     "autotestdict": False,
+    "auto_pickle": False,
     "binding": True,
 }
 
@@ -53,14 +67,15 @@ def packages() -> dict[str, Path]:
         for package, folder in ROOTS.items()
         for marker in sorted((ROOT / folder).rglob("__init__.py"))
     }
-    return {name: folder for folder, name in names.items()}
+    return {name: folder.relative_to(ROOT) for folder, name in names.items()}
 
 
-def remove_stale_modules() -> None:
-    """Delete in-place extension modules whose source is gone: they would stay importable."""
-    for folder in packages().values():
+def remove_stale_extensions(units: list[Unit]) -> None:
+    """Delete in-place extensions that are no longer built: they would stay importable."""
+    names = {unit.name for unit in units}
+    for package, folder in packages().items():
         for built in folder.glob("*.so"):
-            if not built.with_name(built.name.partition(".")[0] + ".pyx").exists():
+            if f"{package}.{built.name.partition('.')[0]}" not in names:
                 built.unlink()
 
 
@@ -74,35 +89,42 @@ def link_tree() -> None:
         target.mkdir(parents=True, exist_ok=True)
         for source in folder.iterdir():
             link = target / source.name
-            # Generated C files are left out: Cython writes its own beside the links.
-            if source.is_file() and source.suffix != ".c" and not link.is_symlink():
+            if source.is_file() and not link.is_symlink():
                 link.symlink_to(os.path.relpath(source, target))
 
 
-def link_includes() -> None:
-    """Give Cython's own `.pxd` files a relative path: its cache keys include paths, and pip installs it anywhere."""
-    (ROOT / INCLUDES).unlink(missing_ok=True)
-    (ROOT / INCLUDES).symlink_to(Path(Cython.__file__).resolve().parent / "Includes")
+def compiler_options(unit: Unit) -> list[str]:
+    """The C compiler's options for a unit."""
+    level = "-O1" if package_of(unit.name) in CALL_BOUND else "-O2"
+    return os.environ.get("EVERWRITE_CFLAGS", f"{level} {CFLAGS}").split()
 
 
-def extensions() -> list[Extension]:
-    """One extension a `.pyx`, named as it is imported."""
-    compile_args = os.environ.get("EVERWRITE_CFLAGS", CFLAGS).split()
-    link_args = os.environ.get("EVERWRITE_LDFLAGS", "").split()
-    return [
-        Extension(
-            f"{package}.{source.stem}",
-            [str(LINKS / package.replace(".", "/") / source.name)],
-            extra_compile_args=compile_args,
-            extra_link_args=link_args,
+def translate(units: list[Unit]) -> None:
+    """Write the C file of each unit whose sources changed."""
+    import Cython
+    from Cython.Build import cythonize
+
+    generate(units, GENERATED)
+    cache = os.environ.get("CYTHON_CACHE_DIR")
+    cache = cache and str(Path(cache).resolve())
+    # With the default threshold, Cython spends a quarter of its time in garbage collection.
+    gc.set_threshold(1_000_000, 2, 2)
+    # Seen from there, the copy of a source file has the original's path.
+    with contextlib.chdir(GENERATED):
+        # Cython's cache keys include the paths of its own `.pxd` files, and pip installs it anywhere.
+        INCLUDES.unlink(missing_ok=True)
+        INCLUDES.symlink_to(Path(Cython.__file__).resolve().parent / "Includes")
+        cythonize(
+            [Extension(unit.name, [str(source_of(unit))]) for unit in units],
+            include_path=[".", str(INCLUDES)],
+            compiler_directives=DIRECTIVES,
+            cache=cache or False,
+            nthreads=translators(),
         )
-        for package, folder in packages().items()
-        for source in sorted(folder.glob("*.pyx"))
-    ]
 
 
-class BuildAndLink(build_ext):
-    """Builds the extensions on all cores, then links what an in-place build wrote beside the sources."""
+class BuildUnits(build_ext):
+    """Translates and compiles on all cores, then links what an in-place build wrote beside the sources."""
 
     def finalize_options(self) -> None:
         super().finalize_options()
@@ -110,25 +132,33 @@ class BuildAndLink(build_ext):
             self.parallel = cores()
 
     def run(self) -> None:
+        translate(UNITS)
+        for extension, unit in zip(self.extensions, UNITS, strict=True):
+            extension.sources = [str(GENERATED / source_of(unit).with_suffix(".c"))]
         super().run()
         link_tree()
 
 
-# With the default threshold, Cython spends a quarter of its time in garbage collection.
-gc.set_threshold(1_000_000, 2, 2)
 os.chdir(ROOT)
-remove_stale_modules()
+try:
+    # Largest first, so that all cores are busy until the end.
+    UNITS = sorted(plan_units(read_sources(packages())), key=lambda unit: -unit.size)
+except UnitError as error:
+    sys.exit(f"error: {error}")
+remove_stale_extensions(UNITS)
 link_tree()
-link_includes()
 setup(
     packages=list(packages()),
     package_dir=ROOTS,
-    cmdclass={"build_ext": BuildAndLink},
-    ext_modules=cythonize(
-        extensions(),
-        include_path=[str(LINKS), str(INCLUDES)],
-        compiler_directives=DIRECTIVES,
-        cache=os.environ.get("CYTHON_CACHE_DIR", False),
-        nthreads=translators(),
-    ),
+    cmdclass={"build_ext": BuildUnits},
+    ext_modules=[
+        Extension(
+            unit.name,
+            [],
+            define_macros=MACROS,
+            extra_compile_args=compiler_options(unit),
+            extra_link_args=os.environ.get("EVERWRITE_LDFLAGS", "").split(),
+        )
+        for unit in UNITS
+    ],
 )

@@ -6,6 +6,7 @@ exchanging bytes (`Database.changes`, `Database.apply`). `Client` and `AsyncClie
 
 from typing import TYPE_CHECKING, Any
 
+from everwrite import _extensions as _extensions  # first: it makes the Cython modules importable
 from everwrite import _moved
 from everwrite.api.database import Counter, Database, MapView, SetView
 from everwrite.api.database import open_database as open

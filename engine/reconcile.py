@@ -594,7 +594,7 @@ def _join(store: Store, packed: bytes, scope: Initiator | Responder) -> int:
     batch = decode_batch(packed)
     if batch.kind != STATES:
         raise ProtocolError("malformed message: its batch is not one of states; nothing of it was joined")
-    exchange.join_states(store, batch.body, batch.count, scope)
+    exchange.join_state_batch(store, batch.body, batch.count, scope)
     store.commit_log()
     return batch.count
 

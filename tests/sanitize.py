@@ -21,12 +21,12 @@ from pathlib import Path
 from tests.support import ROOT
 
 COPY = ROOT / "build" / "sanitized"
-COPIED = ("engine", "server", "tests", "docs", "setup.py", "pyproject.toml", "README.md", "LICENSE")
+COPIED = ("engine", "server", "tests", "docs", "wheels", "setup.py", "pyproject.toml", "README.md", "LICENSE")
 LIBRARIES = ("libasan.so", "libubsan.so")
 ENGINE_TESTS = ("tests/engine", "tests/crash", "tests/faults", "tests/simulation", "tests/compat/test_golden.py")
 SAMPLE = ROOT / "build" / "sanitized-sample"
 SAMPLE_PACKAGE = "wal"
-FLAGS = "-O1 -g1 -fno-omit-frame-pointer -fsanitize=address,undefined"
+FLAGS = "-O1 -g1 -fno-omit-frame-pointer -fsanitize=address,undefined -Wno-misleading-indentation"
 
 
 def copy_sources() -> None:
@@ -63,25 +63,24 @@ def library(name: str) -> str:
 
 
 def build_instrumented(copy: Path, pattern: str, compiler: str = "cc", flags: Sequence[str] = ()) -> None:
-    """Copy the in-place build, and recompile the modules whose .pyx matches `pattern` with sanitizers."""
-    links, objects = ROOT / "build" / "links", copy.with_name(f"{copy.name}-objects")
+    """Copy the in-place build, and recompile the extensions whose C file matches `pattern` with sanitizers."""
+    units, objects = ROOT / "build" / "units", copy.with_name(f"{copy.name}-objects")
     shutil.rmtree(copy, ignore_errors=True)
-    shutil.copytree(links, copy, ignore=shutil.ignore_patterns("*.c"))
+    shutil.copytree(ROOT / "build" / "links", copy)
     objects.mkdir(exist_ok=True)
     # Not in the threads: sysconfig initializes itself without a lock before Python 3.12.
     suffix, include = sysconfig.get_config_var("EXT_SUFFIX"), sysconfig.get_path("include")
     # Unoptimized, which compiles several times faster. Python builds its extensions with -fwrapv.
     command = [compiler, *FLAGS.split(), *flags, "-O0", "-fwrapv", "-DNDEBUG", "-shared", "-fPIC", f"-I{include}"]
 
-    def instrument(source: Path) -> None:
-        code = source.with_suffix(".c")
+    def instrument(code: Path) -> None:
         built = objects / hashlib.sha256(repr(command).encode() + code.read_bytes()).hexdigest()
         if not built.exists():
             subprocess.run([*command, code, "-o", built], check=True)
-        shutil.copyfile(built, copy / source.relative_to(links).with_suffix(suffix))
+        shutil.copyfile(built, copy / code.relative_to(units).with_suffix(suffix))
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        assert list(pool.map(instrument, links.glob(pattern))), "no in-place build: run `pip install -e .` first"
+        assert list(pool.map(instrument, units.glob(pattern))), "no in-place build: run `pip install -e .` first"
 
 
 def runtime_environment(libraries: Sequence[str | Path], packages: Path, root: Path) -> dict[str, str]:
@@ -102,7 +101,7 @@ def main() -> int:
     arguments = sys.argv[1:]
     if "--sample" in arguments:
         arguments.remove("--sample")
-        build_instrumented(SAMPLE, f"everwrite/{SAMPLE_PACKAGE}/*.pyx")
+        build_instrumented(SAMPLE, f"everwrite/{SAMPLE_PACKAGE}/*.c")
         root, packages, tests = ROOT, SAMPLE, [f"tests/engine/{SAMPLE_PACKAGE}"]
     else:
         copy_sources()

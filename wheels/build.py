@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -55,17 +56,18 @@ def only(folder: Path, pattern: str) -> Path:
 
 
 def check_contents(wheel: Path) -> None:
-    """Every module is in the wheel, Cython ones compiled; no generated C file is."""
+    """Every source file is in the wheel, with an extension beside the Cython ones; no generated C file is."""
     names = zipfile.ZipFile(wheel).namelist()
-    modules = {name.partition(".")[0] for name in names if name.endswith((".so", ".py"))}
+    files = {re.sub(r"\.[\w-]+\.so$", ".so", name) for name in names}
     # A nested folder comes later and takes its files over.
-    expected = {
-        source: f"{package}/{source.relative_to(ROOT / folder).with_suffix('')}"
+    sources = {
+        source: Path(package, source.relative_to(ROOT / folder))
         for folder, package in PACKAGES.items()
         for source in (ROOT / folder).rglob("*")
         if source.suffix in (".py", ".pyx")
-    }
-    missing = sorted(set(expected.values()) - modules)
+    }.values()
+    expected = {*sources, *(source.with_name("_native.so") for source in sources if source.suffix == ".pyx")}
+    missing = sorted(set(map(str, expected)) - files)
     stray = [name for name in names if name.endswith((".c", ".o"))]
     if missing or stray or "everwrite/py.typed" not in names:
         sys.exit(f"wheels/build.py: {wheel.name}: missing modules {missing}, stray files {stray}")

@@ -4,11 +4,12 @@
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from everwrite.crdt.clock cimport Vector, vector_compare, vector_free, vector_init, vector_load, vector_merge
-from everwrite.crdt.digest cimport digest_key, head_item, leaf_replace, leaves_bytes, leaves_new
-from everwrite.crdt.join cimport join_head
-from everwrite.crdt.state cimport Head, Row, Sum, head_free, head_init, head_row
-from everwrite.util.coding cimport slice_of
+# The names of the extensions, not of the source files: see docs/internals/build.md.
+from everwrite.crdt._native cimport (
+    Head, Row, Sum, Vector, digest_key, head_free, head_init, head_item, head_row, join_head, leaf_replace,
+    leaves_bytes, leaves_new, vector_compare, vector_free, vector_init, vector_load, vector_merge,
+)
+from everwrite.util._native cimport slice_of
 
 
 cdef class Vectors:

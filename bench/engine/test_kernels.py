@@ -40,7 +40,7 @@ def kernels(tmp_path_factory: pytest.TempPathFactory) -> Any:
 def build_kernels(folder: Path) -> Any:
 
     source = Path(__file__).with_name("kernels.pyx")
-    root = Path(__file__).resolve().parents[2] / "build" / "links"
+    root = Path(__file__).resolve().parents[2] / "build" / "units"
     target = folder / f"kernels{sysconfig.get_config_var('EXT_SUFFIX')}"
     c_file = folder / "kernels.c"
     subprocess.run(

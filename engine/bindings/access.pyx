@@ -20,7 +20,7 @@ from everwrite.keys.float_increments cimport FloatText, op_increment_float, op_m
 from everwrite.keys.generic cimport op_count, op_deadline, op_delete, op_expire_at, op_persist, op_type
 from everwrite.keys.keyspace cimport SET_KEEPTTL, SET_NX, SET_XX
 from everwrite.keys.scans cimport (
-    Elements, Keys, elements_close, elements_next, elements_open_from, keys_close, keys_next, keys_open,
+    Elements, Keys, elements_close, elements_next, elements_open_from, key_scan_close, key_scan_next, key_scan_open,
 )
 from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
@@ -341,17 +341,17 @@ def keys(Store store not None, bytes start=b"", size_t limit=1000):
     found = []
     with nogil:
         store.lock()
-        it = keys_open(store.keyspace, first)
+        it = key_scan_open(store.keyspace, first)
     try:
         if it == NULL:
             raise MemoryError("out of memory for a scan")
         while status == 1 and len(found) < limit:
             with nogil:
-                status = keys_next(store.keyspace, it, &key, &what)
+                status = key_scan_next(store.keyspace, it, &key, &what)
             if status == 1:
                 found.append((key.data[: key.size], KIND_NAMES[what]))
     finally:
-        keys_close(store.keyspace, it)
+        key_scan_close(store.keyspace, it)
         store.unlock()
     store._check(status)
     return found

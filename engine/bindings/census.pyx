@@ -5,7 +5,7 @@ from libc.string cimport memset
 
 from everwrite.crdt.databases cimport DATABASES, reserved_range_of
 from everwrite.crdt.state cimport head_deadline
-from everwrite.keys.scans cimport Keys, keys_close, keys_next, keys_open
+from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes
@@ -51,12 +51,12 @@ cdef int _count(Store store, Slice start, int64_t limit, Counted* counts, Buffer
     cdef Counted* counted
     if store.errors.closed:
         return Status.ERR_CLOSED
-    it = keys_open(store.keyspace, start)
+    it = key_scan_open(store.keyspace, start)
     if it == NULL:
         return Status.ERR_MEMORY
     it.looks_max = limit
     while status == 1 and it.looked < limit:
-        status = keys_next(store.keyspace, it, &key, &kind)
+        status = key_scan_next(store.keyspace, it, &key, &kind)
         reserved = reserved_range_of(key) if status == 1 else 0
         if reserved:
             counted = &counts[max(reserved, 0)]
@@ -67,5 +67,5 @@ cdef int _count(Store store, Slice start, int64_t limit, Counted* counts, Buffer
                 counted.ttl_ms += deadline - it.now
     if status > 0:
         status = Status.ERR_MEMORY if put_bytes(last, key.data, key.size) else 1
-    keys_close(store.keyspace, it)
+    key_scan_close(store.keyspace, it)
     return status

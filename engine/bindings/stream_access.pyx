@@ -63,7 +63,7 @@ cdef list _items(Slice body):
     return items
 
 
-cdef list _values(Keyspace keys):
+cdef list _entry_values(Keyspace keys):
     cdef size_t i
     return [slice_bytes(keys.element.dots[i].value) for i in range(keys.element.size)]
 
@@ -144,7 +144,7 @@ def record(Store store not None, bytes key not None, bytes name not None):
     _lock(store)
     try:
         found = store._check(store.keyspace.load_as(bytes_slice(key), KIND_STREAM, bytes_slice(name)))
-        return _values(store.keyspace) if found else []
+        return _entry_values(store.keyspace) if found else []
     finally:
         store.unlock()
 
@@ -170,7 +170,7 @@ def records(Store store not None, bytes key not None, bytes prefix not None, byt
             while len(found) < count and store._check(walk_next(&walk, keys.lsm, &rest)):
                 if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
                     store._check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
-                found.append((slice_bytes(rest), _values(keys), _is_stable(keys)))
+                found.append((slice_bytes(rest), _entry_values(keys), _is_stable(keys)))
         finally:
             walk_free(&walk, keys.lsm)
     finally:

@@ -1,10 +1,13 @@
 """Batches: see write_batch.pxd."""
 
+cimport cython
+
 from everwrite.bindings.groups cimport run_batch
 from everwrite.bindings.mapping cimport StoreMapping
 from everwrite.util.arguments cimport check_bytes
 
 
+@cython.auto_pickle(True)
 cdef class WriteBatch:
     """Operations that take effect together or not at all. Made by `Database.batch`; a context manager.
 

@@ -6,16 +6,9 @@ Compare, merge and cover are defined here and nowhere else.
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memmove
+from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
 from everwrite.util.status cimport Status
-
-cdef extern from "<time.h>" nogil:
-    cdef struct timespec:
-        long tv_sec
-        long tv_nsec
-    int CLOCK_REALTIME
-    int clock_gettime(int clock, timespec* at)
-
 
 cdef void vector_init(Vector* v) noexcept nogil:
     v.dots = NULL

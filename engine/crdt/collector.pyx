@@ -19,7 +19,7 @@ from everwrite.crdt.state cimport (
     element_free,
     element_init,
     element_key,
-    entry_key,
+    put_entry_key,
     head_deadline,
     head_decode,
     head_encode,
@@ -300,7 +300,7 @@ cdef class Collector(CompactionFilter):
     cdef int _find_settled(self, Slice key, BlockCache cache) noexcept nogil:
         """Whether the key is settled: 1, 0, or an error. The elements of a key stand side by side."""
         cdef int status
-        if entry_key(&self.prefix, SPACE_USER, key) != 0:
+        if put_entry_key(&self.prefix, SPACE_USER, key) != 0:
             return Status.ERR_MEMORY
         if slice_equal(buffer_slice(&self.prefix), buffer_slice(&self.settled_key)):
             return self.settled

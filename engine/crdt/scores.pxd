@@ -44,7 +44,7 @@ cdef inline void store_score(uint8_t* at, double score) noexcept nogil:
     store_u64(at, score_bits(score + 0.0))
 
 
-cdef inline double row_amount(const Row* row) noexcept nogil:
+cdef inline double row_score(const Row* row) noexcept nogil:
     """What one origin's increments that nothing has reset add up to."""
     if not row_live(row):
         return 0.0
@@ -62,7 +62,7 @@ cdef inline double element_score(const Element* element) noexcept nogil:
     cdef double sum = 0.0
     cdef size_t i
     for i in range(element.row_count):
-        sum = held_finite(sum + row_amount(&element.rows[i]))
+        sum = held_finite(sum + row_score(&element.rows[i]))
     if held_finite(base) != base:
         return base
     return held_finite(base + sum) + 0.0

@@ -196,7 +196,7 @@ cdef int show(
 # The same of a set's element or a map's field.
 cdef int show_element(const Element* element, char* scratch, Slice* value) noexcept nogil
 
-cdef int entry_key(Buffer* into, int space, Slice key) noexcept nogil
+cdef int put_entry_key(Buffer* into, int space, Slice key) noexcept nogil
 
 
 cdef inline int collection_key(Buffer* into, int space, Slice key) noexcept nogil:

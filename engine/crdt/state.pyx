@@ -616,7 +616,7 @@ cdef int show(
 
 # ---- keys of entries ----
 
-cdef int entry_key(Buffer* into, int space, Slice key) noexcept nogil:
+cdef int put_entry_key(Buffer* into, int space, Slice key) noexcept nogil:
     into.size = 0
     return put_u8(into, <uint8_t>space) | put_bytes(into, key.data, key.size)
 

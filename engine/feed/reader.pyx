@@ -11,7 +11,7 @@ from everwrite.crdt.change cimport Change, Part, change_check, change_parse, par
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
 )
-from everwrite.crdt.state cimport KIND_NONE, SPACE_USER, Head, entry_key, head_decode, head_free, head_init
+from everwrite.crdt.state cimport KIND_NONE, SPACE_USER, Head, put_entry_key, head_decode, head_free, head_init
 from everwrite.feed.page cimport Page
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_STATE,
@@ -202,8 +202,8 @@ cdef object _scan(Page page, bytes start):
     cdef int failed = walk_init(&walk, page.keys.lsm)
     start = max(start, page.prefix_bytes)
     try:
-        failed |= entry_key(&walk.prefix, SPACE_USER, page.prefix)
-        failed |= entry_key(&walk.edge, SPACE_USER, bytes_slice(start))
+        failed |= put_entry_key(&walk.prefix, SPACE_USER, page.prefix)
+        failed |= put_entry_key(&walk.edge, SPACE_USER, bytes_slice(start))
         check(Status.ERR_MEMORY if failed else Status.OK)
         # Expired keys are included: a replica may still extend them.
         walk.now_ms = 0

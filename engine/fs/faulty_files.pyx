@@ -4,6 +4,7 @@
 interrupted calls and short counts are under test, on real files.
 """
 
+cimport cython
 from libc.errno cimport EIO
 from libc.stdint cimport int64_t, uint64_t
 
@@ -31,6 +32,7 @@ _NAMES = (
 )
 
 
+@cython.auto_pickle(True)
 cdef class FaultyFiles(PosixFiles):
     """`PosixFiles` that ask `decide(call, size)` before each system call.
 

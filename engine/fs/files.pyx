@@ -7,6 +7,7 @@ crash and fail on demand, is `everwrite.fs.memory_files`.
 from libc.errno cimport EDQUOT, EINTR, EIO, EMFILE, ENFILE, ENOSPC, ENOSYS, EOPNOTSUPP, errno
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
+from posix.fcntl cimport O_RDONLY
 
 cimport cython
 
@@ -88,7 +89,7 @@ cdef extern from *:
     #endif
     }
     """
-    int O_RDONLY, O_RDWR, O_CREAT, O_TRUNC, O_DIRECTORY
+    int O_RDWR, O_CREAT, O_TRUNC, O_DIRECTORY
     void ew_set_errno(int number) noexcept nogil
     void ew_evict(int handle, int64_t size) noexcept nogil
     int ew_fdatasync(int handle) noexcept nogil
@@ -111,6 +112,7 @@ def _storage_error(error, doing):
     return StorageError(error.errno, f"{doing}: {error.strerror}", os.fspath(error.filename or ""))
 
 
+@cython.auto_pickle(True)
 cdef class Files:
     """Where a store keeps its files. Use `PosixFiles`, or `MemoryFiles` in tests and simulations.
 
@@ -356,6 +358,7 @@ cdef enum:
     ALL_FILES = -1        # a handle for `_sys_fsync` alone
 
 
+@cython.auto_pickle(True)
 cdef class PosixFiles(Files):
     """The operating system's files."""
 

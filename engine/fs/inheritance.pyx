@@ -6,7 +6,7 @@ close them later, and must not hit a file or memory that has been given the same
 """
 
 from libc.stdlib cimport realloc
-from posix.fcntl cimport F_SETFD, FD_CLOEXEC, O_CLOEXEC, O_RDONLY, fcntl, open as posix_open
+from posix.fcntl cimport F_SETFD, FD_CLOEXEC, O_CLOEXEC, O_RDONLY, fcntl as posix_fcntl, open as posix_open
 from posix.mman cimport MAP_ANONYMOUS, MAP_FIXED, MAP_PRIVATE, PROT_READ, mmap, munmap
 from posix.unistd cimport close, dup2
 
@@ -132,7 +132,7 @@ def _release_inherited():
         if resource.data != NULL:
             mmap(<void*>resource.data, resource.size, PROT_READ, MAP_FIXED | MAP_PRIVATE | MAP_ANONYMOUS, -1, 0)
         elif placeholder >= 0 and dup2(placeholder, resource.handle) >= 0:
-            fcntl(resource.handle, F_SETFD, FD_CLOEXEC)
+            posix_fcntl(resource.handle, F_SETFD, FD_CLOEXEC)
         else:
             close(resource.handle)
     count = 0

@@ -44,6 +44,7 @@ cdef int _fault(const char* path, str operation, int number):
 
 # A collector that cleared the reference to the files first would leave nobody to close them.
 @cython.no_gc_clear
+@cython.auto_pickle(True)
 cdef class WatchedFiles(Files):
     """Files that ask `watch(operation, path, size)` before each call goes to `inner`.
 

@@ -8,6 +8,7 @@ from everwrite.bindings.mapping cimport StoreMapping
 from everwrite.crdt.change cimport Change, change_check, change_parse
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.digest cimport LEAF_BITS, LEAVES
+from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT,
     SPACE_USER,
@@ -47,7 +48,6 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, check
 from everwrite.wal.format cimport WAL_FRAME_BYTES, WAL_HEADER_BYTES, WAL_PAYLOAD_LIMIT, FrameHeader, wal_load_frame
 
-from everwrite.crdt.partitions import PartitionSet
 from everwrite.replica.inbound import FRAME_STATES_BYTES
 from everwrite.storage.manifest import TableInfo
 

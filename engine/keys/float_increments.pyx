@@ -1,6 +1,6 @@
 """Float increments; see float_increments.pxd."""
 
-from libc cimport errno
+from libc cimport errno as c_errno
 from libc.math cimport isfinite, isnan
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdio cimport snprintf
@@ -39,9 +39,9 @@ cdef bint parse_long_double(Slice text, long double* value) noexcept nogil:
         return False
     memcpy(terminated, text.data, text.size)
     terminated[text.size] = 0
-    errno.errno = 0
+    c_errno.errno = 0
     value[0] = strtold(terminated, &end)
-    if errno.errno == errno.ERANGE and (value[0] == 0 or not isfinite(value[0])):
+    if c_errno.errno == c_errno.ERANGE and (value[0] == 0 or not isfinite(value[0])):
         return False
     return end == &terminated[text.size] and not isnan(value[0])
 

@@ -12,8 +12,8 @@ from everwrite.crdt.field_expiry cimport visible_kind
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init, element_key, entry_key,
-    head_clear, head_context, head_decode, head_expired, head_free, head_init, head_kind, show,
+    MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init, element_key,
+    put_entry_key, head_clear, head_context, head_decode, head_expired, head_free, head_init, head_kind, show,
 )
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.storage.lsm cimport pin_init, pin_release
@@ -88,7 +88,7 @@ cdef class Keyspace:
         cdef Slice stored
         cdef int found
         pin_release(&self.pin)
-        if entry_key(&self.key, space, key) != 0:
+        if put_entry_key(&self.key, space, key) != 0:
             return Status.ERR_MEMORY
         found = self.lsm.get(buffer_slice(&self.key), &self.pin, &stored)
         if found <= 0:

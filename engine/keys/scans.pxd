@@ -17,12 +17,12 @@ cdef struct Elements:
 
 
 cdef struct Keys:
-    # An open iteration over keys: see keys_open.
+    # An open iteration over keys: see key_scan_open.
     Walk walk
     Head head
     int64_t now
     int64_t looked          # keys, with those that are gone
-    int64_t looks_max       # after so many `keys_next` returns 2 and a key that is gone; 0: however many there are
+    int64_t looks_max       # after so many `key_scan_next` returns 2 and a key that is gone; 0: however many there are
 
 
 # Live elements of a set or map in byte order. Returns 1 (*it is open), 0 (no such key, *it is NULL), or an error.
@@ -32,6 +32,7 @@ cdef int elements_next(Keyspace keys, Elements* it, Slice* name, Slice* value) n
 cdef void elements_close(Keyspace keys, Elements* it) noexcept nogil
 
 # Live keys in byte order, from the first that is >= start. The lock is held from open to close.
-cdef Keys* keys_open(Keyspace keys, Slice start) noexcept nogil  # NULL when out of memory
-cdef int keys_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil  # 1, 0 at the end, 2: see looks_max
-cdef void keys_close(Keyspace keys, Keys* it) noexcept nogil
+cdef Keys* key_scan_open(Keyspace keys, Slice start) noexcept nogil  # NULL when out of memory
+# 1, 0 at the end, 2: see looks_max
+cdef int key_scan_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil
+cdef void key_scan_close(Keyspace keys, Keys* it) noexcept nogil

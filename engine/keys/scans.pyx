@@ -5,8 +5,8 @@ from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.state cimport (
-    KIND_MAP, SPACE_USER, element_decode, element_free, element_init, element_key, element_live, entry_key, head_decode,
-    head_expired, head_free, head_init, show_element,
+    KIND_MAP, SPACE_USER, element_decode, element_free, element_init, element_key, element_live, put_entry_key,
+    head_decode, head_expired, head_free, head_init, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.keyspace cimport Keyspace
@@ -67,7 +67,7 @@ cdef void elements_close(Keyspace keys, Elements* it) noexcept nogil:
         free(it)
 
 
-cdef Keys* keys_open(Keyspace keys, Slice start) noexcept nogil:
+cdef Keys* key_scan_open(Keyspace keys, Slice start) noexcept nogil:
     cdef int failed
     cdef Keys* it = <Keys*>calloc(1, sizeof(Keys))
     if it == NULL:
@@ -76,15 +76,15 @@ cdef Keys* keys_open(Keyspace keys, Slice start) noexcept nogil:
     it.now = keys.clock.now_ms()
     failed = walk_init(&it.walk, keys.lsm)
     it.walk.now_ms = it.now
-    failed |= entry_key(&it.walk.prefix, SPACE_USER, empty_slice())
-    failed |= entry_key(&it.walk.edge, SPACE_USER, start)
+    failed |= put_entry_key(&it.walk.prefix, SPACE_USER, empty_slice())
+    failed |= put_entry_key(&it.walk.edge, SPACE_USER, start)
     if failed:
-        keys_close(keys, it)
+        key_scan_close(keys, it)
         return NULL
     return it
 
 
-cdef int keys_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil:
+cdef int key_scan_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogil:
     cdef uint64_t skipped_before
     cdef int status
     if keys.errors.failed:
@@ -106,7 +106,7 @@ cdef int keys_next(Keyspace keys, Keys* it, Slice* key, int* kind) noexcept nogi
             return 2
 
 
-cdef void keys_close(Keyspace keys, Keys* it) noexcept nogil:
+cdef void key_scan_close(Keyspace keys, Keys* it) noexcept nogil:
     if it != NULL:
         walk_free(&it.walk, keys.lsm)
         head_free(&it.head)

@@ -8,7 +8,7 @@ from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport leaves_bytes, leaves_load
 from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
-from everwrite.crdt.state cimport SPACE_USER, entry_key, head_decode, head_kind
+from everwrite.crdt.state cimport SPACE_USER, put_entry_key, head_decode, head_kind
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
 from everwrite.util.coding cimport Slice, put_bytes, slice_of
@@ -73,7 +73,7 @@ cdef void _count_reserved_keys(Keyspace keys) noexcept:
     cdef Walk walk
     cdef Slice rest
     cdef int status = walk_init(&walk, keys.lsm)
-    status |= entry_key(&walk.prefix, SPACE_USER, slice_of(b"\0ew.", 4))
+    status |= put_entry_key(&walk.prefix, SPACE_USER, slice_of(b"\0ew.", 4))
     status |= put_bytes(&walk.edge, walk.prefix.data, walk.prefix.size)
     # A damaged table must not keep the store from opening; reads and verification report it.
     while status >= 0 and walk_next(&walk, keys.lsm, &rest) > 0:

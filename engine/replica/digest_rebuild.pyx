@@ -24,7 +24,7 @@ from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buff
 from everwrite.util.status cimport Status, check, fault_corrupt
 
 
-cdef enum Tuning:
+cdef enum DigestRebuildTuning:
     KEYS_AT_ONCE = 1000          # of a rebuild, before others get the lock
 
 
@@ -57,7 +57,7 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
     cdef Head head
     cdef Slice stored
     cdef size_t leaf
-    cdef size_t left = Tuning.KEYS_AT_ONCE
+    cdef size_t left = DigestRebuildTuning.KEYS_AT_ONCE
     cdef int status = Status.ERR_MEMORY
     cdef int i
     head_init(&head)

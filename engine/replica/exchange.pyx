@@ -144,7 +144,7 @@ cdef bint _brings_news(Store store, const uint8_t* data, size_t size) except -1:
     return False
 
 
-def join_states(Store store not None, bytes body not None, size_t count, scope not None):
+def join_state_batch(Store store not None, bytes body not None, size_t count, scope not None):
     """Join `count` states of keys or parts of states, as in a batch of states; durable after `Store.commit_log`.
 
     What is held already is neither joined nor logged again. `scope`: whatever no other conversation has, to tell its

@@ -10,7 +10,7 @@ from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey, digest_key, head_item, leaf_replace, no_sum
-from everwrite.crdt.partitions cimport leaf_set_has, leaf_set_put
+from everwrite.crdt.partitions cimport PartitionSet, leaf_set_has, leaf_set_put
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_USER, collection_key, head_deadline, head_kind,
 )
@@ -21,8 +21,6 @@ from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, reader_left, reader_of,
 )
 from everwrite.util.status cimport Status
-
-from everwrite.crdt.partitions import PartitionSet
 
 
 cdef int mark_partitions(Keyspace keys, int what, int bits, Slice bitmap) noexcept nogil:

@@ -26,7 +26,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, fault_corrupt
 
 
-cdef enum Tuning:
+cdef enum SettleLimit:
     SETTLED_AT_ONCE = 2048       # keys, before others get the lock
     NOTED_BYTES = 1 << 20        # of keys, between two portions
 
@@ -82,7 +82,7 @@ cdef class Settler:
     cdef int apply(self, Slice body) noexcept nogil:
         cdef int status = self.expiry_conflicts.apply(body)
         if self.noting and status >= 0 and self.keys.key.data[0] == SPACE_USER:
-            if self.noted.size >= Tuning.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.keys.key)) != 0:
+            if self.noted.size >= SettleLimit.NOTED_BYTES or put_slice(&self.noted, buffer_slice(&self.keys.key)) != 0:
                 # Nobody goes on with what was being settled, or there is no memory: it would have to begin anew.
                 self.noting = False
                 buffer_free(&self.noted)
@@ -155,7 +155,7 @@ cdef class Settler:
         return min(status, Status.OK)
 
     cdef int _settle_next(self, LsmIterator* it, Settling settling, Buffer* state) noexcept nogil:
-        cdef size_t left = Tuning.SETTLED_AT_ONCE
+        cdef size_t left = SettleLimit.SETTLED_AT_ONCE
         cdef int status
         if settling.start.size == 0:
             return Status.OK

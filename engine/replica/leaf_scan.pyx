@@ -58,7 +58,7 @@ from everwrite.util.status cimport Status, check, fault_corrupt
 
 ITEM = np.dtype([("hash", "<u8"), ("low", "<u8"), ("high", "<u8")])
 
-cdef enum Tuning:
+cdef enum LeafScanTuning:
     KEYS_AT_ONCE = 1000          # of a scan, before others get the lock
     PAGE_ENTRIES = 960           # of an index page, all of which are looked at for any part of it
     BY_HASH_COST = 24            # of an entry found by its hash, in entries of a scan in order
@@ -160,7 +160,7 @@ cdef int _scan_some(Keyspace keyspace, _Leaves found) noexcept nogil:
     cdef Head head
     cdef Slice stored
     cdef uint64_t key_hash
-    cdef size_t left = Tuning.KEYS_AT_ONCE
+    cdef size_t left = LeafScanTuning.KEYS_AT_ONCE
     cdef int status
     if it == NULL:
         return Status.ERR_MEMORY
@@ -328,7 +328,7 @@ def _few_portions(Keyspace keyspace, leaves, _Leaves found):
     for at, name in enumerate(names):
         if _look_up(keyspace, space + name, found):
             keys.append(name)
-        if at % Tuning.KEYS_AT_ONCE == 0:
+        if at % LeafScanTuning.KEYS_AT_ONCE == 0:
             yield
     return keys
 
@@ -398,7 +398,7 @@ def keys_from(Keyspace keyspace not None, leaves, bytes start not None, size_t c
     if put_bytes(&found.start, <const uint8_t*>start, len(start)) != 0:
         raise MemoryError("out of memory for a scan")
     keys = []
-    for _ in range(max(1, count * Tuning.SCANNED_PER_KEY // Tuning.KEYS_AT_ONCE)):
+    for _ in range(max(1, count * LeafScanTuning.SCANNED_PER_KEY // LeafScanTuning.KEYS_AT_ONCE)):
         if not _scan_portion(keyspace, found):
             return keys + found.take_names(), None
         keys += found.take_names()

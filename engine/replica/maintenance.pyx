@@ -18,7 +18,7 @@ from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
 from everwrite.util.waiting import Alarm, end_threads, pause
 
-cdef enum Tuning:
+cdef enum MaintenanceTuning:
     SYNC_INTERVAL_MS = 1000      # durability `interval`
     PROBE_BYTES = 1 << 16        # of room in the log, before a disk no longer counts as full
     FROZEN_MAX = 2               # full memory tables that are frozen before writers wait for the flush
@@ -69,7 +69,7 @@ cdef class Maintenance:
         return Status.OK
 
     cdef bint _is_crowded(self, int times) noexcept:
-        return self.keys.lsm.flushable_bytes() >= times * Tuning.FROZEN_MAX * self.memtable_bytes
+        return self.keys.lsm.flushable_bytes() >= times * MaintenanceTuning.FROZEN_MAX * self.memtable_bytes
 
     cdef object crowded(self):
         # On a full disk nothing waits: writes are refused, and nothing else.
@@ -183,7 +183,7 @@ cdef class Maintenance:
             self.keys.errors.retry_at = time.monotonic() + RETRY_SECONDS
             with nogil:
                 self.keys.lock()
-                self.keys.log.reserve(Tuning.PROBE_BYTES)
+                self.keys.log.reserve(MaintenanceTuning.PROBE_BYTES)
                 self.keys.unlock()
         if (
             <uint64_t>(now + CLOCK_AHEAD_MS // 2) << 16 >= self.identity_file.limit
@@ -209,7 +209,7 @@ cdef class Maintenance:
         cdef int status
         cdef int64_t now = self.keys.clock.now_ms()
         if (
-            not self.sync_interval or abs(now - self.last_sync_ms) < Tuning.SYNC_INTERVAL_MS
+            not self.sync_interval or abs(now - self.last_sync_ms) < MaintenanceTuning.SYNC_INTERVAL_MS
             or self.keys.errors.failed or self.keys.errors.refused == Status.ERR_FAILED
         ):
             return

@@ -12,7 +12,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
-cdef enum Tuning:
+cdef enum PartitionStatsTuning:
     WEIGHED_AT_ONCE = 1000          # entries, before others get the lock
 
 
@@ -45,7 +45,7 @@ cdef int _weigh(Keyspace keys, Buffer* start, int bits, uint64_t* counts) noexce
     cdef LsmIterator* it = keys.lsm.iterator()
     cdef Slice stored
     cdef Slice key
-    cdef size_t left = Tuning.WEIGHED_AT_ONCE
+    cdef size_t left = PartitionStatsTuning.WEIGHED_AT_ONCE
     cdef uint64_t* counted
     cdef int status
     if it == NULL:

@@ -14,7 +14,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status
 
-cdef enum Tuning:
+cdef enum PurgeTuning:
     PURGE_FRAME_BYTES = 1 << 20      # of keys that go into one frame of the log
 
 
@@ -89,7 +89,7 @@ cdef class Purger:
             self.keys.errors.check_usable()
             failed = put_u8(&frame, FRAME_PURGE)
             taken = 0
-            while taken < <Py_ssize_t>keys_max and frame.size < Tuning.PURGE_FRAME_BYTES and self.purge_keys:
+            while taken < <Py_ssize_t>keys_max and frame.size < PurgeTuning.PURGE_FRAME_BYTES and self.purge_keys:
                 key = self.purge_keys.pop()
                 failed |= put_slice(&frame, slice_of(<const uint8_t*>key, len(key)))
                 taken += 1

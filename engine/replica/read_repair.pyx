@@ -25,7 +25,7 @@ import struct
 
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, TooLargeError, shown_key
-from everwrite.replica import exchange
+from everwrite.replica.exchange import join_state_batch
 
 cdef enum:
     PAIR_BYTES = 16           # origin and timestamp
@@ -334,7 +334,7 @@ def join_states(Store store not None, states, conversation=None):
     scope = Conversation() if conversation is None else conversation
     if not states:
         return 0
-    joined, keys = exchange.join_states(store, as_body(states), len(states), scope)
+    joined, keys = join_state_batch(store, as_body(states), len(states), scope)
     for each in states:
         change_parse(slice_of(<const uint8_t*><bytes>each, len(each)), &change)
         if is_part(&change):

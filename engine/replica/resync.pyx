@@ -20,7 +20,7 @@ from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import as_body, split_state
 from everwrite.errors import ProtocolError, shown_key
 
-cdef enum Tuning:
+cdef enum ResyncTuning:
     RESYNC_BATCH = 1 << 20       # bytes of states a resync batch
     RESYNC_KEYS = 2048           # keys that are looked at for one: others wait for the lock meanwhile
 
@@ -166,7 +166,7 @@ cdef object _collect_states(
         status = Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, first)
         while status == 1:
             stored = keys.lsm.key(it)
-            if stored.data[0] > SPACE_USER or body.size >= Tuning.RESYNC_BATCH or looked == Tuning.RESYNC_KEYS:
+            if stored.data[0] > SPACE_USER or body.size >= RESYNC_BATCH or looked == RESYNC_KEYS:
                 break
             looked += 1
             if scope is not None and not scope.has_entry(stored):
@@ -187,7 +187,7 @@ cdef object _collect_states(
                 status = encode_state(keys, &state, none)
                 if status < 0:
                     break
-                if state.size > Tuning.RESYNC_BATCH:
+                if state.size > RESYNC_BATCH:
                     large = True
                 else:
                     status = put_slice(body, buffer_slice(&state))

@@ -47,7 +47,7 @@ from everwrite.errors import ClosedError, LogCutError
 # Keys whose states went ahead of a change, remembered per stream: beyond, one may be sent once more.
 SHOWN_MAX = 256
 
-cdef enum Tuning:
+cdef enum StreamTuning:
     # Changes that the receiver doesn't want, until it is told to move on.
     SKIPPED_MAX = 4096
     # Log that an idle stream leaves unread: far less than a segment, so that it is not cut meanwhile.

@@ -95,7 +95,7 @@ cdef void _unlink(RangeTree* tree, DeadRange* node) noexcept nogil:
 
 # ---- adding and dropping ranges ----
 
-cdef inline uint32_t _random(DeadRanges ranges) noexcept nogil:
+cdef inline uint32_t _random_priority(DeadRanges ranges) noexcept nogil:
     ranges.random = ranges.random * 6364136223846793005ULL + 1442695040888963407ULL
     return <uint32_t>(ranges.random >> 32)
 
@@ -116,7 +116,7 @@ cdef void _add(
     node.high = slice_of(bounds + low.size, high.size)
     node.weight = weight
     node.era = era
-    node.priority = _random(ranges)
+    node.priority = _random_priority(ranges)
     _link(&tree.root, node)
     tree.weight += weight
     ranges.memory += size
@@ -152,7 +152,7 @@ cdef DeadRange* _age(DeadRanges ranges, RangeTree* tree, DeadRange* node) noexce
     node.left = _age(ranges, tree, node.left)
     node.right = _age(ranges, tree, node.right)
     # Only half of the lightest useful ranges go, so that ranges of equal weight are not all lost at once.
-    if node.weight >= 2 * RUN_MIN or (node.weight >= RUN_MIN and _random(ranges) & 1):
+    if node.weight >= 2 * RUN_MIN or (node.weight >= RUN_MIN and _random_priority(ranges) & 1):
         lost = min(node.weight // 2, node.weight - RUN_MIN)
         tree.weight -= lost
         node.weight -= lost
@@ -171,17 +171,17 @@ cdef void _evict(DeadRanges ranges) noexcept nogil:
             ranges.trees[i].root = _age(ranges, &ranges.trees[i], ranges.trees[i].root)
 
 
-cdef void _copy(DeadRanges ranges, RangeTree* tree, const DeadRange* node) noexcept nogil:
+cdef void _copy_ranges(DeadRanges ranges, RangeTree* tree, const DeadRange* node) noexcept nogil:
     if node != NULL:
-        _copy(ranges, tree, node.left)
+        _copy_ranges(ranges, tree, node.left)
         if node.weight >= RUN_MIN:
             _add(ranges, tree, node.low, node.high, node.weight, node.era)
-        _copy(ranges, tree, node.right)
+        _copy_ranges(ranges, tree, node.right)
 
 
 # ---- following writes ----
 
-cdef void _split(DeadRanges ranges, RangeTree* tree, DeadRange* node, Slice key) noexcept nogil:
+cdef void _split_range(DeadRanges ranges, RangeTree* tree, DeadRange* node, Slice key) noexcept nogil:
     # The dead entries may all lie on one side, so a light half is kept until an iterator has checked it.
     _unlink(tree, node)
     _add(ranges, tree, node.low, key, node.weight // 2, node.era)
@@ -222,7 +222,7 @@ cdef void _follow_write(
         if order == 0:
             _merge_with_next(ranges, tree, node)
     elif order < 0:
-        _split(ranges, tree, node, key)
+        _split_range(ranges, tree, node, key)
 
 
 @cython.no_gc_clear
@@ -299,5 +299,5 @@ cdef class DeadRanges:
         cdef size_t i
         self.memory_max = other.memory_max
         for i in range(TREES if other.memory else 0):
-            _copy(self, &self.trees[i], other.trees[i].root)
+            _copy_ranges(self, &self.trees[i], other.trees[i].root)
             self.trees[i].valid_from_ms = other.trees[i].valid_from_ms

@@ -27,13 +27,13 @@ from everwrite.util.coding cimport buffer_free, buffer_init, buffer_reserve, put
 from everwrite.util.status cimport Status, fault_corrupt
 
 cdef enum:
-    READ_ROOM = 8                      # packed entries are written as words, which may reach beyond their line
+    WRITE_ROOM = 8                      # packed entries are written as words, which may reach beyond their line
     RUN_BUFFER = 4096                  # entries that are read at once from a spilled run
     FEW = 64                           # entries are sorted by insertion
     STEP_BITS = 8                      # of the hash, by which a step of sorting distributes
 
 
-cdef void _sort_few(IndexEntry* entries, uint64_t count) noexcept nogil:
+cdef void _sort_entries(IndexEntry* entries, uint64_t count) noexcept nogil:
     """Few entries, but for keys that somebody chose to share their hashes' upper bits: heapsort bounds those."""
     cdef uint64_t i
     cdef uint64_t j
@@ -79,7 +79,7 @@ cdef void _heap_sort(IndexEntry* entries, uint64_t count) noexcept nogil:
         i -= 1
 
 
-cdef void _distribute(
+cdef void _distribute_entries(
     const IndexEntry* source, IndexEntry* into, uint64_t count, unsigned shift, uint64_t* ends
 ) noexcept nogil:
     """Sort by STEP_BITS of the hashes; `ends`: where the entries end that have the same.
@@ -183,17 +183,17 @@ cdef class IndexWriter:
         cdef uint64_t j
         if between == NULL:
             return Status.ERR_MEMORY
-        _distribute(entries, between, count, 64 - STEP_BITS, ends)
+        _distribute_entries(entries, between, count, 64 - STEP_BITS, ends)
         for i in range(1 << STEP_BITS):
             if ends[i] - start <= FEW:
                 memcpy(entries + start, between + start, (ends[i] - start) * sizeof(IndexEntry))
-                _sort_few(entries + start, ends[i] - start)
+                _sort_entries(entries + start, ends[i] - start)
                 start = ends[i]
                 continue
-            _distribute(between + start, entries + start, ends[i] - start, 64 - 2 * STEP_BITS, parts)
+            _distribute_entries(between + start, entries + start, ends[i] - start, 64 - 2 * STEP_BITS, parts)
             at = 0
             for j in range(1 << STEP_BITS):
-                _sort_few(entries + start + at, parts[j] - at)
+                _sort_entries(entries + start + at, parts[j] - at)
                 at = parts[j]
             start = ends[i]
         free(between)
@@ -303,9 +303,9 @@ cdef class IndexWriter:
         cdef size_t size = lines * LINE_SIZE
         if size <= self.page.size:
             return Status.OK
-        if buffer_reserve(&self.page, size - self.page.size + READ_ROOM) < 0:
+        if buffer_reserve(&self.page, size - self.page.size + WRITE_ROOM) < 0:
             return Status.ERR_MEMORY
-        memset(self.page.data + self.page.size, 0, size - self.page.size + READ_ROOM)
+        memset(self.page.data + self.page.size, 0, size - self.page.size + WRITE_ROOM)
         self.page.size = size
         return Status.OK
 

@@ -18,7 +18,7 @@ cdef enum:
     INSERTION_SORT_LIMIT = 12
     BUCKETS = 1 << 11
     DISTRIBUTED = 4 * BUCKETS          # fewer items gain nothing by it
-    AHEAD = 16                         # items between asking the processor for an entry and looking at it
+    SORT_AHEAD = 16                         # items between asking the processor for an entry and looking at it
 
 
 cdef inline uint64_t _random(uint64_t* state) noexcept nogil:
@@ -212,9 +212,9 @@ cdef void _sort_ties(Sortable* items, size_t size, size_t skip, uint64_t* random
     cdef size_t i
     cdef uint64_t head
     for i in range(1, size + 1):
-        if i + AHEAD < size and items[i + AHEAD].head == items[i + AHEAD - 1].head:
-            _ask_for(items[i + AHEAD - 1].entry)
-            _ask_for(items[i + AHEAD].entry)
+        if i + SORT_AHEAD < size and items[i + SORT_AHEAD].head == items[i + SORT_AHEAD - 1].head:
+            _ask_for(items[i + SORT_AHEAD - 1].entry)
+            _ask_for(items[i + SORT_AHEAD].entry)
         if i < size and items[i].head == items[start].head:
             continue
         head = items[start].head

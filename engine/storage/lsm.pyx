@@ -19,6 +19,7 @@ from everwrite.storage.table_reader cimport (
     TABLE_ABSENT, TABLE_FOUND, table_get, table_prefetch, table_prefetch_entry,
 )
 from everwrite.storage.versions cimport Version
+from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_compare, slice_equal, slice_of,
 )
@@ -80,10 +81,6 @@ cdef inline void _pin(Pin* pin, Counted* block) noexcept nogil:
 
 cdef inline Slice _slice(bytes data):
     return slice_of(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
-
-
-cdef inline bytes _bytes(Slice s):
-    return (<const char*>s.data)[:s.size] if s.size else b""
 
 
 # Iterators in the same garbage cycle release their version when they are deallocated.
@@ -416,7 +413,7 @@ cdef class Lsm(LsmFiles):
         try:
             if check(found) == 0:
                 raise KeyError(key)
-            return _bytes(value)
+            return slice_bytes(value)
         finally:
             pin_release(&pin)
 
@@ -450,7 +447,7 @@ cdef class Lsm(LsmFiles):
             with nogil:
                 status = self.seek(it, at)
             while check(status) == 1:
-                yield _bytes(self.key(it)), _bytes(self.value(it))
+                yield slice_bytes(self.key(it)), slice_bytes(self.value(it))
                 with nogil:
                     status = self.next(it)
         finally:

@@ -7,14 +7,11 @@ from libc.stdint cimport uint64_t
 from everwrite.storage.lsm cimport UNFILTERED, Lsm, LsmIterator
 from everwrite.storage.table_reader cimport HashCursor, hash_cursor_free, hash_cursor_init, hash_cursor_next
 from everwrite.storage.versions cimport Version
+from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.status cimport check
 
 from everwrite.errors import ClosedError
-
-
-cdef inline bytes _bytes(Slice s):
-    return (<const char*>s.data)[:s.size] if s.size else b""
 
 
 # __dealloc__ needs the tree.
@@ -43,7 +40,7 @@ cdef class LsmCursor:
     cdef object _arrived(self, int status):
         if check(status) == 0:
             return None
-        return _bytes(self.lsm.key(self.it)), _bytes(self.lsm.value(self.it))
+        return slice_bytes(self.lsm.key(self.it)), slice_bytes(self.lsm.value(self.it))
 
     def bound(self, bytes prefix not None):
         """Use and record dead ranges among the keys with this prefix. Moves may then end where the prefix does."""
@@ -86,7 +83,7 @@ def table_items_by_hash(Lsm lsm not None, uint64_t first, uint64_t last):
             hash_cursor_init(&c, version.tables[i], first, last)
             try:
                 while check(hash_cursor_next(&c, lsm.cache)) == 1:
-                    found.append((c.key_hash, _bytes(c.key), None if c.removed else _bytes(c.value)))
+                    found.append((c.key_hash, slice_bytes(c.key), None if c.removed else slice_bytes(c.value)))
             finally:
                 hash_cursor_free(&c)
             tables.append(found)

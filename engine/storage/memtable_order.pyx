@@ -448,7 +448,7 @@ cdef inline void _look_back(const Leaf* leaf, uint32_t position) noexcept nogil:
         _prefetch_entry(leaf.previous, leaf.previous.count + position - AHEAD)
 
 
-cdef inline void _settle(MemtableCursor* c) noexcept nogil:
+cdef inline void _settle_cursor(MemtableCursor* c) noexcept nogil:
     """A position behind a leaf's last entry is the next leaf's first."""
     while c.leaf != NULL and c.position >= c.leaf.count:
         c.leaf = c.leaf.next
@@ -490,7 +490,7 @@ cdef int cursor_seek(MemtableCursor* c, Memtable* t, Slice key) noexcept nogil:
     _descend(t, key, &path)
     c.leaf = path.leaf
     c.position = _rank(key, c.leaf.count, c.leaf.skip, c.leaf.heads, c.leaf.entries, False)
-    _settle(c)
+    _settle_cursor(c)
     return Status.OK
 
 
@@ -525,7 +525,7 @@ cdef int cursor_next(MemtableCursor* c) noexcept nogil:
     if c.tree_version != c.table.tree_version and cursor_seek(c, c.table, entry_key(c.entry)) < 0:
         return Status.ERR_MEMORY
     c.position += 1
-    _settle(c)
+    _settle_cursor(c)
     if c.leaf != NULL:
         _look_ahead(c.leaf, c.position)
     return Status.OK

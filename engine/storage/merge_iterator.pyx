@@ -134,7 +134,7 @@ cdef inline bint _same_key(const Source* a, const Source* b) noexcept nogil:
     return a.head == b.head and slice_equal(a.key, b.key)
 
 
-cdef void _enter(Merge* m, Source* source) noexcept nogil:
+cdef void _enter_source(Merge* m, Source* source) noexcept nogil:
     """Put a source in its place among the live ones."""
     cdef size_t i = m.live
     while i > 0 and _goes_before(source, m.order[i - 1], m.backwards):
@@ -163,7 +163,7 @@ cdef int _gather(Merge* m, Source* source, int status) noexcept nogil:
         m.live = 0
         return status
     if status == 1:
-        _enter(m, source)
+        _enter_source(m, source)
     return Status.OK
 
 
@@ -203,7 +203,7 @@ cdef int merge_seek_last(Merge* m, BlockCache cache) noexcept nogil:
     return 1 if m.live > 0 else 0
 
 
-cdef int _step(Merge* m, BlockCache cache) noexcept nogil:
+cdef int _step_merge(Merge* m, BlockCache cache) noexcept nogil:
     cdef size_t same = 1
     cdef int status
     while same < m.live and _same_key(m.order[same], m.order[0]):
@@ -239,7 +239,7 @@ cdef int merge_next(Merge* m, BlockCache cache) noexcept nogil:
         status = merge_seek(m, cache, buffer_slice(&m.turn))
         if status <= 0 or not slice_equal(m.order[0].key, buffer_slice(&m.turn)):
             return status
-    return _step(m, cache)
+    return _step_merge(m, cache)
 
 
 cdef int merge_previous(Merge* m, BlockCache cache) noexcept nogil:
@@ -249,7 +249,7 @@ cdef int merge_previous(Merge* m, BlockCache cache) noexcept nogil:
         if _turn(m) < 0:
             return Status.ERR_MEMORY
         return merge_seek_back(m, cache, buffer_slice(&m.turn), False)
-    return _step(m, cache)
+    return _step_merge(m, cache)
 
 
 cdef int merge_refresh_newest(Merge* m, BlockCache cache) noexcept nogil:
@@ -269,7 +269,7 @@ cdef int merge_refresh_newest(Merge* m, BlockCache cache) noexcept nogil:
             _leave(m, i)
             break
     if status == 1:
-        _enter(m, newest)
+        _enter_source(m, newest)
     return Status.OK
 
 

@@ -245,7 +245,7 @@ cdef inline int _take(TableCursor* c, size_t position) noexcept nogil:
     return 1
 
 
-cdef int _rank(TableCursor* c, Slice key, bint after_equal, size_t* rank) noexcept nogil:
+cdef int _rank_in_block(TableCursor* c, Slice key, bint after_equal, size_t* rank) noexcept nogil:
     """How many keys of the current block are smaller than `key`, or, with `after_equal`, not greater."""
     cdef size_t low = 0
     cdef size_t high = c.count
@@ -304,7 +304,7 @@ cdef int _enter_for(TableCursor* c, BlockCache cache, Slice key, bint after_equa
     cdef int status = Status.OK
     if c.content == NULL or c.number != number:
         status = _enter(c, cache, number, cache.bypass, False)
-    return _rank(c, key, after_equal, rank) if status == Status.OK else status
+    return _rank_in_block(c, key, after_equal, rank) if status == Status.OK else status
 
 
 cdef int table_cursor_seek(TableCursor* c, BlockCache cache, Slice key) noexcept nogil:

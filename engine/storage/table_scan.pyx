@@ -25,10 +25,10 @@ from everwrite.storage.table_format cimport (
     decode_entry,
     entry_offset,
 )
+from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
     Buffer,
     Reader,
-    Slice,
     buffer_free,
     buffer_init,
     buffer_reserve,
@@ -59,10 +59,6 @@ cdef enum:
 cdef struct Frame:
     uint64_t offset                    # in the file
     uint64_t content_size              # as its header says
-
-
-cdef inline bytes _bytes(Slice s):
-    return (<const char*>s.data)[:s.size] if s.size else b""
 
 
 cdef uint64_t _frame_content(const uint8_t* frame) noexcept nogil:
@@ -299,11 +295,11 @@ cdef class TableScan:
                 or e.value.data + e.value.size != self.data + end
             ):
                 return None
-            key = _bytes(e.key)
+            key = slice_bytes(e.key)
             if last is not None and key <= last:
                 return None
             last = key
-            found.append((key, None if e.removed else _bytes(e.value)))
+            found.append((key, None if e.removed else slice_bytes(e.value)))
         self.last = last
         return found
 
@@ -346,7 +342,7 @@ cdef class TableScan:
         entries, removed = get_varint(&r), get_varint(&r)
         get_varint(&r)
         oldest, newest = get_varint(&r), get_varint(&r)
-        smallest, largest = _bytes(get_slice(&r)), _bytes(get_slice(&r))
+        smallest, largest = slice_bytes(get_slice(&r)), slice_bytes(get_slice(&r))
         if r.failed or r.at != r.end:
             return None
         return TableInfo(number, self.size, entries, removed, smallest, largest), oldest, newest

@@ -21,6 +21,7 @@ from everwrite.storage.table_format cimport (
     view_count,
 )
 from everwrite.storage.table_reader cimport table_close, table_open, table_separator
+from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_compare, slice_equal,
 )
@@ -30,10 +31,6 @@ from everwrite.util.status cimport Status, check, last_fault
 
 from everwrite.errors import CorruptionError
 from everwrite.storage.manifest import TableDamage
-
-
-cdef inline bytes _bytes(Slice s):
-    return (<const char*>s.data)[:s.size] if s.size else b""
 
 
 cdef class _Reading:
@@ -67,14 +64,14 @@ cdef class _Reading:
         buffer_free(&self.last)
 
     cdef object _next_key(self, size_t number):
-        return _bytes(table_separator(self.table, number + 1)) if number + 1 < self.table.block_count else None
+        return slice_bytes(table_separator(self.table, number + 1)) if number + 1 < self.table.block_count else None
 
     cdef object damage(self, uint64_t offset, str reason, object first, object following):
         return TableDamage(self.path, offset, reason, first, following)
 
     cdef object block_damage(self, size_t number, str reason):
         return self.damage(
-            self.table.offsets[number], reason, _bytes(table_separator(self.table, number)), self._next_key(number)
+            self.table.offsets[number], reason, slice_bytes(table_separator(self.table, number)), self._next_key(number)
         )
 
     cdef str fault(self, int status):
@@ -217,7 +214,7 @@ cdef class _Reading:
                     if self.entry(number, &block, i, &e) is not None:
                         break
                     self.note(number, &block, i, &e)
-                    found.append((_bytes(e.key), None if e.removed else _bytes(e.value)))
+                    found.append((slice_bytes(e.key), None if e.removed else slice_bytes(e.value)))
             finally:
                 counted_release(block.holder)
             yield from found

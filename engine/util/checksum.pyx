@@ -144,14 +144,14 @@ cdef extern from *:
 
 ew_crc_fill_table()
 ew_crc_fill_lanes()
-cdef bint _native = ew_crc_have_native()
+cdef bint _hardware_crc = ew_crc_have_native()
 
 # How this machine computes it: "sse4.2", "armv8" or "portable".
-implementation = (EW_CRC_NATIVE_NAME if _native else b"portable").decode("ascii")
+implementation = (EW_CRC_NATIVE_NAME if _hardware_crc else b"portable").decode("ascii")
 
 
 cdef uint32_t crc32c(uint32_t crc, const void* data, size_t size) noexcept nogil:
-    if _native:
+    if _hardware_crc:
         return ew_crc_native(crc, <const uint8_t*>data, size)
     return ew_crc_portable(crc, <const uint8_t*>data, size)
 

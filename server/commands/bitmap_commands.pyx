@@ -20,7 +20,7 @@ cdef extern from *:
     int popcount "__builtin_popcountll"(uint64_t word) noexcept nogil
 
 
-cdef enum Operation:
+cdef enum BitOperation:
     AND = 1
     OR = 2
     XOR = 3

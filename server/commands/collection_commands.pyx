@@ -32,10 +32,10 @@ from everwrite.util.status cimport Status
 cdef enum:
     DRAWS_MAX = 1 << 22         # of a negative count, which the size of the collection does not bound
     SCANNED_AT_ONCE = 128       # a collection up to this size is one page, whatever COUNT says, as in Redis
-    SCAN_VISITS_MAX = 100000
-    SCAN_BYTES_MAX = 1 << 20
-    SCAN_STEPS_MAX = 1 << 23
-    SCAN_PATTERN_BYTES_MAX = 1024
+    PAGE_VISITS_MAX = 100000
+    PAGE_BYTES_MAX = 1 << 20
+    PAGE_STEPS_MAX = 1 << 23
+    PAGE_PATTERN_BYTES_MAX = 1024
 
 
 cdef void run_sadd(Store store, Call* call) noexcept nogil:
@@ -391,7 +391,7 @@ cdef struct Scan:
     int64_t replies
 
 
-cdef bint _parse_cursor(Slice text, uint64_t* cursor) noexcept nogil:
+cdef bint _parse_page_cursor(Slice text, uint64_t* cursor) noexcept nogil:
     cdef uint64_t digit
     cdef size_t i
     cursor[0] = 0
@@ -428,7 +428,7 @@ cdef bint _scan_options(Call* call, Scan* scan) noexcept nogil:
         else:
             scan.values = False
         at += 1
-    if scan.pattern.size > SCAN_PATTERN_BYTES_MAX:
+    if scan.pattern.size > PAGE_PATTERN_BYTES_MAX:
         reply_error(call.reply, b"ERR the pattern is longer than 1024 bytes")
         return False
     scan.matches_all = slice_equal(scan.pattern, slice_of(b"*", 1))
@@ -448,7 +448,7 @@ cdef int _scan_page(Store store, Call* call, Scan* scan, Slice start) noexcept n
         status = elements_next(store.keyspace, it, &name, &value)
         if status <= 0 or name.size < scan.prefix.size or memcmp(name.data, scan.prefix.data, scan.prefix.size):
             break
-        if scan.count == 0 or page.out.size > SCAN_BYTES_MAX or steps > SCAN_STEPS_MAX:
+        if scan.count == 0 or page.out.size > PAGE_BYTES_MAX or steps > PAGE_STEPS_MAX:
             scan.cursor = _add_cursor(call, scan.key_hash, name, previous)
             status = Status.OK if scan.cursor else Status.ERR_MEMORY
             break
@@ -484,14 +484,14 @@ cdef void scan_elements(Store store, Call* call, int kind) noexcept nogil:
     scan.kind = kind
     scan.key_hash = hash64(call.args[1], kind)
     scan.replies = 0
-    if not _parse_cursor(call.args[2], &scan.cursor):
+    if not _parse_page_cursor(call.args[2], &scan.cursor):
         reply_error(call.reply, b"ERR invalid cursor")
         return
     status = op_cardinality(store.keyspace, call.args[1], kind, &size)
     if size:
         if not _scan_options(call, &scan):
             return
-        scan.count = SCANNED_AT_ONCE if size <= SCANNED_AT_ONCE else min(scan.count, <int64_t>SCAN_VISITS_MAX)
+        scan.count = SCANNED_AT_ONCE if size <= SCANNED_AT_ONCE else min(scan.count, <int64_t>PAGE_VISITS_MAX)
         start = scan.prefix
         if cursors_find(call.cursors, scan.cursor, &place) and place.size >= 8 and (
             load_u64(place.data) == scan.key_hash

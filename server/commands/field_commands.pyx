@@ -16,7 +16,7 @@ from everwrite.server.redis.values cimport integer_argument, reply_not_float
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
 
-cdef int64_t DEADLINE_MS_MAX = (<int64_t>1 << 46) - 1     # as in Redis
+cdef int64_t FIELD_EXPIRY_MS_MAX = (<int64_t>1 << 46) - 1     # as in Redis
 
 
 # What is answered for each field.
@@ -97,7 +97,7 @@ cdef bint _is_met(int condition, int64_t current, int64_t deadline) noexcept nog
     return condition == ALWAYS or current == 0 or deadline < current
 
 
-cdef void _expire(Store store, Call* call, int64_t scale, bint relative) noexcept nogil:
+cdef void _expire_fields(Store store, Call* call, int64_t scale, bint relative) noexcept nogil:
     cdef int64_t now = store.clock.now_ms()
     cdef int64_t base = now if relative else 0
     cdef int64_t deadline = 0, current = 0, removed = 0
@@ -111,7 +111,7 @@ cdef void _expire(Store store, Call* call, int64_t scale, bint relative) noexcep
     if deadline < 0:
         reply_error(call.reply, b"ERR invalid expire time, must be >= 0")
         return
-    if deadline > (DEADLINE_MS_MAX - base) // scale:
+    if deadline > (FIELD_EXPIRY_MS_MAX - base) // scale:
         reply_invalid_expiry(call)
         return
     deadline = base + deadline * scale
@@ -138,19 +138,19 @@ cdef void _expire(Store store, Call* call, int64_t scale, bint relative) noexcep
 
 
 cdef void run_hexpire(Store store, Call* call) noexcept nogil:
-    _expire(store, call, 1000, True)
+    _expire_fields(store, call, 1000, True)
 
 
 cdef void run_hpexpire(Store store, Call* call) noexcept nogil:
-    _expire(store, call, 1, True)
+    _expire_fields(store, call, 1, True)
 
 
 cdef void run_hexpireat(Store store, Call* call) noexcept nogil:
-    _expire(store, call, 1000, False)
+    _expire_fields(store, call, 1000, False)
 
 
 cdef void run_hpexpireat(Store store, Call* call) noexcept nogil:
-    _expire(store, call, 1, False)
+    _expire_fields(store, call, 1, False)
 
 
 cdef void _show_ttls(Store store, Call* call, int64_t scale, bint relative) noexcept nogil:

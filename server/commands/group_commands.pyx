@@ -211,7 +211,7 @@ cdef int _compare(const void* left, const void* right) noexcept nogil:
     return memcmp(one.data, other.data, one.size) if one.size else 0
 
 
-cdef int _next(Group* group) noexcept nogil:
+cdef int _next_command(Group* group) noexcept nogil:
     """Parse the next command into `group.call`. A Parsed."""
     cdef size_t consumed = 0
     cdef int parsed = parser_next(&group.parser, group.text.data + group.at, group.text.size - group.at, &consumed)
@@ -230,7 +230,7 @@ cdef int64_t _check(Group* group) noexcept nogil:
     group.at = 0
     call.database = group.database
     while group.at < group.text.size:
-        if _next(group) != Parsed.PARSE_COMMAND:
+        if _next_command(group) != Parsed.PARSE_COMMAND:
             reply_error(call.reply, b"ERR EW.GROUP: the first argument is not a sequence of whole commands")
             return -1
         command = command_of(call.args, call.count)
@@ -283,7 +283,7 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
     group.at = 0
     call.database = group.database
     while group.at < group.text.size and not (call.reply.failed or call.aborted):
-        if _next(group) != Parsed.PARSE_COMMAND:
+        if _next_command(group) != Parsed.PARSE_COMMAND:
             status = Status.ERR_MEMORY
             break
         command = command_of(call.args, call.count)

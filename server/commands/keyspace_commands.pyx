@@ -7,7 +7,7 @@ from everwrite.crdt.databases cimport DATABASES, database_of, reserved_range_of,
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.keys.copying cimport op_copy
 from everwrite.keys.generic cimport op_delete, op_type
-from everwrite.keys.scans cimport Keys, keys_close, keys_next, keys_open
+from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.key_commands cimport is_type_name
 from everwrite.server.commands.once_commands cimport MARK_BYTES, record_end
@@ -56,8 +56,8 @@ cdef struct Listing:
 
 
 cdef int _seek(Store store, Listing* listing, Slice start) noexcept nogil:
-    keys_close(store.keyspace, listing.keys)
-    listing.keys = keys_open(store.keyspace, start)
+    key_scan_close(store.keyspace, listing.keys)
+    listing.keys = key_scan_open(store.keyspace, start)
     if listing.keys == NULL:
         return Status.ERR_MEMORY
     listing.keys.looks_max = listing.looks_max
@@ -91,7 +91,7 @@ cdef int _open(
 
 
 cdef void _close(Store store, Listing* listing) noexcept nogil:
-    keys_close(store.keyspace, listing.keys)
+    key_scan_close(store.keyspace, listing.keys)
     buffer_free(&listing.prefix)
 
 
@@ -100,7 +100,7 @@ cdef int _next(Store store, Listing* listing, Slice* key, int* kind) noexcept no
     cdef size_t size = listing.prefix.size
     cdef int status, reserved
     while True:
-        status = keys_next(store.keyspace, listing.keys, key, kind)
+        status = key_scan_next(store.keyspace, listing.keys, key, kind)
         if status <= 0:
             return status
         if size and (key.size < size or memcmp(key.data, listing.prefix.data, size) != 0):

@@ -50,8 +50,8 @@ cdef enum:
 
 _LATTICES = [name.encode() for name in KIND_NAMES]
 cdef const char* lattices[KIND_NAMES_MAX]
-for _kind, _name in enumerate(_LATTICES):
-    lattices[_kind] = _name
+for _lattice_kind, _lattice_name in enumerate(_LATTICES):
+    lattices[_lattice_kind] = _lattice_name
 
 
 cdef void run_siblings(Store store, Call* call) noexcept nogil:

@@ -145,7 +145,7 @@ cdef void _reply_subsequence(Call* call, Slice first, const Match* matches, size
         reply_bulk(call.reply, buffer_slice(call.scratch))
 
 
-cdef void _compare(Call* call, const Options* options, Slice first, Slice second) noexcept nogil:
+cdef void _reply_lcs(Call* call, const Options* options, Slice first, Slice second) noexcept nogil:
     cdef uint32_t* lengths = <uint32_t*>calloc(second.size + 1, sizeof(uint32_t))
     cdef uint8_t* upward = <uint8_t*>calloc(first.size * second.size // 8 + 1, 1)
     cdef Buffer matches
@@ -180,6 +180,6 @@ cdef void run_lcs(Store store, Call* call) noexcept nogil:
         if (<uint64_t>first.size + 1) * (second.size + 1) > CELLS_MAX:
             reply_error(call.reply, b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
         else:
-            _compare(call, &options, buffer_slice(&first), buffer_slice(&second))
+            _reply_lcs(call, &options, buffer_slice(&first), buffer_slice(&second))
     buffer_free(&first)
     buffer_free(&second)

@@ -60,7 +60,7 @@ cdef uint64_t _hash_of(const Call* call) noexcept nogil:
     return hash
 
 
-cdef int _compare(const uint8_t* one, const uint8_t* other, size_t size) noexcept nogil:
+cdef int _compare_bytes(const uint8_t* one, const uint8_t* other, size_t size) noexcept nogil:
     cdef size_t i
     for i in range(size):
         if one[i] != other[i]:
@@ -102,7 +102,7 @@ cdef bint _replay(Call* call, Slice record, Slice id, uint64_t hash) noexcept no
     if record.size < HEAD_BYTES:
         reply_error(call.reply, b"ERR EW.ONCE: what is stored under this id is no record of a reply")
         return True
-    newer = _compare(id.data + SLOT_BYTES, record.data, NUMBER_BYTES)
+    newer = _compare_bytes(id.data + SLOT_BYTES, record.data, NUMBER_BYTES)
     if newer > 0:
         return False
     if newer < 0:

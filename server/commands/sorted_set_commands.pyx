@@ -128,7 +128,7 @@ cdef int _add_in_turn(
     return atomic_end(keys) if own_group else Status.OK
 
 
-cdef void _increment(Keyspace keys, Call* call, Slice member, double amount, int options) noexcept nogil:
+cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amount, int options) noexcept nogil:
     cdef Slice key = call.args[1]
     cdef double before = 0.0, after, stored = amount
     cdef int64_t added = 0, changed = 0
@@ -182,7 +182,7 @@ cdef void _add(Keyspace keys, Call* call, int options) noexcept nogil:
             reply_not_float(call.reply)
             return
     if options & ADD_INCREMENT:
-        _increment(keys, call, given.members[0], given.scores[0], options)
+        _increment_score(keys, call, given.members[0], given.scores[0], options)
         return
     if given.count > 1 and _has_duplicates(given.members, given.count, given.members + given.count):
         status = _add_in_turn(keys, call.args[1], &given, options, &added, &changed)
@@ -504,7 +504,7 @@ cdef void run_zlexcount(Store store, Call* call) noexcept nogil:
 # ---- removing ranges ----
 
 
-cdef int _take(Keyspace keys, Call* call, Slice key, const MemberRange* members, Selection* found) noexcept nogil:
+cdef int _take_range(Keyspace keys, Call* call, Slice key, const MemberRange* members, Selection* found) noexcept nogil:
     """Remove the members of a range as one change. Their copies are in call.scratch. A Status."""
     cdef int64_t removed = 0
     cdef int status = op_sorted_set_select(keys, key, members, call.scratch, found)
@@ -518,7 +518,7 @@ cdef void _remove_range(Keyspace keys, Call* call, int by) noexcept nogil:
     cdef Selection found
     cdef int status
     if _parse_bounds(keys, call, call.args + 1, by, &members):
-        status = _take(keys, call, call.args[1], &members, &found)
+        status = _take_range(keys, call, call.args[1], &members, &found)
         reply_count(call.reply, status, found.count)
 
 
@@ -537,7 +537,7 @@ cdef void run_zremrangebylex(Store store, Call* call) noexcept nogil:
 # ---- popping ----
 
 
-cdef int64_t _pop_first(
+cdef int64_t _zpop_first(
     Keyspace keys, Call* call, const Slice* names, size_t key_count, bint greatest, uint64_t limit, Selection* found
 ) noexcept nogil:
     """Pop from the first non-empty key. Its index; `key_count` when there is none; or a negative Status."""
@@ -546,7 +546,7 @@ cdef int64_t _pop_first(
     cdef int status
     members.limit = limit
     for i in range(key_count):
-        status = _take(keys, call, names[i], &members, found)
+        status = _take_range(keys, call, names[i], &members, found)
         if status < 0:
             return status
         if found.count:
@@ -554,7 +554,7 @@ cdef int64_t _pop_first(
     return key_count
 
 
-cdef void _pop(Keyspace keys, Call* call, bint greatest) noexcept nogil:
+cdef void _zpop(Keyspace keys, Call* call, bint greatest) noexcept nogil:
     cdef Selection found
     cdef int64_t status, limit = 1
     if call.count > 3:
@@ -563,7 +563,7 @@ cdef void _pop(Keyspace keys, Call* call, bint greatest) noexcept nogil:
     if call.count == 3 and not (parse_integer(call.args[2], &limit) and limit >= 0):
         reply_error(call.reply, b"ERR value is out of range, must be positive")
         return
-    status = _pop_first(keys, call, call.args + 1, 1, greatest, limit, &found)
+    status = _zpop_first(keys, call, call.args + 1, 1, greatest, limit, &found)
     if status < 0:
         reply_status(call.reply, status)
     else:
@@ -571,16 +571,16 @@ cdef void _pop(Keyspace keys, Call* call, bint greatest) noexcept nogil:
 
 
 cdef void run_zpopmin(Store store, Call* call) noexcept nogil:
-    _pop(store.keyspace, call, False)
+    _zpop(store.keyspace, call, False)
 
 
 cdef void run_zpopmax(Store store, Call* call) noexcept nogil:
-    _pop(store.keyspace, call, True)
+    _zpop(store.keyspace, call, True)
 
 
 cdef bint pop_one_member(Store store, Call* call, const Slice* keys, size_t key_count, bint greatest) noexcept nogil:
     cdef Selection found
-    cdef int64_t index = _pop_first(store.keyspace, call, keys, key_count, greatest, 1, &found)
+    cdef int64_t index = _zpop_first(store.keyspace, call, keys, key_count, greatest, 1, &found)
     if index < 0:
         reply_status(call.reply, index)
     elif <size_t>index < key_count:
@@ -613,7 +613,7 @@ cdef bint pop_many_members(Store store, Call* call, size_t numkeys_at) noexcept 
     if words != call.count:
         reply_syntax_error(call.reply)
         return True
-    index = _pop_first(store.keyspace, call, keys, key_count, is_word(call.args[end_at], b"MAX"), limit, &found)
+    index = _zpop_first(store.keyspace, call, keys, key_count, is_word(call.args[end_at], b"MAX"), limit, &found)
     if index < 0:
         reply_status(call.reply, index)
     elif index < key_count:

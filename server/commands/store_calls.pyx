@@ -14,7 +14,7 @@ from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buff
 
 import logging
 
-from hiredis import Reader
+import hiredis
 
 from everwrite.errors import EverwriteError, WrongTypeError
 from everwrite.server.redis.arguments import WRONG_TYPE, CommandError
@@ -126,7 +126,7 @@ cdef class StoreCall:
         reply = self._run([_argument(word) for word in words], 3, True)
         if reply.startswith(b"-"):
             raise CommandError(reply[1 : len(reply) - 2].decode("utf-8", "replace"))
-        reader = Reader()
+        reader = hiredis.Reader()
         reader.feed(reply)
         return reader.gets()
 

@@ -194,7 +194,7 @@ cdef int _parse_new_id(Reply* reply, Slice text, StreamId* entry) noexcept nogil
     return IdMode.ID_EXPLICIT if _id_argument(reply, text, 0, True, entry) else -1
 
 
-cdef uint64_t _length(Store store, Slice key) noexcept nogil:
+cdef uint64_t _stream_length(Store store, Slice key) noexcept nogil:
     cdef Summary summary
     return summary.length if op_stream_load(store.keyspace, key, &summary) > 0 else 0
 
@@ -225,11 +225,11 @@ cdef void run_xadd(Store store, Call* call) noexcept nogil:
     if not require_types(call):
         return
     cdef bint notifies = trim.rule != TrimRule.TRIM_NONE and call.observe != NULL and call.host != NULL
-    cdef uint64_t before = _length(store, call.args[1]) if notifies else 0
+    cdef uint64_t before = _stream_length(store, call.args[1]) if notifies else 0
     status = op_stream_add(store.keyspace, call.args[1], &entry, mode, call.args + at, call.count - at, create, &trim)
     if status == AddOutcome.ADD_DONE:
         _reply_id(call.reply, entry)
-        if notifies and _length(store, call.args[1]) <= before:
+        if notifies and _stream_length(store, call.args[1]) <= before:
             _notify_trimmed(call)
     elif status == AddOutcome.ADD_NO_STREAM:
         reply_null(call.reply)
@@ -288,7 +288,7 @@ cdef int _reply_entry(Reply* reply, const EntryWalk* walk) noexcept nogil:
     return fault_corrupt(b"key state", 0, b"an entry of a stream cannot be decoded") if r.failed else Status.OK
 
 
-cdef int64_t _reply_range(
+cdef int64_t _reply_entry_range(
     Keyspace keys, Reply* reply, StreamId low, StreamId high, uint64_t count, bint reverse
 ) noexcept nogil:
     """Reply with an array of the loaded stream's entries. Returns how many, or an error."""
@@ -343,7 +343,7 @@ cdef void _run_range(Store store, Call* call, bint reverse) noexcept nogil:
     elif status > 0 and count <= 0:
         reply_null_array(call.reply)
     elif status > 0:
-        status = _reply_range(store.keyspace, call.reply, low, high, count, reverse)
+        status = _reply_entry_range(store.keyspace, call.reply, low, high, count, reverse)
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, <int>status)
@@ -465,13 +465,13 @@ cdef int64_t _reply_stream(Store store, Call* call, Slice key, StreamId after, i
     if call.reply.protocol == 2:
         reply_array(call.reply, 2)
     reply_bulk(call.reply, client_key(call, key))
-    sent = _reply_range(store.keyspace, call.reply, after, id_max(), count if count > 0 else INT64_MAX, False)
+    sent = _reply_entry_range(store.keyspace, call.reply, after, id_max(), count if count > 0 else INT64_MAX, False)
     if sent == 0:
         call.reply.out.size = mark
     return sent
 
 
-cdef void _block(Call* call, const Read* read) noexcept nogil:
+cdef void _block_on_streams(Call* call, const Read* read) noexcept nogil:
     """Wait for entries after the IDs that `$` and `+` stand for now."""
     cdef Reply retry
     cdef size_t first_id = read.first_key + read.streams
@@ -511,4 +511,4 @@ cdef void run_xread(Store store, Call* call) noexcept nogil:
         return
     reply_null_array(call.reply)
     if read.block_ms >= 0 and call.retry != NULL:
-        _block(call, &read)
+        _block_on_streams(call, &read)

@@ -11,6 +11,12 @@ from everwrite.server.redis.resp cimport Parser
 from everwrite.util.coding cimport Buffer, Slice, buffer_free
 
 
+cdef extern from "<sys/socket.h>" nogil:
+    ssize_t send(int descriptor, const void* data, size_t size, int flags)
+    int shutdown(int descriptor, int how)
+    int MSG_NOSIGNAL, MSG_DONTWAIT, SHUT_RD
+
+
 cdef enum SourceKind:
     SOURCE_CLIENT = 0
     SOURCE_LISTENER = 1

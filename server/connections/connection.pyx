@@ -41,13 +41,11 @@ cdef extern from "<sys/socket.h>" nogil:
     unsigned char* CMSG_DATA(cmsghdr* note)
     ssize_t recvmsg(int descriptor, msghdr* message, int flags)
     ssize_t recv(int descriptor, void* data, size_t size, int flags)
-    ssize_t send(int descriptor, const void* data, size_t size, int flags)
-    int shutdown(int descriptor, int how)
     int setsockopt(int descriptor, int level, int option, const void* value, socklen_t size)
     int getpeername(int descriptor, sockaddr* address, socklen_t* size)
     int getsockname(int descriptor, sockaddr* address, socklen_t* size)
     int AF_INET, AF_INET6, SOCK_NONBLOCK, SOCK_CLOEXEC, SOL_SOCKET, SO_KEEPALIVE, SO_TIMESTAMPNS, SCM_TIMESTAMPNS
-    int MSG_NOSIGNAL, MSG_DONTWAIT, MSG_PEEK, SHUT_WR
+    int MSG_PEEK, SHUT_WR
 
 cdef extern from "<netinet/in.h>" nogil:
     cdef struct sockaddr_in:

@@ -9,17 +9,13 @@ from libc.stdint cimport int64_t
 from libc.string cimport memcpy, memmove
 
 from everwrite.server.connections.connection cimport (
-    OUTPUT_SOFT_BYTES_MAX, Connection, SourceKind, connection_receive, connection_send, output_waiting, socket_ended,
+    MSG_DONTWAIT, MSG_NOSIGNAL, OUTPUT_SOFT_BYTES_MAX, SHUT_RD, Connection, SourceKind, connection_receive,
+    connection_send, output_waiting, send, shutdown, socket_ended,
 )
 
 import logging
 import ssl
 
-
-cdef extern from "<sys/socket.h>" nogil:
-    ssize_t send(int descriptor, const void* data, size_t size, int flags)
-    int shutdown(int descriptor, int how)
-    int MSG_NOSIGNAL, MSG_DONTWAIT, SHUT_RD
 
 cdef extern from "<poll.h>" nogil:
     cdef struct pollfd:

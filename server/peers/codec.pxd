@@ -6,7 +6,7 @@ from libc.stdint cimport uint8_t
 from everwrite.util.coding cimport Buffer
 
 
-cpdef bytes encode(message)
+cpdef bytes encode_frame(message)
 cpdef decode(body)
 
 

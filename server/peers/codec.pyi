@@ -3,14 +3,14 @@ from typing import Final, Self, final
 from everwrite.errors import ProtocolError
 from everwrite.server.peers.messages import Fragment, Message
 
-__all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "Reassembler", "encode"]
+__all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "Reassembler", "encode_frame"]
 
 FRAME_BYTES_MAX: Final[int]
 HELLO_BYTES_MAX: Final[int]
 
 class OversizedError(ProtocolError): ...
 
-def encode(message: Message) -> bytes: ...
+def encode_frame(message: Message) -> bytes: ...
 def decode(body: bytes | bytearray | memoryview) -> Message: ...
 
 @final

@@ -17,7 +17,7 @@ import msgspec
 from everwrite.errors import ProtocolError
 from everwrite.server.peers.messages import Fragment, Message
 
-__all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "Reassembler", "encode"]
+__all__ = ["FRAME_BYTES_MAX", "HELLO_BYTES_MAX", "FrameDecoder", "OversizedError", "Reassembler", "encode_frame"]
 
 # A batch of the greatest size (160 MiB) that can't be compressed, and what surrounds it.
 FRAME_BYTES_MAX = 161 << 20
@@ -37,7 +37,7 @@ class OversizedError(ProtocolError):
     """A frame announces a length over the limit."""
 
 
-cpdef bytes encode(message):
+cpdef bytes encode_frame(message):
     """Return the frame of `message`.
 
     Raises `OversizedError` when it would be over `FRAME_BYTES_MAX`.

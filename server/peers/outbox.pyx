@@ -15,7 +15,7 @@ from everwrite.server.peers.send_window cimport SendWindow
 
 from collections import deque
 
-from everwrite.server.peers.codec import encode
+from everwrite.server.peers.codec import encode_frame
 from everwrite.server.peers.messages import LANES, Fragment, Probe
 
 __all__ = ["OUTBOX_BYTES_MAX", "WRITE_BYTES", "Outbox"]
@@ -122,7 +122,7 @@ cdef class Outbox:
         cdef SendWindow window = self._window
         while True:
             if window is not None and (position := window.probe(now)) is not None:
-                pieces.append(encode(Probe(position)))
+                pieces.append(encode_frame(Probe(position)))
             # The connection is not read while the outbox is full, so no receipt could reopen the window.
             if not self._queues or not (window is None or window.is_open() or self._closing or self.is_full()):
                 return
@@ -152,9 +152,9 @@ cdef class Outbox:
             view = memoryview(piece)
             frames.appendleft(view[size:])
             lane = self._lanes.setdefault(series, min({*range(LANES + 1)} - {*self._lanes.values()}))
-            piece = encode(Fragment(lane, bytes(view[:size])))
+            piece = encode_frame(Fragment(lane, bytes(view[:size])))
         elif series in self._lanes:
-            piece = encode(Fragment(self._lanes.pop(series), bytes(piece)))
+            piece = encode_frame(Fragment(self._lanes.pop(series), bytes(piece)))
         if not frames or not self._closing:
             del self._queues[series]
             if frames:

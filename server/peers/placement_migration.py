@@ -283,7 +283,7 @@ class Migration:
             for record in file.batches():
                 if int.from_bytes(record[:2], "little") in self._held:
                     batch = decode_batch(record[2:])
-                    exchange.join_states(store, batch.body, batch.count, file)
+                    exchange.join_state_batch(store, batch.body, batch.count, file)
                     store.maintain()
         if others:
             store.mark_filled(held, bits)

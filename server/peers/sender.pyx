@@ -40,7 +40,7 @@ cdef enum:
 # What is read of the log at once, which may have little for the peer: others are to get their turn.
 LOG_BYTES_AT_ONCE = 4 << 20
 
-cdef object Batch = messages.Batch, STREAMING = State.STREAMING, POSITIONING = State.POSITIONING
+cdef object STREAMING = State.STREAMING, POSITIONING = State.POSITIONING
 
 
 @cython.final
@@ -496,7 +496,7 @@ cdef class Sender:
 
     cdef bytes _batch(self, double now, data, int64_t changes, last_timestamp):
         cdef _Sent sent = _Sent.__new__(_Sent)
-        cdef bytes frame = self.session.encode(Batch(self._sequence + 1, changes, last_timestamp, data))
+        cdef bytes frame = self.session.encode(messages.Batch(self._sequence + 1, changes, last_timestamp, data))
         cdef double share
         self._sequence += 1
         if self._limits.link_bytes_per_second:

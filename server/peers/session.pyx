@@ -2,7 +2,7 @@
 
 cimport cython
 
-from everwrite.server.peers cimport codec
+from everwrite.server.peers.codec cimport FrameDecoder, encode_frame
 from everwrite.server.peers.link_clock cimport LinkClock
 
 from everwrite.errors import LocalProtocolError, PeerError, ProtocolError
@@ -13,7 +13,7 @@ from everwrite.server.peers.request_kinds import ANSWERED
 
 __all__ = ["Session"]
 
-cdef object Fragment = messages.Fragment, Heartbeat = messages.Heartbeat
+cdef object FRAGMENT = messages.Fragment, HEARTBEAT = messages.Heartbeat
 
 
 @cython.final
@@ -40,7 +40,7 @@ cdef class Session:
         self.bytes_sent = 0
         # The regions to which the other end can pass changes on, by its heartbeats.
         self.reaches = frozenset()
-        self._decoder = codec.FrameDecoder()
+        self._decoder = FrameDecoder()
         self._reassembler = Reassembler()
 
     @property
@@ -71,7 +71,7 @@ cdef class Session:
         """
         try:
             message = self._decoder.next_message()
-            while type(message) is Fragment and self.hello is not None:
+            while type(message) is FRAGMENT and self.hello is not None:
                 self._note_traffic()
                 message = self._reassembler.add(message) or self._decoder.next_message()
         except OversizedError as error:
@@ -80,7 +80,7 @@ cdef class Session:
             raise PeerError(f"{self.who} sent garbage: {error}", cause="garbage") from None
         if message is not None:
             self.step(type(message))
-            if type(message) is Heartbeat:
+            if type(message) is HEARTBEAT:
                 self.clock.heard(self.read_at, message.age_us)
             else:
                 self._note_traffic()
@@ -126,11 +126,11 @@ cdef class Session:
     def heartbeat(self, store, pending, bint complete, reaches, system_ms):
         """The frame of a heartbeat; see `Heartbeat`."""
         age_us = self.clock.age_us(max(self.heartbeat_sent_at, self.heard_at))
-        beat = Heartbeat(store.now_ms(), store.last_timestamp, pending, complete, reaches, system_ms, age_us)
+        beat = HEARTBEAT(store.now_ms(), store.last_timestamp, pending, complete, reaches, system_ms, age_us)
         return self.encode(beat)
 
     cpdef bytes encode(self, message):
         """The frame of a message, counted as sent."""
-        cdef bytes frame = codec.encode(message)
+        cdef bytes frame = encode_frame(message)
         self.bytes_sent += len(frame)
         return frame

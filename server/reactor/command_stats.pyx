@@ -9,7 +9,7 @@ from everwrite.server.connections.connection cimport Connection, ConnectionState
 from everwrite.server.connections.connections cimport Connections
 from everwrite.server.connections.context cimport carries_contexts
 from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Command, arity_fits
-from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, put_slice, put_u8,
     put_u64, reader_left, reader_of, slice_of,
@@ -78,10 +78,10 @@ cdef class CommandStats:
         buffer_init(&self.reports)
         try:
             while reader_left(&reader):
-                text = _bytes(get_slice(&reader))
+                text = slice_bytes(get_slice(&reader))
                 has_contexts = bool(get_u8(&reader))
                 database = get_u8(&reader)
-                address = _bytes(get_slice(&reader)).decode()
+                address = slice_bytes(get_slice(&reader)).decode()
                 client = self.connections.clients_by_id.get(get_u64(&reader))
                 name = client.name if client is not None else ""
                 at_ns = get_u64(&reader)
@@ -120,10 +120,6 @@ cdef class CommandStats:
         """Set all counts to zero."""
         memset(self.tallies, 0, COMMANDS_MAX * sizeof(Tally))
         self.error_codes = self.error_replies = 0
-
-
-cdef bytes _bytes(Slice text):
-    return text.data[: text.size] if text.size else b""
 
 
 cdef inline void _count_call(Tally* tally, int64_t nanoseconds, bint failed) noexcept nogil:

@@ -19,7 +19,7 @@ from everwrite.server.routing.held_replies cimport HeldReplies
 from everwrite.server.routing.leaders cimport ROLE_NONE
 from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, PARTITION_ANY
 from everwrite.storage.lsm cimport LsmIterator
-from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_of,
 )
@@ -32,10 +32,6 @@ cdef enum:
     EXPIRY_PREFIX_BYTES = 9     # of an entry of the expiry index: the space and the time
 
 cdef object logger = logging.getLogger("everwrite.frontend")
-
-
-cdef inline bytes _bytes(Slice data):
-    return (<const char*>data.data)[: data.size] if data.size else b""
 
 
 cdef bint _is_for_subscribers(const char* name) noexcept nogil:
@@ -263,7 +259,7 @@ cdef class Events:
 
     cdef void track(self, Connection* c, Slice commands) noexcept with gil:
         try:
-            self.listener.tracked(self.connections.client_of(c), _bytes(commands))
+            self.listener.tracked(self.connections.client_of(c), slice_bytes(commands))
         except Exception:
             logger.exception("tracking the keys of a client failed")
             # Its cache would go stale.
@@ -300,11 +296,11 @@ cdef class Events:
         try:
             keys = []
             while keys_next(&walk) and walk.position and walk.found <= self.existed.size:
-                keys.append((_bytes(walk.key), self.existed.data[walk.found - 1] != 0, self._exists(walk.key)))
+                keys.append((slice_bytes(walk.key), self.existed.data[walk.found - 1] != 0, self._exists(walk.key)))
             words = []
             for i in range(call.count):
-                words.append(_bytes(call.args[i]))
-            reply = _bytes(slice_of(call.reply.out.data + start, call.reply.out.size - start))
+                words.append(slice_bytes(call.args[i]))
+            reply = slice_bytes(slice_of(call.reply.out.data + start, call.reply.out.size - start))
             self.listener.observed(
                 call.command.index, words, keys, reply, self.timestamp_before, self.store.keyspace.last_timestamp()
             )
@@ -350,7 +346,7 @@ cdef class Events:
 
     cdef void _tell_expired(self, Slice key) noexcept with gil:
         try:
-            self._enqueue(self.listener.expired(_bytes(key)), 0, 0, 0, PARTITION_ANY, True)
+            self._enqueue(self.listener.expired(slice_bytes(key)), 0, 0, 0, PARTITION_ANY, True)
         except Exception:
             logger.exception("announcing an expired key failed")
 

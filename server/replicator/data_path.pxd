@@ -8,6 +8,9 @@ from everwrite.server.peers.receiver cimport Receiver
 from everwrite.server.peers.sender cimport Sender
 from everwrite.server.peers.session cimport Session
 
+# The classes of effects.py, without a lookup for each use.
+cdef object Resume, SendFrame, SetTimer
+
 
 @cython.final
 cdef class DataPath:

@@ -20,9 +20,9 @@ from everwrite.server.peers import effects, messages
 __all__ = ["DataPath"]
 
 cdef object Ack = messages.Ack, Batch = messages.Batch, Forward = messages.Forward, Forwarded = messages.Forwarded
-cdef object Acknowledged = effects.Acknowledged, Resume = effects.Resume, SendFrame = effects.SendFrame
-cdef object SetTimer = effects.SetTimer, PERSIST = effects.Persist(), DIRECT = messages.Route.DIRECT
+cdef object Acknowledged = effects.Acknowledged, PERSIST = effects.Persist(), DIRECT = messages.Route.DIRECT
 cdef frozenset HEAVY = frozenset(messages.HEAVY)
+Resume, SendFrame, SetTimer = effects.Resume, effects.SendFrame, effects.SetTimer
 
 
 cdef inline Session _session_of(link):

@@ -14,8 +14,8 @@ from posix.unistd cimport close, read, write
 
 from everwrite.server.peers.forwards cimport Forwards
 from everwrite.server.replicator.connection cimport PeerConnection
-from everwrite.server.replicator.data_path cimport DataPath
-from everwrite.server.replicator.syncer cimport Syncer
+from everwrite.server.replicator.data_path cimport DataPath, Resume, SendFrame, SetTimer
+from everwrite.server.replicator.syncer cimport EFD_CLOEXEC, EFD_NONBLOCK, Syncer, eventfd
 from everwrite.server.replicator.tls_socket cimport TlsSocket
 from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.native_loop cimport Served, Service
@@ -29,10 +29,6 @@ from everwrite.server.peers import effects
 __all__ = ["Pump"]
 
 
-cdef extern from "<sys/eventfd.h>" nogil:
-    int eventfd(unsigned int initial, int flags)
-    int EFD_CLOEXEC, EFD_NONBLOCK
-
 cdef enum:
     # What the poller reports besides the numbers of connections.
     TIMER = -1
@@ -41,8 +37,7 @@ cdef enum:
     EVENTS_MAX = 64
     READ_BYTES = 64 << 10
 
-cdef object Delivered = effects.Delivered, Persist = effects.Persist, Resume = effects.Resume
-cdef object SendFrame = effects.SendFrame, SetTimer = effects.SetTimer
+cdef object Delivered = effects.Delivered, Persist = effects.Persist
 
 
 cdef int _checked(int result, str what) except -1:

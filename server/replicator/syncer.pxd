@@ -11,6 +11,14 @@ from everwrite.util.status cimport Fault
 from everwrite.util.threads cimport pthread_cond_t, pthread_mutex_t
 
 
+cdef extern from "<sys/eventfd.h>" nogil:
+    ctypedef uint64_t eventfd_t
+    int eventfd(unsigned int initial, int flags)
+    int eventfd_read(int descriptor, eventfd_t* value)
+    int eventfd_write(int descriptor, eventfd_t value)
+    int EFD_CLOEXEC, EFD_NONBLOCK
+
+
 cdef class _Worker:
     # What the thread shares with its `Syncer`. It has no reference to the syncer, which can therefore be dropped.
     cdef Store store

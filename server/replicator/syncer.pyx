@@ -23,14 +23,6 @@ from everwrite.util.threads cimport (
 )
 
 
-cdef extern from "<sys/eventfd.h>" nogil:
-    ctypedef uint64_t eventfd_t
-    int eventfd(unsigned int initial, int flags)
-    int eventfd_read(int descriptor, eventfd_t* value)
-    int eventfd_write(int descriptor, eventfd_t value)
-    int EFD_CLOEXEC, EFD_NONBLOCK
-
-
 cdef class _Worker:
     def __cinit__(self, Store store):
         self.store = store

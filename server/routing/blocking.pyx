@@ -43,7 +43,7 @@ from everwrite.server.commands.command_table import TABLE
 cdef enum:
     NOWHERE = -1
     HERE = 0
-    RETRY_NS = 100_000_000      # until a wait without a node is routed again
+    REROUTE_NS = 100_000_000      # until a wait without a node is routed again
     IDLE_NS = 1_000_000_000     # for which the log stays open after the last wait
     REQUEST_NS = 1_000_000_000  # a request needs a timeout, though a wait ignores it
     READS_MAX = 8               # of changed keys in one tick
@@ -259,7 +259,7 @@ cdef class Blocking:
 
     cdef int _retry_later(self, Waiter waiter) except -1:
         if not self.unplaced:
-            self.retry_ns = monotonic_ns() + RETRY_NS
+            self.retry_ns = monotonic_ns() + REROUTE_NS
             self._schedule(self.retry_ns)
         self.unplaced[waiter] = None
         return 0

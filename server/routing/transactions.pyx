@@ -28,7 +28,7 @@ cdef enum:
     KEYS_MAX = ARGUMENTS_MAX - 8
     WAIT_NS = 1_000_000
 
-cdef const char* NO_MEMORY = b"OOM out of memory for the transaction; nothing was done"
+cdef const char* TRANSACTION_OOM = b"OOM out of memory for the transaction; nothing was done"
 
 _VERBS = {
     "quit": VERB_QUIT, "reset": VERB_RESET, "multi": VERB_MULTI, "discard": VERB_DISCARD, "unwatch": VERB_UNWATCH,
@@ -157,11 +157,11 @@ cdef class Transactions:
         elif t.failed:
             queued = True
         elif not local and not self._declare(c, command, call):
-            reply_error(call.reply, NO_MEMORY)
+            reply_error(call.reply, TRANSACTION_OOM)
         elif self._fits(c, text.size, call.reply):
             queued = put_bytes(&t.commands, text.data, text.size) == 0
             if not queued:
-                reply_error(call.reply, NO_MEMORY)
+                reply_error(call.reply, TRANSACTION_OOM)
         if not queued:
             t.failed = True
             buffer_reset(&t.commands)
@@ -218,7 +218,7 @@ cdef class Transactions:
         reply_raw(&writer, t.keys.data + t.watched_bytes, t.keys.size - t.watched_bytes)
         if writer.failed:
             c.request.size = 0
-            reply_error(call.reply, NO_MEMORY)
+            reply_error(call.reply, TRANSACTION_OOM)
         else:
             c.awaits = AWAITS_VERSIONS
 
@@ -228,7 +228,7 @@ cdef class Transactions:
         if c.captured.data[0] != c'$' or start + 2 > c.captured.size:
             reply_raw(reply, c.captured.data, c.captured.size)
         elif put_bytes(&t.versions, c.captured.data + start, c.captured.size - start - 2) < 0:
-            reply_error(reply, NO_MEMORY)
+            reply_error(reply, TRANSACTION_OOM)
         else:
             t.watched_bytes, t.watched_count = t.keys.size, t.key_count
             reply_ok(reply)
@@ -259,7 +259,7 @@ cdef class Transactions:
             reply_error(reply, b"EXECABORT Transaction discarded because of previous errors.")
         elif self.put_exec(c, &c.request):
             c.request.size = 0
-            reply_error(reply, NO_MEMORY)
+            reply_error(reply, TRANSACTION_OOM)
         elif c.transaction.replays:
             c.awaits = AWAITS_RESULTS
         self.end(c)

@@ -15,10 +15,10 @@ from everwrite.server.scripting.lua cimport (
 from everwrite.util.coding cimport Slice, buffer_slice
 
 cdef enum:
-    NESTING_MAX = 16            # deeper tables are packed as nil
+    PACK_NESTING_MAX = 16            # deeper tables are packed as nil
     INTEGER_BYTES_MAX = 32
 
-cdef double TWO_TO_63 = 9223372036854775808.0
+cdef double INT64_LIMIT = 9223372036854775808.0
 
 
 cdef union Single:
@@ -40,7 +40,7 @@ cdef struct Stream:
     size_t at
 
 
-cdef void _begin(Stream* stream, State* L, bint big_endian) noexcept nogil:
+cdef void _begin_stream(Stream* stream, State* L, bint big_endian) noexcept nogil:
     stream.L = L
     stream.limits = limits_of(L)
     stream.big_endian = big_endian
@@ -113,7 +113,7 @@ cdef void _pack_length(Stream* stream, size_t length, int short_tag, size_t shor
 cdef void _pack_number(Stream* stream, double value) noexcept nogil:
     cdef int64_t integer
     cdef int width
-    if not -TWO_TO_63 <= value < TWO_TO_63 or value != floor(value):
+    if not -INT64_LIMIT <= value < INT64_LIMIT or value != floor(value):
         width = <double><float>value != value
         _write_integer(stream, 0xCA + width, 1)
         _write_float(stream, value, 4 << width)
@@ -175,7 +175,7 @@ cdef void _pack_value(Stream* stream, int depth) noexcept nogil:
         _pack_number(stream, lua.tonumber(L, -1))
     elif kind == TBOOLEAN:
         _write_integer(stream, 0xC2 + lua.toboolean(L, -1), 1)
-    elif kind == TTABLE and depth < NESTING_MAX:
+    elif kind == TTABLE and depth < PACK_NESTING_MAX:
         _pack_table(stream, depth)
     else:
         _write_integer(stream, 0xC0, 1)
@@ -187,7 +187,7 @@ cdef int _msgpack_pack(State* L) noexcept nogil:
     cdef int argument
     if lua.gettop(L) == 0:
         lua.argerror(L, 0, b"MessagePack pack needs input.")
-    _begin(&stream, L, True)
+    _begin_stream(&stream, L, True)
     for argument in range(1, lua.gettop(L) + 1):
         lua.pushvalue(L, argument)
         _pack_value(&stream, 0)
@@ -250,7 +250,7 @@ cdef int _unpack_values(State* L, ptrdiff_t limit, ptrdiff_t offset) noexcept no
     """Unpack up to `limit` values and return the next offset (-1: the end) before them; both 0: only all values."""
     cdef Stream stream
     cdef bint everything = limit == 0 and offset == 0
-    _begin(&stream, L, True)
+    _begin_stream(&stream, L, True)
     stream.data = check_slice(L, 1)
     if offset < 0 or limit < 0:
         lua.fail(L, b"Invalid request to unpack with offset of %d and limit of %d.", <int>offset, <int>limit)
@@ -300,7 +300,7 @@ cdef struct Format:
 
 
 cdef void _begin_format(Format* layout, Stream* stream, State* L) noexcept nogil:
-    _begin(stream, L, False)
+    _begin_stream(stream, L, False)
     layout.at = lua.checklstring(L, 1, NULL)
     layout.alignment = 1
 
@@ -364,11 +364,11 @@ cdef size_t _padding(const Format* layout, size_t offset) noexcept nogil:
 
 
 cdef uint64_t _to_bits(double value) noexcept nogil:
-    if 0 <= value < 2 * TWO_TO_63:
+    if 0 <= value < 2 * INT64_LIMIT:
         return <uint64_t>value
     if value > 0:
         return 0
-    return <uint64_t><int64_t>(value if value >= -TWO_TO_63 else -TWO_TO_63)
+    return <uint64_t><int64_t>(value if value >= -INT64_LIMIT else -INT64_LIMIT)
 
 
 cdef int _struct_pack(State* L) noexcept nogil:

@@ -231,7 +231,7 @@ cdef Text _attempt(Matcher* m, Text at, Text pattern) noexcept nogil:
     return at
 
 
-cdef void _begin(Matcher* m, State* L, Slice subject) noexcept nogil:
+cdef void _begin_match(Matcher* m, State* L, Slice subject) noexcept nogil:
     m.L = L
     m.limits = limits_of(L)
     m.start = subject.data
@@ -276,7 +276,7 @@ cdef int _search(State* L, bint positions) noexcept nogil:
     cdef bint anchored = pattern.data[0] == c'^'
     cdef Text at
     cdef Text end = NULL
-    _begin(&m, L, subject)
+    _begin_match(&m, L, subject)
     at = m.start + min(max(first + size + 1 if first < 0 else first, 1) - 1, size)
     if positions and (lua.toboolean(L, 4) or strpbrk(<const char*>pattern.data, b"^$*+?.([%-") == NULL):
         m.captures = 0
@@ -311,7 +311,7 @@ cdef int _next_match(State* L) noexcept nogil:
     cdef Text pattern = to_slice(L, UPVALUE_2).data
     cdef Text at
     cdef Text end
-    _begin(&m, L, to_slice(L, UPVALUE_1))
+    _begin_match(&m, L, to_slice(L, UPVALUE_1))
     at = m.start + <size_t>lua.tonumber(L, UPVALUE_3)
     while at <= m.end:
         end = _match_at(&m, at, pattern)
@@ -382,7 +382,7 @@ cdef int _gsub(State* L) noexcept nogil:
     if kind not in (TNUMBER, TSTRING, TFUNCTION, TTABLE):
         lua.argerror(L, 3, b"string/function/table expected")
     lua.settop(L, 3)
-    _begin(&m, L, subject)
+    _begin_match(&m, L, subject)
     lua.buffinit(L, &out)
     while count < most:
         end = _match_at(&m, at, pattern + anchored)

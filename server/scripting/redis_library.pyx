@@ -215,7 +215,7 @@ cdef int _call(State* L) noexcept nogil:
     return 1 if _run_command(L, b"call") else lua.error(L)
 
 
-cdef int _pcall(State* L) noexcept nogil:
+cdef int _redis_pcall(State* L) noexcept nogil:
     _run_command(L, b"pcall")
     return 1
 
@@ -469,7 +469,7 @@ cdef int _register_function(State* L) noexcept nogil:
 cdef void push_redis_library(State* L, int version) noexcept nogil:
     lua.createtable(L, 0, 32)
     set_function(L, b"call", _call)
-    set_function(L, b"pcall", _pcall)
+    set_function(L, b"pcall", _redis_pcall)
     set_function(L, b"acl_check_cmd", _acl_check_cmd)
     set_function(L, b"setresp", _setresp)
     set_function(L, b"set_repl", _set_repl)

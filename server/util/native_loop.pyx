@@ -7,23 +7,13 @@ has had work, the loop waits for all services itself, until trio has a runnable 
 cimport cython
 from libc.stdint cimport int64_t
 
+from everwrite.server.util.poller cimport POLLIN, pollfd, ppoll, timespec
 from everwrite.util.threads cimport ew_monotonic_ns
 
 import trio
 
 __all__ = ["NativeLoop"]
 
-
-cdef extern from "<poll.h>" nogil:
-    cdef struct pollfd:
-        int fd
-        short events
-        short revents
-    struct timespec:
-        long tv_sec
-        long tv_nsec
-    int ppoll(pollfd* descriptors, unsigned long count, const timespec* timeout, const void* signals)
-    short POLLIN
 
 cdef enum:
     SERVICES_MAX = 4

@@ -5,6 +5,18 @@ is ready, so that an outer loop can wait for it. Every function returns -1 with 
 """
 
 
+cdef extern from "<poll.h>" nogil:
+    struct timespec:
+        long tv_sec
+        long tv_nsec
+    struct pollfd:
+        int fd
+        short events
+        short revents
+    int ppoll(pollfd* descriptors, unsigned long count, const timespec* timeout, const void* signals)
+    short POLLIN
+
+
 cdef enum Interest:
     WATCH_NOTHING = 0       # only failures and hang-ups are reported
     WATCH_READ = 1

@@ -20,18 +20,6 @@ cdef extern from "<sys/epoll.h>" nogil:
     uint32_t EPOLLIN, EPOLLOUT, EPOLLERR, EPOLLHUP
 
 
-cdef extern from "<poll.h>" nogil:
-    struct timespec:
-        long tv_sec
-        long tv_nsec
-    struct pollfd:
-        int fd
-        short events
-        short revents
-    int ppoll(pollfd* descriptors, unsigned long count, const timespec* timeout, const void* signals)
-    short POLLIN
-
-
 cdef int poller_open() noexcept nogil:
     return epoll_create1(EPOLL_CLOEXEC)
 

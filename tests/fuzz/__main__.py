@@ -40,7 +40,7 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.targets) - set(TARGETS):
         parser.error(f"unknown targets: {', '.join(sorted(unknown))}")
-    sanitize.build_instrumented(WORK / "packages", "**/*.pyx", "clang", FLAGS)
+    sanitize.build_instrumented(WORK / "packages", "**/*.c", "clang", FLAGS)
     environment = sanitize.runtime_environment([Path(atheris.path()) / "asan_with_fuzzer.so"], WORK / "packages", ROOT)
     # Python allocates so often that recording the stacks would halve the speed.
     environment["ASAN_OPTIONS"] += ":malloc_context_size=0:quarantine_size_mb=64"

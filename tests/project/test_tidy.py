@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import pkgutil
 import re
 import subprocess
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from types import ModuleType
 import pytest
 
 import everwrite
+from tests.project.sources import module_of, sources
 from tests.support import ROOT, lines_of
 
 TEXT_SUFFIXES = {"", ".cfg", ".in", ".md", ".pxd", ".py", ".pyi", ".pyx", ".toml", ".txt", ".typed", ".yaml", ".yml"}
@@ -99,8 +99,8 @@ def swallowed(path: Path) -> Iterator[str]:
 
 
 def test_what_catches_everything_raises_it_again_or_says_why_not() -> None:
-    sources = [path for path in CODE if name_of(path).startswith(("engine/", "server/"))]
-    assert not [place for path in sources for place in swallowed(path)]
+    paths = [path for path in CODE if name_of(path).startswith(("engine/", "server/"))]
+    assert not [place for path in paths for place in swallowed(path)]
 
 
 # What tests put in the place of files, where it doesn't matter.
@@ -122,8 +122,8 @@ def gil_takers(path: Path) -> Iterator[str]:
 
 def test_native_functions_take_the_gil_only_where_they_say_so() -> None:
     # Cython takes it at the beginning and at the end of a function with such a variable, whichever way that goes.
-    sources = [path for path in CODE if path.suffix == ".pyx" and name_of(path) not in SLOW_FILES]
-    places = [place for path in sources for place in gil_takers(path)]
+    paths = [path for path in CODE if path.suffix == ".pyx" and name_of(path) not in SLOW_FILES]
+    places = [place for path in paths for place in gil_takers(path)]
     assert not places, "give the block a function of its own, `noexcept with gil`"
 
 
@@ -148,8 +148,8 @@ def locks_under_the_gil(path: Path) -> Iterator[str]:
 
 def test_no_lock_is_waited_for_with_the_gil() -> None:
     # Whoever has the lock may be about to wait for the GIL.
-    sources = [path for path in CODE if path.suffix == ".pyx" and name_of(path) not in SLOW_FILES]
-    assert not [place for path in sources for place in locks_under_the_gil(path)]
+    paths = [path for path in CODE if path.suffix == ".pyx" and name_of(path) not in SLOW_FILES]
+    assert not [place for path in paths for place in locks_under_the_gil(path)]
 
 
 def test_text_is_plain() -> None:
@@ -166,6 +166,12 @@ def test_text_is_plain() -> None:
             if not line.isascii()
         ]
     assert not faults
+
+
+def test_the_scheduled_soak_runs_every_area() -> None:
+    [areas] = re.findall(r"^areas=\((.*)\)", (ROOT / ".ci/soak").read_text(encoding="utf-8"), re.MULTILINE)
+    scheduled = re.findall(r"area: (\[[^]]*|\w+)", (ROOT / ".github/workflows/soak.yml").read_text(encoding="utf-8"))
+    assert set(re.findall(r"\w+", " ".join(scheduled))) == set(areas.split())
 
 
 def test_licence_is_there() -> None:
@@ -207,10 +213,9 @@ def test_pages_named_outside_of_markdown_exist() -> None:
 
 
 def modules() -> Iterator[ModuleType]:
-    yield everwrite
-    for info in pkgutil.walk_packages(everwrite.__path__, "everwrite."):
-        if not info.name.endswith("__main__"):
-            yield importlib.import_module(info.name)
+    for path in sources(".py", ".pyx"):
+        if path.stem != "__main__":
+            yield importlib.import_module(module_of(path))
 
 
 def undocumented(module: ModuleType) -> Iterator[str]:

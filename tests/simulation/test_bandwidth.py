@@ -12,6 +12,7 @@ from everwrite.server.peers.outbox import Outbox
 from tests.simulation import bandwidth
 from tests.simulation.health_world import Cluster
 from tests.simulation.runner import SeedFailed, run_seeds
+from tests.support.compiled import patch_compiled
 from tests.support.sampling import sized
 
 
@@ -39,7 +40,10 @@ def outbox_of_whole_frames():
 )
 def test_canary(monkeypatch: pytest.MonkeyPatch, owner: object, broken: dict[str, object], finding: str) -> None:
     for name, value in broken.items():
-        monkeypatch.setattr(owner, name, value)
+        if owner is send_window:
+            patch_compiled(monkeypatch, f"{send_window.__name__}.{name}", value)
+        else:
+            monkeypatch.setattr(owner, name, value)
     with pytest.raises(SeedFailed, match=finding):
         run_seeds("bandwidth", "engine", range(30))
 

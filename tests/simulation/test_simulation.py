@@ -29,6 +29,7 @@ from tests.simulation.disks import EngineDisk
 from tests.simulation.runner import SeedFailed, run_seed, run_seeds
 from tests.simulation.world import START_MS
 from tests.support import ROOT
+from tests.support.compiled import patch_compiled
 from tests.support.sampling import sized
 
 SEEDS = 1000
@@ -136,7 +137,7 @@ def see_all(store: Any, key: bytes, value: bytes, context: object) -> None:
 
 
 def test_the_simulator_finds_writes_that_take_what_nobody_has_seen(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("everwrite.bindings.siblings.resolve", see_all)
+    patch_compiled(monkeypatch, "everwrite.bindings.siblings.resolve", see_all)
     with pytest.raises(SeedFailed, match=r"replay: python -m tests\.simulation --mode policies"):
         run_seeds("policies", "engine", range(100))
 

@@ -16,6 +16,7 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.digest_rebuild import rebuild
 from tests.server.replicator.test_replication_store import RealNode, regions
+from tests.support.compiled import patch_compiled
 
 NOW_MS = 1_700_000_000_000
 NAME = b"x" * 1000
@@ -267,7 +268,7 @@ def test_a_stream_of_all_origins_sends_a_large_state_ahead_in_parts() -> None:
 
 def test_a_state_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     eu, ap, batch, need = needing()
-    monkeypatch.setattr("everwrite.replica.staging.STATE_BYTES_MAX", 2 * PART_BYTES)
+    patch_compiled(monkeypatch, "everwrite.replica.staging.STATE_BYTES_MAX", 2 * PART_BYTES)
     *parts, last = split_state(large_state(eu))
     for part in parts:
         assert ap.supply_state(need, part) is False
@@ -277,7 +278,7 @@ def test_a_state_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) ->
         reconcile(ap, eu)
     assert ap.key_count() == 0
     assert ap.digest_leaves() == rebuild(ap)
-    monkeypatch.setattr("everwrite.crdt.parts.WAITING_BYTES", 3 * PART_BYTES // 2)
+    patch_compiled(monkeypatch, "everwrite.crdt.parts.WAITING_BYTES", 3 * PART_BYTES // 2)
     assert ap.supply_state(need, parts[0]) is False
     with pytest.raises(everwrite.TooLargeError, match="key 'large' has over"):
         ap.supply_state(need, parts[1])

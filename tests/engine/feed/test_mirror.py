@@ -7,7 +7,7 @@ import pytest
 
 from everwrite.bindings import access, stream_access
 from everwrite.errors import EverwriteError
-from everwrite.feed import reader
+from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror
 from tests.support.sampling import sized
 from tests.support.stores import exchange, join_state, open_store, send_changes
@@ -82,7 +82,7 @@ def stream_id(raw):
 
 def run(seed, monkeypatch):
     rng = random.Random(seed)
-    monkeypatch.setattr(reader, "PAGE_BYTES", rng.choice([1, 100, 1 << 18]))
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", rng.choice([1, 100, 1 << 18]))
     kinds = rng.sample(
         ["string", "set", "hash", "zset", "list", "stream", "multi", "flag", "max", "hyperloglog", "bounded"],
         rng.choice([1, 1, 2, 3, 11]),

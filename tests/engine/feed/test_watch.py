@@ -7,10 +7,9 @@ import pytest
 
 import everwrite
 from everwrite.crdt.database_keys import database_prefix
-from everwrite.feed import reader
 from everwrite.feed.cursor import Remainder, Shard, decode_cursor, encode_cursor, join_shards
-from everwrite.replica import frames, inbound
 from tests.support import ROOT
+from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror
 from tests.support.stores import exchange, join_state, open_store, send_changes
 
@@ -96,7 +95,7 @@ def test_only_the_selected_keys_are_shown(db):
 
 
 def test_a_snapshot_comes_in_bounded_pages_and_resumes_at_another_store(pair, monkeypatch):
-    monkeypatch.setattr(reader, "PAGE_BYTES", 2000)
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", 2000)
     one, other = pair
     one.put_many({b"key:%d" % number: b"v" for number in range(200)})
     one.set(b"large").add(*(b"member:%d" % number for number in range(1000)))
@@ -161,8 +160,8 @@ def test_a_resync_shows_as_states_but_serves_no_cursor_of_another_store(pair):
 
 
 def test_states_that_are_logged_in_pieces_are_events(pair, monkeypatch):
-    monkeypatch.setattr(inbound, "FRAME_STATES_BYTES", 1000)
-    monkeypatch.setattr(frames, "PIECE_BYTES", 100_000)
+    patch_compiled(monkeypatch, "everwrite.replica.inbound.FRAME_STATES_BYTES", 1000)
+    patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", 100_000)
     one, other = pair
     feed = other.watch()
     one.map(b"h").set({b"%d" % number: bytes(100_000) for number in range(15)})

@@ -29,7 +29,7 @@ def test_the_largest_value_reaches_another_store_in_frames(store: everwrite.Data
     store[b"one"] = noise
     with everwrite.open(tmp_path / "other", durability="os") as other:
         for batch in store.changes({}):
-            assert codec.encode(Batch(1, 1, 1, batch))
+            assert codec.encode_frame(Batch(1, 1, 1, batch))
             other.apply(batch)
         assert other[b"one"] == noise
 
@@ -50,4 +50,4 @@ def test_an_update_over_the_limit_is_refused_and_changes_nothing(store: everwrit
 
 
 def test_a_frame_holds_any_batch() -> None:
-    assert codec.encode(Batch(1 << 63, 1 << 20, 1 << 63, bytes(MAX_BATCH_BODY + (64 << 10))))
+    assert codec.encode_frame(Batch(1 << 63, 1 << 20, 1 << 63, bytes(MAX_BATCH_BODY + (64 << 10))))

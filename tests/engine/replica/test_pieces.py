@@ -19,6 +19,7 @@ from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.replica.digest_rebuild import rebuild
 from everwrite.tools.doctor import diagnose, salvage
+from tests.support.compiled import patch_compiled
 
 NOW_MS = 1_700_000_000_000
 FRAME_BYTES = 1 << 15
@@ -31,10 +32,10 @@ READING = {"open", "close", "read", "size", "list"}
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frames, pieces and parts that a state of a hundred kilobytes is too large for."""
-    monkeypatch.setattr("everwrite.replica.inbound.FRAME_STATES_BYTES", FRAME_BYTES)
-    monkeypatch.setattr("everwrite.integrity.salvage.FRAME_STATES_BYTES", FRAME_BYTES)
-    monkeypatch.setattr("everwrite.replica.frames.PIECE_BYTES", PIECE_BYTES)
-    monkeypatch.setattr("everwrite.crdt.parts.PART_BYTES", 1 << 14)
+    patch_compiled(monkeypatch, "everwrite.replica.inbound.FRAME_STATES_BYTES", FRAME_BYTES)
+    patch_compiled(monkeypatch, "everwrite.integrity.salvage.FRAME_STATES_BYTES", FRAME_BYTES)
+    patch_compiled(monkeypatch, "everwrite.replica.frames.PIECE_BYTES", PIECE_BYTES)
+    patch_compiled(monkeypatch, "everwrite.crdt.parts.PART_BYTES", 1 << 14)
 
 
 def open_store(store_id: int, files: Any = None, **options: Any) -> Database:

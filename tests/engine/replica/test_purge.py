@@ -17,6 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.checkpoint import flushed_horizon
 from everwrite.replica.digest_rebuild import rebuild
 from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
+from tests.support.compiled import patch_compiled
 
 START_MS = 1_700_000_000_000
 ALL = set(range(1 << BITS))
@@ -411,7 +412,7 @@ def test_a_partition_that_becomes_unfilled_while_tables_are_merged_keeps_its_con
             return asked[-1]
 
         before = db.partition_sizes(BITS)[0]
-        monkeypatch.setattr("everwrite.replica.maintenance.flushed_horizon", interrupted)
+        patch_compiled(monkeypatch, "everwrite.replica.maintenance.flushed_horizon", interrupted)
         db.compact()
         assert asked[1]
         assert db.partition_sizes(BITS)[0] == before

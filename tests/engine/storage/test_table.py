@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 import everwrite
 from everwrite import errors
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.storage import compaction
 from everwrite.storage.lsm import Lsm
 from everwrite.storage.lsm_cursor import LsmCursor, table_items_by_hash
 from everwrite.storage.manifest import TableDamage
 from everwrite.storage.table_verify import readable_entries, table_flushes, verify_table
 from everwrite.util.checksum import checksum
+from tests.support.compiled import patch_compiled
 from tests.support.sampling import sized
 
 TABLE = "lsm/0000000000000001.table"
@@ -177,7 +177,7 @@ def test_entries_are_found_by_ranges_of_their_hashes() -> None:
 def test_an_index_larger_than_its_memory_is_the_same(capacity: int, monkeypatch: pytest.MonkeyPatch) -> None:
     entries = random_entries(3_000, 15)
     expected = store(entries).read_file(TABLE)
-    monkeypatch.setattr(compaction, "INDEX_ENTRIES", capacity)
+    patch_compiled(monkeypatch, "everwrite.storage.compaction.INDEX_ENTRIES", capacity)
     files = store(entries)
     assert files.read_file(TABLE) == expected
     assert files.listdir("lsm") == ["0000000000000001.table", "manifest"]

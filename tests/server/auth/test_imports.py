@@ -6,6 +6,6 @@ import sys
 import pytest
 
 
-@pytest.mark.parametrize("module", ["redis.command_table", "reactor.frontend", "auth.policy"])
+@pytest.mark.parametrize("module", ["commands.command_table", "reactor.frontend", "auth.policy"])
 def test_a_module_can_be_imported_first(module):
     subprocess.run([sys.executable, "-P", "-c", f"import everwrite.server.{module}"], check=True, timeout=60)

@@ -119,14 +119,14 @@ def decoded(data: bytes, *, limit: int = codec.FRAME_BYTES_MAX, cuts: list[int] 
 @given(st.lists(MESSAGES, max_size=5), st.lists(st.integers(0, 3000), max_size=10))
 @pytest.mark.slow
 def test_messages_survive_any_division(messages: list[Message], cuts: list[int]) -> None:
-    data = b"".join(map(codec.encode, messages))
+    data = b"".join(map(codec.encode_frame, messages))
     assert decoded(data, cuts=cuts) == messages
 
 
 @given(MESSAGES)
 @pytest.mark.slow
 def test_messages_survive_byte_by_byte(message: Message) -> None:
-    data = codec.encode(message)
+    data = codec.encode_frame(message)
     assert decoded(data, cuts=list(range(len(data)))) == [message]
 
 
@@ -142,7 +142,7 @@ def test_garbage_is_an_error_or_waits(body: bytes) -> None:
         except ProtocolError as error:
             errors.append(error)
     if message is not None:
-        assert decoded(codec.encode(message)) == [message]
+        assert decoded(codec.encode_frame(message)) == [message]
     else:
         assert len(errors) == 2
         assert errors[0] is errors[1]
@@ -151,7 +151,7 @@ def test_garbage_is_an_error_or_waits(body: bytes) -> None:
 
 @given(MESSAGES, st.data())
 def test_a_damaged_message_never_breaks_the_decoder(message: Message, data: st.DataObject) -> None:
-    frame = bytearray(codec.encode(message))
+    frame = bytearray(codec.encode_frame(message))
     place = data.draw(st.integers(4, len(frame) - 1))
     frame[place] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(ProtocolError):  # nothing else may come out, least of all a crash
@@ -183,7 +183,7 @@ def test_bad_bodies_are_refused(body: bytes) -> None:
 
 
 def test_items_of_a_later_release_are_ignored() -> None:
-    frame = bytearray(codec.encode(ResyncEnd(7)))
+    frame = bytearray(codec.encode_frame(ResyncEnd(7)))
     assert frame[4] == 0x92
     frame[4] = 0x93
     frame[0] += 1
@@ -205,11 +205,11 @@ def test_a_length_is_checked_before_anything_is_kept() -> None:
 
 
 def test_a_frame_of_the_limit_passes() -> None:
-    overhead = len(codec.encode(Batch(1, 1, 1, b"x" * 70_000))) - 4 - 70_000
+    overhead = len(codec.encode_frame(Batch(1, 1, 1, b"x" * 70_000))) - 4 - 70_000
     largest = Batch(1, 1, 1, b"x" * (codec.FRAME_BYTES_MAX - overhead))
-    assert decoded(codec.encode(largest)) == [largest]
+    assert decoded(codec.encode_frame(largest)) == [largest]
     with pytest.raises(codec.OversizedError, match="Batch message of"):
-        codec.encode(Batch(1, 1, 1, largest.data + b"x"))
+        codec.encode_frame(Batch(1, 1, 1, largest.data + b"x"))
 
 
 ORIGIN, TIMESTAMP = 0xA1B2C3D4_0001, 1_700_000_000_000 << 16 | 5
@@ -272,4 +272,4 @@ def test_the_page_shows_the_bytes(message: Message) -> None:
     page = (ROOT / "docs" / "internals" / "protocols" / "replication.md").read_text(encoding="utf-8")
     shown = re.search(rf"^{type(message).__name__} example: `([0-9a-f ]+)`$", page, re.MULTILINE)
     assert shown is not None
-    assert shown[1] == codec.encode(message).hex(" ")
+    assert shown[1] == codec.encode_frame(message).hex(" ")

@@ -11,6 +11,7 @@ from everwrite.server.peers.messages import Forward
 from everwrite.server.peers.request_flags import BLOCKING
 from everwrite.server.peers.request_kinds import CONFIG, HEALTH, KINDS, REGION
 from everwrite.server.placement.ring import bitmap_of, partitions_in
+from tests.support.compiled import patch_compiled
 from tests.support.replication import Network, Node
 
 REQUEST = Forward(7, 0, 2, 2, 1000, 1, b"PING\r\n")
@@ -161,7 +162,7 @@ def test_a_request_of_a_later_release_is_refused_and_the_link_stays(region: str)
 def test_a_node_of_an_earlier_release_is_only_asked_what_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     network = Network()
     us = network.add("us", ["eu"])
-    monkeypatch.setattr("everwrite.server.peers.session.ANSWERED", b"")
+    patch_compiled(monkeypatch, "everwrite.server.peers.session.ANSWERED", b"")
     eu = network.add("eu", ["us"])
     network.run(2.0)
     send(us, eu, Forward(7, CONFIG, 0, 2, 1000, 1, b"vote"))

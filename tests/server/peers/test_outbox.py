@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everwrite.errors import ProtocolError
-from everwrite.server.peers.codec import FRAME_BYTES_MAX, FrameDecoder, OversizedError, Reassembler, encode
+from everwrite.server.peers.codec import FRAME_BYTES_MAX, FrameDecoder, OversizedError, Reassembler, encode_frame
 from everwrite.server.peers.effects import SendFrame
 from everwrite.server.peers.messages import LANES, Forwarded, Fragment, Message, Probe, Taken
 from everwrite.server.peers.outbox import OUTBOX_BYTES_MAX, Outbox
@@ -37,7 +37,7 @@ class Wire:
             self.outbox.delivered(0.0, 0)
 
     def put(self, message: Message, *, urgent: bool = False, series: int | None = None) -> None:
-        self.outbox.put(SendFrame(1, encode(message), urgent, series))
+        self.outbox.put(SendFrame(1, encode_frame(message), urgent, series))
 
     def read(self) -> int:
         """Read what the outbox releases; return the number of bytes."""
@@ -119,8 +119,8 @@ def test_a_full_or_closing_outbox_does_not_wait_for_receipts() -> None:
     ("data", "error", "text"),
     [
         (struct.pack("<I", FRAME_BYTES_MAX + 1), OversizedError, "over the limit"),
-        (encode(Taken(1)) + b"x", ProtocolError, "after the end of its frame"),
-        (encode(Fragment(0, b"x")), ProtocolError, "another fragment"),
+        (encode_frame(Taken(1)) + b"x", ProtocolError, "after the end of its frame"),
+        (encode_frame(Fragment(0, b"x")), ProtocolError, "another fragment"),
         (b"\x01\x00\x00\x00\xc1", ProtocolError, "no valid message"),
     ],
 )

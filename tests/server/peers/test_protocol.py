@@ -80,14 +80,14 @@ def test_what_the_table_does_not_list_is_blamed(role: Role, state: State, event:
 
 def test_a_message_before_the_hello_is_the_peers_fault() -> None:
     subject = session()
-    subject.feed(0.0, codec.encode(Ack(1, {})))
+    subject.feed(0.0, codec.encode_frame(Ack(1, {})))
     with pytest.raises(PeerError, match=r"eu/eu-0 sent 'Ack' while the session \(sender\) is 'await hello'") as caught:
         subject.next_message()
     assert caught.value.cause == "illegal_message"
 
 
 def test_a_large_frame_is_welcome_only_after_the_hello() -> None:
-    large = codec.encode(Batch(1, 1, 1, b"x" * codec.HELLO_BYTES_MAX))
+    large = codec.encode_frame(Batch(1, 1, 1, b"x" * codec.HELLO_BYTES_MAX))
     early = session(Role.RECEIVER)
     early.feed(0.0, large)
     with pytest.raises(PeerError, match="oversized") as caught:
@@ -95,7 +95,7 @@ def test_a_large_frame_is_welcome_only_after_the_hello() -> None:
     assert caught.value.cause == "oversized"
 
     greeted = session(Role.RECEIVER)
-    greeted.feed(0.0, codec.encode(hello()) + large)
+    greeted.feed(0.0, codec.encode_frame(hello()) + large)
     message = greeted.next_message()
     assert isinstance(message, Hello)
     greeted.accept_hello(message)

@@ -153,7 +153,7 @@ def test_the_certificate_decides_who_connects() -> None:
     number, effects = us.replicator.accepted(network.now, Identity("test", "ap", "ap-0"))
     assert effects == [] or number
     hello = Hello(1, "test", "eu", "eu-0", 9, 9 << 16, EPOCH_MS, {})
-    us.perform(us.replicator.received(network.now, number, codec.encode(hello)))
+    us.perform(us.replicator.received(network.now, number, codec.encode_frame(hello)))
     assert errors(us)["identity"] == 1
     assert connected(us)
 
@@ -163,7 +163,7 @@ def test_a_newer_connection_replaces_the_older() -> None:
     number, effects = us.replicator.accepted(network.now, eu.identity)
     us.perform(effects)
     hello = Hello(1, "test", "eu", "eu-0", eu.store.store_id, eu.store.origin, eu.store.now_ms(), {})
-    us.perform(us.replicator.received(network.now, number, codec.encode(hello)))
+    us.perform(us.replicator.received(network.now, number, codec.encode_frame(hello)))
     assert errors(us)["replaced"] == 1
     goodbyes = [message for _, message in messages(us, Goodbye) if isinstance(message, Goodbye)]
     assert goodbyes[-1].cause == "replaced"
@@ -196,7 +196,7 @@ def test_strangers_take_bounded_memory() -> None:
     for number in range(1000):
         connection, _ = us.replicator.accepted(network.now, Identity("test", "ap", f"node-{number}"))
         hello = Hello(1, "test", "ap", f"node-{number}", 50 + number, (50 + number) << 16, us.store.now_ms(), {})
-        us.perform(us.replicator.received(network.now, connection, codec.encode(hello)))
+        us.perform(us.replicator.received(network.now, connection, codec.encode_frame(hello)))
     assert len(us.replicator.peers) == 256
     assert errors(us)["too_many"] == 744
 
@@ -228,7 +228,7 @@ class Impostor:
     def say(self, *said: Message) -> list[Message]:
         """Send messages; what comes back."""
         before = len(self.us.sent)
-        data = b"".join(map(codec.encode, said))
+        data = b"".join(map(codec.encode_frame, said))
         self.us.perform(self.us.replicator.received(self.network.now, self.connection, data))
         return [codec.decode(frame[4:]) for _, number, frame in self.us.sent[before:] if number == self.connection]
 
@@ -287,7 +287,7 @@ class FakeSender:
 
     def say(self, *said: Message) -> list[Message]:
         before = len(self.us.sent)
-        self.us.call("received", self.connection, b"".join(map(codec.encode, said)))
+        self.us.call("received", self.connection, b"".join(map(codec.encode_frame, said)))
         self.network.run(0.01)
         return [codec.decode(frame[4:]) for _, number, frame in self.us.sent[before:] if number == self.connection]
 

@@ -23,7 +23,7 @@ from everwrite import Database
 from everwrite.errors import StorageError
 from everwrite.fs.faulty_files import FaultyFiles
 from everwrite.server.conf import certs
-from everwrite.server.peers.codec import HELLO_BYTES_MAX, encode
+from everwrite.server.peers.codec import HELLO_BYTES_MAX, encode_frame
 from everwrite.server.peers.effects import SendFrame
 from everwrite.server.peers.membership import RingSetup
 from everwrite.server.peers.messages import Pull
@@ -381,7 +381,7 @@ def test_messages_that_have_come_do_not_wait_for_a_turn_each(authority: Path) ->
             eu.transport.pump.on_received = lambda: theirs.totals()["sent_pulls_served"] == messages and over.set()
             trio.lowlevel.add_instrument(Turns())
             # After each pull the machine asks to be resumed.
-            pulls = encode(Pull(b"key", 1, 1)) * messages
+            pulls = encode_frame(Pull(b"key", 1, 1)) * messages
             us.transport.perform([SendFrame(ours.receiver.session.connection, pulls, urgent=True)])
             await over.wait()
 

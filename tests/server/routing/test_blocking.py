@@ -11,7 +11,7 @@ import pytest
 
 from everwrite.crdt.tokens import encode_token
 from everwrite.server.peers.request_flags import BLOCKING
-from everwrite.server.routing import blocking
+from tests.support.compiled import patch_compiled
 from tests.support.leased import ALL, BITS, PARTITIONS
 from tests.support.leveled import silent
 from tests.support.serving import request
@@ -21,7 +21,7 @@ from tests.support.wired import Wired, wired
 @pytest.fixture
 def region(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wired]:
     # A stall of the test must not end a turn.
-    monkeypatch.setattr(blocking, "TURN_NS", 3600 * 10**9)
+    patch_compiled(monkeypatch, "everwrite.server.routing.blocking.TURN_NS", 3600 * 10**9)
     with wired(tmp_path) as running:
         yield running
 
@@ -48,7 +48,7 @@ def test_a_wait_sends_nothing_and_holds_up_nobody(region: Wired) -> None:
 
 
 def test_a_client_that_leaves_while_it_is_woken_takes_nothing(region: Wired, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking, "TURN_NS", 10**6)
+    patch_compiled(monkeypatch, "everwrite.server.routing.blocking.TURN_NS", 10**6)
     leaving, staying = region.block("blpop q 0"), region.block("blpop q 0")
     pusher = region.connect(region.leader)
     pusher.send(request("rpush", "q", "x"))

@@ -1,0 +1,167 @@
+"""Cython files that are compiled together: their grouping, the names that they share, and how they appear in Python."""
+
+import importlib
+import os
+import pickle
+import subprocess
+import sys
+import traceback
+from pathlib import Path
+
+import pytest
+
+from everwrite.crdt import parts
+from everwrite.fs.files import PosixFiles
+from everwrite.server.peers import codec
+from tests.project.sources import module_of, sources
+from tests.support import ROOT, lines_of
+from tests.support.compiled import patch_compiled
+from wheels.native.generation import generate, source_of
+from wheels.native.sources import Source
+from wheels.native.units import UnitError, plan_units, read_sources
+
+
+@pytest.fixture
+def plan(tmp_path, monkeypatch):
+    """Writes files of the package `everwrite.p`, by name with `_` for the dot, and returns its units."""
+    monkeypatch.chdir(tmp_path)
+    folder = Path("engine/p")
+    folder.mkdir(parents=True)
+
+    def write_and_plan(**files):
+        for name, text in files.items():
+            (folder / name.replace("_", ".")).write_text(text + "\n")
+        return plan_units(read_sources({"everwrite.p": folder}))
+
+    return write_and_plan
+
+
+def members(units):
+    return {unit.name.rpartition(".")[2]: [each.path.stem for each in unit.implementations] for unit in units}
+
+
+def test_a_file_follows_those_that_it_imports(plan):
+    units = plan(a_pyx="from everwrite.p.c import x", b_pyx="", c_pyx="x = 1")
+    assert members(units) == {"_native": ["c", "a", "b"]}
+
+
+def test_an_import_through_python_makes_another_unit(plan):
+    units = plan(
+        a_pyx="from everwrite.p.b import y",
+        b_py="from everwrite.p import c",
+        c_pyx="",
+        d_pyx="from everwrite.p.a import z",
+    )
+    assert members(units) == {"_native": ["c"], "_native2": ["a", "d"]}
+
+
+def test_numpy_is_kept_out_of_the_first_unit(plan):
+    assert members(plan(a_pyx="import numpy as np", b_pyx="")) == {"_native": ["b"], "_native2": ["a"]}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "name = 1",
+        "other, name = 1, 2",
+        "name: int = 1",
+        "for other, name in ():\n    pass",
+        "if True:\n    name = 1",
+        "def name(): pass",
+        "async def name(): pass",
+        "class name: pass",
+        "cdef class name(Base):\n    pass",
+        "cdef inline const char* name(\n    int a,\n) noexcept nogil:\n    pass",
+        "cdef object other = f(1, 2), name = 3",
+        "cdef int name[4]",
+        "ctypedef int (*name)(int a) noexcept",
+        "cdef struct name:\n    int field",
+        "cdef enum:\n    other = 1\n    name",
+        'cdef extern from "a.h":\n    int other, name',
+        'cdef extern from "a.h":\n    int name "c_name" (int a)',
+        "import name",
+        "from other import (\n    first,\n    second as name,\n)",
+        "from libc.other cimport name",
+    ],
+)
+def test_a_name_with_two_meanings_is_refused(plan, text):
+    with pytest.raises(UnitError, match=r"name is .* in engine/p/a\.pyx, and .* in engine/p/b\.pyx"):
+        plan(a_pyx="name = 0", b_pyx=text)
+
+
+def test_a_name_that_hides_a_built_in_from_another_file_is_refused(plan):
+    with pytest.raises(UnitError, match=r"the built-in open in engine/p/b\.pyx"):
+        plan(a_pyx="from posix.fcntl cimport open", b_pyx="def f():\n    open('x')")
+
+
+def test_local_names_and_equal_imports_do_not_conflict(plan):
+    text = 'import os\n__all__ = []\ndef {}(name):\n    other = """\nname = 1\n"""  # name = 2'
+    assert members(plan(a_pyx=text.format("f"), b_pyx=text.format("g"), c_pyx="name = other = 0"))
+
+
+@pytest.mark.parametrize("text", ["from everwrite.p import b", "from everwrite.p.b cimport x as y"])
+def test_an_import_that_cannot_be_left_out_is_refused(plan, text):
+    with pytest.raises(UnitError, match=r"engine/p/a\.pyx:2: within a package"):
+        plan(a_pyx=f"\n{text}", b_pyx="")
+
+
+def test_an_error_names_the_original_file_and_line(plan):
+    [unit] = plan(
+        a_pxd='"""A header."""\ncdef int f()',
+        a_pyx="cdef int f():\n    return 1",
+        b_pyx='"""Two\nlines."""\nfrom everwrite.p.a cimport (\n    f,\n)\nf(1)',
+    )
+    generate([unit], Path("units"))
+    command = [sys.executable, "-m", "cython", "-3", "-I.", source_of(unit)]
+    result = subprocess.run(command, cwd="units", capture_output=True, text=True, check=False)
+    assert "engine/p/b.pyx:6:1: Call with wrong number of arguments" in result.stderr
+
+
+def test_only_changed_files_are_written_again(plan):
+    def written(**files):
+        generate(plan(**files), Path("units"))
+        return {path.name: path.stat().st_mtime_ns for path in Path("units").rglob("*.p*")}
+
+    written(a_pyx="x = 1", b_pyx="y = 1")
+    for path in Path("units").rglob("*.p*"):
+        os.utime(path, (0, 0))
+    assert {name for name, time in written(a_pyx="x = 2").items() if time} == {"a.pyx"}
+
+
+def test_a_traceback_names_the_original_file_and_line():
+    with pytest.raises(TypeError) as caught:
+        codec.encode_frame(object())
+    frame = traceback.extract_tb(caught.tb)[-1]
+    assert Path(frame.filename) == Path("server/peers/codec.pyx")
+    assert "_encode(message)" in lines_of(ROOT / frame.filename)[frame.lineno - 1]
+
+
+def test_each_file_is_a_module_with_its_own_definitions():
+    published = set()
+    for path in sources(".pyx"):
+        source, module = Source(path, module_of(path)), importlib.import_module(module_of(path))
+        assert module.__doc__ == source.docstring[0]
+        assert ("__all__" in vars(module)) == ("__all__" in source.definitions)
+        assert set(getattr(module, "__all__", ())) <= set(vars(module))
+        assert not [name for name, value in vars(module).items() if "._native" in getattr(value, "__module__", "")]
+        published |= {(module.__package__, name) for name in vars(module)}
+    # A definition that the build overlooked would also have escaped its check for conflicts.
+    for name, extension in list(sys.modules.items()):
+        package, _, last = name.rpartition(".")
+        if name.startswith("everwrite.") and last.startswith("_native"):
+            names = {each for each in vars(extension) if not each.startswith("__") and each != "_register_module"}
+            assert {each for each in names if (package, each) not in published} == set()
+
+
+def test_a_patch_reaches_the_compiled_code(monkeypatch):
+    patch_compiled(monkeypatch, "everwrite.crdt.parts.PART_BYTES", 7)
+    assert parts.PART_BYTES == sys.modules["everwrite.crdt._native"].PART_BYTES == 7
+
+
+def test_files_can_be_pickled():
+    assert type(pickle.loads(pickle.dumps(PosixFiles()))) is PosixFiles
+
+
+def test_a_module_without_a_source_is_not_found():
+    with pytest.raises(ModuleNotFoundError, match=r"No module named 'everwrite\.keys\.absent'"):
+        importlib.import_module("everwrite.keys.absent")

@@ -1,0 +1,1 @@
+"""Compiles the Cython modules of each package as one extension; docs/internals/build.md explains how."""
