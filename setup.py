@@ -12,6 +12,7 @@ import os
 import sys
 from pathlib import Path
 
+from Cython.Build import cythonize
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
@@ -24,7 +25,7 @@ from wheels.native.units import Unit, UnitError, package_of, plan_units, read_so
 
 LINKS = Path("build") / "links"
 GENERATED = Path("build") / "units"
-INCLUDES = Path("includes")  # in GENERATED
+EDITABLE_LIB = Path("build") / "editable"
 ROOTS = {"everwrite": "engine", "everwrite.server": "server", "everwrite.client": "server/pyclient"}
 CHECKED = bool(os.environ.get("EVERWRITE_CHECKED"))
 # SLP vectorization copies two-word structs through the stack, which stalls store forwarding.
@@ -70,13 +71,20 @@ def packages() -> dict[str, Path]:
     return {name: folder.relative_to(ROOT) for folder, name in names.items()}
 
 
-def remove_stale_extensions(units: list[Unit]) -> None:
-    """Delete in-place extensions that are no longer built: they would stay importable."""
-    names = {unit.name for unit in units}
-    for package, folder in packages().items():
-        for built in folder.glob("*.so"):
-            if f"{package}.{built.name.partition('.')[0]}" not in names:
-                built.unlink()
+def remove_stale_files(build_lib: Path) -> None:
+    """Delete what earlier builds made of sources that are gone: it would be installed, and hide the current code."""
+    folders, units = packages(), {unit.name for unit in UNITS}
+
+    def is_current(package: str, path: Path) -> bool:
+        if path.suffix == ".so":
+            return f"{package}.{path.name.partition('.')[0]}" in units
+        return package in folders and (folders[package] / path.name).exists()
+
+    built = [(package, path) for package, folder in folders.items() for path in folder.glob("*.so")]
+    built += [(".".join(path.parent.relative_to(build_lib).parts), path) for path in build_lib.rglob("*")]
+    for package, path in built:
+        if path.is_file() and not is_current(package, path):
+            path.unlink()
 
 
 def link_tree() -> None:
@@ -101,9 +109,6 @@ def compiler_options(unit: Unit) -> list[str]:
 
 def translate(units: list[Unit]) -> None:
     """Write the C file of each unit whose sources changed."""
-    import Cython
-    from Cython.Build import cythonize
-
     generate(units, GENERATED)
     cache = os.environ.get("CYTHON_CACHE_DIR")
     cache = cache and str(Path(cache).resolve())
@@ -111,12 +116,9 @@ def translate(units: list[Unit]) -> None:
     gc.set_threshold(1_000_000, 2, 2)
     # Seen from there, the copy of a source file has the original's path.
     with contextlib.chdir(GENERATED):
-        # Cython's cache keys include the paths of its own `.pxd` files, and pip installs it anywhere.
-        INCLUDES.unlink(missing_ok=True)
-        INCLUDES.symlink_to(Path(Cython.__file__).resolve().parent / "Includes")
         cythonize(
             [Extension(unit.name, [str(source_of(unit))]) for unit in units],
-            include_path=[".", str(INCLUDES)],
+            include_path=["."],
             compiler_directives=DIRECTIVES,
             cache=cache or False,
             nthreads=translators(),
@@ -132,6 +134,10 @@ class BuildUnits(build_ext):
             self.parallel = cores()
 
     def run(self) -> None:
+        if self.editable_mode:
+            # setuptools would use a new temporary folder, and so compile everything each time.
+            self.build_lib = str(EDITABLE_LIB)
+        remove_stale_files(Path(self.build_lib))
         translate(UNITS)
         for extension, unit in zip(self.extensions, UNITS, strict=True):
             extension.sources = [str(GENERATED / source_of(unit).with_suffix(".c"))]
@@ -145,7 +151,6 @@ try:
     UNITS = sorted(plan_units(read_sources(packages())), key=lambda unit: -unit.size)
 except UnitError as error:
     sys.exit(f"error: {error}")
-remove_stale_extensions(UNITS)
 link_tree()
 setup(
     packages=list(packages()),
@@ -155,6 +160,7 @@ setup(
         Extension(
             unit.name,
             [],
+            depends=["setup.py"],
             define_macros=MACROS,
             extra_compile_args=compiler_options(unit),
             extra_link_args=os.environ.get("EVERWRITE_LDFLAGS", "").split(),

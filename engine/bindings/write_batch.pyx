@@ -156,6 +156,7 @@ cdef class WriteBatch:
         return Recorder(self, self.store.sequence(key))
 
 
+@cython.auto_pickle(True)
 cdef class Recorder:
     """Records the writing methods of one key's view in a batch; its other methods aren't there."""
 

@@ -112,7 +112,6 @@ def _storage_error(error, doing):
     return StorageError(error.errno, f"{doing}: {error.strerror}", os.fspath(error.filename or ""))
 
 
-@cython.auto_pickle(True)
 cdef class Files:
     """Where a store keeps its files. Use `PosixFiles`, or `MemoryFiles` in tests and simulations.
 

@@ -12,6 +12,7 @@ import pytest
 
 from everwrite.crdt import parts
 from everwrite.fs.files import PosixFiles
+from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.peers import codec
 from tests.project.sources import module_of, sources
 from tests.support import ROOT, lines_of
@@ -160,6 +161,8 @@ def test_a_patch_reaches_the_compiled_code(monkeypatch):
 
 def test_files_can_be_pickled():
     assert type(pickle.loads(pickle.dumps(PosixFiles()))) is PosixFiles
+    with pytest.raises(TypeError):
+        pickle.dumps(MemoryFiles(), 0)
 
 
 def test_a_module_without_a_source_is_not_found():

@@ -11,6 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import Cython
+
 from wheels.native.sources import Source
 from wheels.native.units import Unit
 
@@ -67,7 +69,9 @@ def source_of(unit: Unit) -> Path:
 def generate(units: list[Unit], folder: Path) -> None:
     """Bring the tree in `folder` up to date. Files that do not change keep their times, and are not compiled again."""
     unit_of = {source.module: unit.name for unit in units for source in unit.headers + unit.implementations}
-    files: dict[Path, str] = {}
+    # pip installs Cython anew for each build. Its headers would have other times and paths, and invalidate every unit.
+    standard = Path(Cython.__file__).with_name("Includes")
+    files = {path.relative_to(standard): path.read_text(encoding="utf-8") for path in standard.rglob("*.pxd")}
     for unit in units:
         main = source_of(unit)
         files |= {package / "__init__.py": "" for package in main.parents[:-1]}
