@@ -128,6 +128,7 @@ def check_import_resumes(node: Node, expected: dict[str, Any], source_folder: Pa
         assert target.mget(key, "imported") == [None, b"101"]
 
 
+@pytest.mark.slow
 @pytest.mark.xdist_group("cluster")
 def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Path) -> None:
     region = golden_region(tmp_path)
@@ -158,6 +159,7 @@ def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Pat
         region.end()
 
 
+@pytest.mark.slow
 @since_81c85918
 @pytest.mark.xdist_group("cluster")
 def test_repository_is_restored_and_the_import_resumes(expected: dict[str, Any], tmp_path: Path) -> None:

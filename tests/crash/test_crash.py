@@ -27,6 +27,7 @@ def killed_writers(folder: Path, *arguments: str) -> tuple[int, dict[str, int], 
     return outcome.returncode, {name.strip(): count for name, count in counts.items()}, outcome.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writers", [120, pytest.param(2000, marks=pytest.mark.soak)])
 def test_killed_writers_lose_nothing(writers: int, tmp_path: Path) -> None:
     status, counts, output = killed_writers(tmp_path, "--rounds", str(writers), "--seed", str(writers))

@@ -23,8 +23,8 @@ def test_a_sample_of_calls_may_fail() -> None:
     assert counts["runs with errors"] > counts["runs"] / 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("durability", ["always", pytest.param("os", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("durability", ["always", "os"])
 def test_any_call_may_fail(durability: str) -> None:
     counts = fail_every_call(1, durability, STEPS)
     calls = count_calls(1, durability, STEPS)

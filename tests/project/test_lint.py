@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -28,9 +27,7 @@ everwrite(\.\w+)*\.[A-Z][A-Z0-9_]*
 
 def run(*command: str, files: Sequence[Path] = ()) -> None:
     """Run a tool over the repository, or these files, in several processes; its output is the failure's message."""
-    # cython-lint calls pycodestyle by its name: it lies beside this interpreter, which need not be on PATH.
-    path = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)])
-    environment = {**os.environ, "PATH": path, "NO_COLOR": "1", "COLUMNS": "160"}
+    environment = {**os.environ, "NO_COLOR": "1", "COLUMNS": "160"}
     number = min(len(files), os.cpu_count() or 1) or 1
     processes = [
         subprocess.Popen(
@@ -57,7 +54,12 @@ def test_ruff_format() -> None:
 
 @pytest.mark.slow
 def test_cython_lint() -> None:
-    run("cython_lint.cython_lint", files=sources(".pyx", ".pxd"))
+    from cython_lint.cython_lint import PYCODESTYLE_CODES
+
+    files = sources(".pyx", ".pxd")
+    # cython-lint would start pycodestyle once for each file, which takes longer than the checks.
+    run("cython_lint.cython_lint", "--no-pycodestyle", files=files)
+    run("pycodestyle", f"--ignore={','.join(PYCODESTYLE_CODES)}", "--max-line-length=120", "--filename=*", files=files)
 
 
 @pytest.mark.slow

@@ -27,6 +27,8 @@ from everwrite.server.web.connection_slots import Places
 from tests.support import eventually, eventually_async, free_port
 from tests.support.http import read_response
 
+pytestmark = pytest.mark.slow
+
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
     async def limited() -> None:

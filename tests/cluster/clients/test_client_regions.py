@@ -87,6 +87,7 @@ def test_a_client_goes_to_another_region_and_back_with_all_it_has_written(lab: L
             assert each.statistics()["away"] == 0
 
 
+@pytest.mark.soak
 def test_what_has_never_left_a_dead_region_is_named_and_not_passed_over(lab: Lab) -> None:
     home = REGIONS[1]
     with everwrite.Client(f"{HOST}:{lab.port(home)}", timeout=TIMEOUT) as client:

@@ -32,7 +32,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Node, ...]]:
         yield tuple(stack.enter_context(running_node(folder)) for folder in folders)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_reads_and_puts_go_on_elsewhere_and_come_back(pair: tuple[Node, Node]) -> None:
     home, away = pair
     regions = {"home": [address(home)], "away": [address(away)]}
@@ -47,7 +47,7 @@ def test_reads_and_puts_go_on_elsewhere_and_come_back(pair: tuple[Node, Node]) -
         assert client.statistics()["nodes_suspected"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_many_tasks_lose_a_node_and_none_is_left_waiting(pair: tuple[Node, Node], backend: str) -> None:
     home, away = pair

@@ -74,6 +74,7 @@ def test_settings_hold_in_all_regions_at_once_and_live(lab: Lab) -> None:
     assert shown(lab, "apac")["settings"]["buckets"]["cart:"] == {"policy": "siblings", "consistency": "ONE"}
 
 
+@pytest.mark.soak
 def test_a_leader_that_is_cut_off_changes_nothing_and_another_one_does(lab: Lab) -> None:
     eventually(lambda: config(lab, "us-east", "config", "lead", "us-east", check=False).returncode == 0)
     config(lab, "us-east", "config", "set", "regions.us-east.weight=1")

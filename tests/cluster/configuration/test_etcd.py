@@ -84,7 +84,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
         world.end()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_settings_hold_everywhere_and_another_region_leads_when_the_leader_is_killed(world: World) -> None:
     leader = world.leader("ap", "eu", "us")
     other, third = (region for region in world.nodes if region != leader)

@@ -139,7 +139,7 @@ def test_ctrl_c_drains_and_a_start_on_the_same_folder_has_all_the_data(tmp_path:
             assert each.smembers("set") == {b"a", b"b"}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_lab_that_was_killed_starts_again_on_its_folder(tmp_path: Path) -> None:
     with running_lab(tmp_path) as lab:
         for region in REGIONS:
@@ -168,7 +168,7 @@ def test_a_node_answers_everything_that_it_had_read_before_it_ends(tmp_path: Pat
         value_everywhere(lab, "counter", b"1000")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_delay_between_regions_is_the_wan(tmp_path: Path) -> None:
     with running_lab(tmp_path, wan=True) as lab:
         us = lab.client("us-east")

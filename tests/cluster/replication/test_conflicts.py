@@ -113,6 +113,7 @@ def example(name: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.soak
 def test_carts_lose_nothing_where_all_values_are_kept(regions: Regions) -> None:
     shop = example("def add(")
     with ExitStack() as stack:

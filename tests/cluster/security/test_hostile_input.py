@@ -21,6 +21,8 @@ from everwrite.server.conf.certs import client_context, init_authority, make_nod
 from tests.cluster.processes import HOST, Node, everwrite, http_get, running_node
 from tests.support import free_port
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_SECONDS = 30.0
 GROWTH_BYTES_MAX = 24 << 20
 REPEATS = 50

@@ -123,6 +123,7 @@ def test_an_idempotency_key_holds_at_every_node(region: Region) -> None:
             assert Api(connection)("POST", "/v1/batch", batch, Idempotency_Key="k") == (200, {"results": [1, 1]})
 
 
+@pytest.mark.soak
 def test_a_write_elsewhere_ends_what_is_cached(apis: list[redis.Redis], data: list[redis.Redis]) -> None:
     for number in range(100):
         writer, reader = data[number % 3], apis[number % 2]

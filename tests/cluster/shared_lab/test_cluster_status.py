@@ -63,7 +63,7 @@ def test_other_origins_and_bad_commands_cannot_control_the_lab(lab):
     assert get(lab, "/v1/lab")["cut"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_cut_link_hides_no_region(connected_lab):
     lab = connected_lab
     assert post(lab, "cut", "us-east", "eu-west").json()["cut"] == [["eu-west", "us-east"]]

@@ -46,6 +46,7 @@ def test_what_one_region_has_acknowledged_all_others_see(connected_lab: Lab) -> 
     assert http_get(connected_lab.port(SECOND, "http"), url) == (200, b"29")
 
 
+@pytest.mark.slow
 def test_two_regions_of_three_go_on_and_one_refuses_at_once(connected_lab: Lab) -> None:
     alone, *others = (globally(connected_lab, region) for region in REGIONS)
     connected_lab.control("cut", FIRST, SECOND)

@@ -77,7 +77,7 @@ def test_a_value_put_over_http_replicates(lab: Lab) -> None:
     eventually(lambda: http_get(lab.port(target, "http"), "/v1/keys/over-http") == (200, b"new"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_value_of_the_greatest_size_replicates(lab: Lab) -> None:
     source, target, _ = REGIONS
     value = random.Random(1).randbytes(64 << 20)

@@ -133,7 +133,7 @@ def test_http_has_preconditions(healed: Lab) -> None:
     assert http(healed, "PUT", "document", b"three", If_Match="*")[0] == 412
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_two_regions_of_three_go_on_and_one_refuses(healed: Lab) -> None:
     alone, *others = (serially(healed, region) for region in REGIONS)
     healed.control("cut", FIRST, SECOND)

@@ -14,6 +14,8 @@ from tests.cluster.processes import HOST, REGIONS, Lab
 from tests.support import eventually
 from tests.support.sampling import sized
 
+pytestmark = pytest.mark.slow
+
 FIRST, SECOND, THIRD = REGIONS
 
 

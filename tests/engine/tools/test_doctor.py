@@ -23,6 +23,8 @@ from tests.engine.crdt.test_partitions import BITS, bitmap_of, keys_in
 from tests.engine.integrity.test_backup import content, fill
 from tests.support import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def digest_of(folder: Path) -> dict[str, bytes]:
     """All files but the lock's, with their content."""
@@ -377,7 +379,6 @@ def run(*arguments: object) -> tuple[int, str, str]:
     return outcome.returncode, outcome.stdout, outcome.stderr
 
 
-@pytest.mark.slow
 def test_the_commands_and_their_exit_status(tmp_path: Path) -> None:
     held = make(tmp_path / "db", log_keep_bytes=1)
     status, out, _ = run("doctor", tmp_path / "db")

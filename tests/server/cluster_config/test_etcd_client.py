@@ -24,6 +24,8 @@ from tests.cluster.processes import HOST
 from tests.support import free_port
 from tests.support.openssl import plain_certificates, verify_strictly_by_default
 
+pytestmark = pytest.mark.slow
+
 VIEW = View("/everwrite/shop/")
 
 

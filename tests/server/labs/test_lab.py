@@ -32,7 +32,7 @@ from tests.cluster.processes import LAB_OFFSETS, REGIONS
 from tests.support import ROOT, eventually, eventually_async
 from tests.support.ports import free_base
 
-pytestmark = pytest.mark.usefixtures("no_new_processes")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_new_processes")]
 NODE = Path(__file__).with_name("fake_node.py")
 
 
@@ -169,7 +169,6 @@ def test_nodes_get_the_ports_of_the_formula_and_reach_each_other_through_links(
     run_lab(tmp_path / "lab", body)
 
 
-@pytest.mark.slow
 def test_without_wan_the_links_add_no_delay(tmp_path: Path) -> None:
     async def body(lab: RunningLab) -> None:
         status = await lab.status()
@@ -214,7 +213,6 @@ def test_a_kill_during_the_start_does_not_end_the_lab(tmp_path: Path) -> None:
     trio.run(main)
 
 
-@pytest.mark.slow
 def test_kill_reaps_and_start_waits_until_ready(tmp_path: Path) -> None:
     async def body(lab: RunningLab) -> None:
         before = (await lab.status()).nodes[2].pid
@@ -237,7 +235,6 @@ def test_kill_reaps_and_start_waits_until_ready(tmp_path: Path) -> None:
     run_lab(tmp_path / "lab", body)
 
 
-@pytest.mark.slow
 def test_two_starts_at_once_start_one_process(tmp_path: Path) -> None:
     # Other tests may have left helpers of their own behind, such as the resource tracker of multiprocessing.
     others = {child.pid for child in psutil.Process().children()}
@@ -258,7 +255,6 @@ def test_two_starts_at_once_start_one_process(tmp_path: Path) -> None:
     run_lab(tmp_path / "lab", body)
 
 
-@pytest.mark.slow
 def test_a_node_that_ends_by_itself_is_down_and_stays_so(tmp_path: Path) -> None:
     async def body(lab: RunningLab) -> None:
         victim = (await lab.pids())[1]
@@ -324,7 +320,6 @@ def test_a_folder_of_something_else_is_left_alone(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.txt"]
 
 
-@pytest.mark.slow
 def test_a_node_that_dies_at_the_start_shows_the_end_of_its_log(tmp_path: Path) -> None:
     for _ in range(2):  # the second time the log has a first half, which isn't shown
         message = fails(tmp_path / "lab", LabError, "dies")
@@ -342,7 +337,6 @@ def test_a_node_that_does_not_become_ready_in_time_is_named(tmp_path: Path, monk
     assert "apac-0 isn't ready yet: no answer over HTTP" in view.events
 
 
-@pytest.mark.slow
 def test_a_node_that_does_not_drain_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lab_module, "DRAIN_SECONDS", 0.1)
 
@@ -375,7 +369,6 @@ def test_a_second_signal_ends_at_once(tmp_path: Path) -> None:
     assert trio.run(main) == 130
 
 
-@pytest.mark.slow
 def test_the_certificates_stay_from_one_run_to_the_next(tmp_path: Path) -> None:
     folder = tmp_path / "lab"
 
@@ -389,7 +382,6 @@ def test_the_certificates_stay_from_one_run_to_the_next(tmp_path: Path) -> None:
     assert {path.name: path.read_bytes() for path in (folder / "certs").iterdir()} == before
 
 
-@pytest.mark.slow
 def test_settings_of_the_command_line_are_those_of_all_nodes(tmp_path: Path) -> None:
     async def body(lab: RunningLab) -> None:
         await lab.call("kill", "apac")
@@ -416,7 +408,6 @@ def test_settings_that_a_node_would_refuse_are_refused_before(given: str, why: s
         settings_for(Plan(), [given])
 
 
-@pytest.mark.slow
 def test_several_nodes_a_region_reach_each_other_directly_and_other_regions_through_links(tmp_path: Path) -> None:
     async def body(lab: RunningLab) -> None:
         places = lab.plan.places
@@ -553,7 +544,6 @@ def test_the_page_of_the_lab_names_every_field_of_the_status(struct: type[msgspe
     assert [name for name in struct.__struct_encode_fields__ if f"`{name}`" not in page] == []
 
 
-@pytest.mark.slow
 def test_a_lab_whose_reader_has_gone_goes_on(tmp_path: Path) -> None:
     reader, writer = os.pipe()
 

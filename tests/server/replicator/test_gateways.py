@@ -17,6 +17,8 @@ from tests.support.fake_store import Envelope
 from tests.support.replication import Network, Node, converged, errors, regions_of
 from tests.support.sampling import seeds
 
+pytestmark = pytest.mark.slow
+
 REGIONS = ("us", "eu", "ap")
 LETTERS = "abc"
 
@@ -310,7 +312,6 @@ def test_regions_of_one_and_of_several_nodes_live_together() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(12, 2))
-@pytest.mark.slow
 def test_after_any_storm_all_nodes_hold_the_same(seed: int) -> None:
     network = regions_of(3, seed=seed, fragment=True)
     rng = random.Random(seed)

@@ -11,6 +11,8 @@ from tests.server.replicator.test_gateways import complaints, cut_regions, membe
 from tests.support.replication import Network, Node, errors, regions_of
 from tests.support.sampling import seeds
 
+pytestmark = pytest.mark.slow
+
 FIVE = ("us", "eu", "ap", "sa", "af")
 
 

@@ -29,6 +29,8 @@ from everwrite.server.traffic.polling import ask
 from tests.cluster.processes import EVERWRITE, HOST, Node, environment, program
 from tests.server.cmdline.test_cli import Command
 
+pytestmark = pytest.mark.slow
+
 STATES = {"healthy": "WELL", "degraded": "PARTIAL", "unhealthy": "DOWN"}
 
 
