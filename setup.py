@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parent
 sys.path.insert(0, str(ROOT))
 
 from wheels.native.generation import generate, source_of  # noqa: E402
+from wheels.native.stale_files import remove_stale_files  # noqa: E402
 from wheels.native.units import Unit, UnitError, package_of, plan_units, read_sources  # noqa: E402
 
 LINKS = Path("build") / "links"
@@ -69,22 +70,6 @@ def packages() -> dict[str, Path]:
         for marker in sorted((ROOT / folder).rglob("__init__.py"))
     }
     return {name: folder.relative_to(ROOT) for folder, name in names.items()}
-
-
-def remove_stale_files(build_lib: Path) -> None:
-    """Delete what earlier builds made of sources that are gone: it would be installed, and hide the current code."""
-    folders, units = packages(), {unit.name for unit in UNITS}
-
-    def is_current(package: str, path: Path) -> bool:
-        if path.suffix == ".so":
-            return f"{package}.{path.name.partition('.')[0]}" in units
-        return package in folders and (folders[package] / path.name).exists()
-
-    built = [(package, path) for package, folder in folders.items() for path in folder.glob("*.so")]
-    built += [(".".join(path.parent.relative_to(build_lib).parts), path) for path in build_lib.rglob("*")]
-    for package, path in built:
-        if path.is_file() and not is_current(package, path):
-            path.unlink()
 
 
 def link_tree() -> None:
@@ -137,7 +122,7 @@ class BuildUnits(build_ext):
         if self.editable_mode:
             # setuptools would use a new temporary folder, and so compile everything each time.
             self.build_lib = str(EDITABLE_LIB)
-        remove_stale_files(Path(self.build_lib))
+        remove_stale_files(packages(), {unit.name for unit in UNITS}, Path(self.build_lib))
         translate(UNITS)
         for extension, unit in zip(self.extensions, UNITS, strict=True):
             extension.sources = [str(GENERATED / source_of(unit).with_suffix(".c"))]

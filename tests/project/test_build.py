@@ -19,6 +19,7 @@ from tests.support import ROOT, lines_of
 from tests.support.compiled import patch_compiled
 from wheels.native.generation import generate, source_of
 from wheels.native.sources import Source
+from wheels.native.stale_files import remove_stale_files
 from wheels.native.units import UnitError, plan_units, read_sources
 
 
@@ -127,6 +128,16 @@ def test_only_changed_files_are_written_again(plan):
     for path in Path("units").rglob("*.p*"):
         os.utime(path, (0, 0))
     assert {name for name, time in written(a_pyx="x = 2").items() if time} == {"a.pyx"}
+
+
+def test_products_of_an_earlier_build_are_removed(tmp_path):
+    current = {"src/a.py", "src/b.pyx", "src/_native.abi.so", "lib/p/a.py", "lib/p/_native.abi.so"}
+    stale = {"src/b.abi.so", "lib/p/b.abi.so", "lib/p/gone.py", "lib/p/gone/a.py"}
+    for name in current | stale:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    remove_stale_files({"p": tmp_path / "src"}, {"p._native"}, tmp_path / "lib")
+    assert {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*.*")} == current
 
 
 def test_a_traceback_names_the_original_file_and_line():
