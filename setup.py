@@ -28,6 +28,8 @@ LINKS = Path("build") / "links"
 GENERATED = Path("build") / "units"
 EDITABLE_LIB = Path("build") / "editable"
 ROOTS = {"everwrite": "engine", "everwrite.server": "server", "everwrite.client": "server/pyclient"}
+# The parts of Cython's runtime that the units share.
+RUNTIME = "everwrite._cython"
 CHECKED = bool(os.environ.get("EVERWRITE_CHECKED"))
 # SLP vectorization copies two-word structs through the stack, which stalls store forwarding.
 # The indentation check takes a quarter of gcc's time on a large file.
@@ -48,6 +50,7 @@ DIRECTIVES = {
     "autotestdict": False,
     "auto_pickle": False,
     "binding": True,
+    "emit_code_comments": False,
 }
 
 
@@ -86,10 +89,22 @@ def link_tree() -> None:
                 link.symlink_to(os.path.relpath(source, target))
 
 
-def compiler_options(unit: Unit) -> list[str]:
-    """The C compiler's options for a unit."""
-    level = "-O1" if package_of(unit.name) in CALL_BOUND else "-O2"
-    return os.environ.get("EVERWRITE_CFLAGS", f"{level} {CFLAGS}").split()
+def c_file(extension: str) -> Path:
+    """The C file of an extension, relative to GENERATED."""
+    return Path(*extension.split(".")).with_suffix(".c")
+
+
+def extension_of(name: str) -> Extension:
+    """The extension with this import name. It gets its source when it is built, since an sdist must not list that."""
+    level = "-O1" if package_of(name) in CALL_BOUND else "-O2"
+    return Extension(
+        name,
+        [],
+        depends=["setup.py"],
+        define_macros=MACROS,
+        extra_compile_args=os.environ.get("EVERWRITE_CFLAGS", f"{level} {CFLAGS}").split(),
+        extra_link_args=os.environ.get("EVERWRITE_LDFLAGS", "").split(),
+    )
 
 
 def translate(units: list[Unit]) -> None:
@@ -102,7 +117,12 @@ def translate(units: list[Unit]) -> None:
     # Seen from there, the copy of a source file has the original's path.
     with contextlib.chdir(GENERATED):
         cythonize(
-            [Extension(unit.name, [str(source_of(unit))]) for unit in units],
+            [
+                Extension(RUNTIME, [str(c_file(RUNTIME))]),
+                *(Extension(unit.name, [str(source_of(unit))]) for unit in units),
+            ],
+            shared_utility_qualified_name=RUNTIME,
+            emit_linenums=True,  # the C compiler's messages then name the Cython source
             include_path=["."],
             compiler_directives=DIRECTIVES,
             cache=cache or False,
@@ -122,10 +142,10 @@ class BuildUnits(build_ext):
         if self.editable_mode:
             # setuptools would use a new temporary folder, and so compile everything each time.
             self.build_lib = str(EDITABLE_LIB)
-        remove_stale_files(packages(), {unit.name for unit in UNITS}, Path(self.build_lib))
+        remove_stale_files(packages(), {each.name for each in self.extensions}, Path(self.build_lib))
         translate(UNITS)
-        for extension, unit in zip(self.extensions, UNITS, strict=True):
-            extension.sources = [str(GENERATED / source_of(unit).with_suffix(".c"))]
+        for extension in self.extensions:
+            extension.sources = [str(GENERATED / c_file(extension.name))]
         super().run()
         link_tree()
 
@@ -141,15 +161,5 @@ setup(
     packages=list(packages()),
     package_dir=ROOTS,
     cmdclass={"build_ext": BuildUnits},
-    ext_modules=[
-        Extension(
-            unit.name,
-            [],
-            depends=["setup.py"],
-            define_macros=MACROS,
-            extra_compile_args=compiler_options(unit),
-            extra_link_args=os.environ.get("EVERWRITE_LDFLAGS", "").split(),
-        )
-        for unit in UNITS
-    ],
+    ext_modules=[extension_of(name) for name in (RUNTIME, *(unit.name for unit in UNITS))],
 )
