@@ -19,6 +19,7 @@ from everwrite.server.util import http_client
 __all__ = ["Child", "end_with_parent", "get_json"]
 
 PR_SET_PDEATHSIG = 1
+SYS_PIDFD_OPEN = 434  # on x86-64 and aarch64 alike
 TAIL_BYTES = 4096
 
 
@@ -38,6 +39,15 @@ def end_with_parent(parent_pid: int) -> None:
     # The parent may have ended before the call; then no signal comes any more.
     if os.getppid() != parent_pid:
         os._exit(1)
+
+
+def _open_pidfd(pid: int) -> int:
+    # Python lacks os.pidfd_open if it was built against old kernel headers, as conda's is.
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (SYS_PIDFD_OPEN, pid, 0)))
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"pidfd_open: {os.strerror(number)}")
+    return descriptor
 
 
 class Child:
@@ -62,7 +72,7 @@ class Child:
                 start_new_session=True,
             )
         self.pid = self._process.pid
-        self._descriptor = os.pidfd_open(self.pid)
+        self._descriptor = _open_pidfd(self.pid)
 
     async def watch(self, on_end: Callable[[], None]) -> None:
         """Wait for the end, reap, call `on_end`, then tell all who wait for `ended`. Run it once, as a task."""

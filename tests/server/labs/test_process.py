@@ -11,7 +11,7 @@ import psutil
 import pytest
 import trio
 
-from everwrite.server.labs.process import get_json
+from everwrite.server.labs.process import Child, get_json
 from tests.support import free_port
 
 PARENT = """
@@ -73,3 +73,10 @@ def test_only_a_whole_json_answer_counts(answer: bytes, expected: object) -> Non
 
 def test_nothing_listens() -> None:
     assert trio.run(get_json, free_port(), "/") is None
+
+
+def test_a_child_is_watched_by_a_python_without_pidfd_open(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    child = Child([sys.executable, "-c", "raise SystemExit(3)"], tmp_path / "log", os.environ)
+    trio.run(child.watch, lambda: None)
+    assert child.exit_status == 3
