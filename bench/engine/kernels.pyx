@@ -6,7 +6,7 @@ from libc.stdlib cimport calloc, free
 
 # The names of the extensions, not of the source files: see docs/internals/build.md.
 from everwrite.crdt._native cimport (
-    Head, Row, Sum, Vector, digest_key, head_free, head_init, head_item, head_row, join_head, leaf_replace,
+    LEAF_BITS, Head, Row, Sum, Vector, digest_key, head_free, head_init, head_item, head_row, join_head, leaf_replace,
     leaves_bytes, leaves_new, vector_compare, vector_free, vector_init, vector_load, vector_merge,
 )
 from everwrite.util._native cimport slice_of
@@ -138,10 +138,8 @@ cdef class Heads:
             sizes[i] = len(keys[i])
         with nogil:
             for i in range(self.count):
-                leaf_replace(
-                    leaves, digest_key(slice_of(names[i], sizes[i])), none,
-                    head_item(&self.items[2 * i], digest_key(slice_of(names[i], sizes[i]))),
-                )
+                place = digest_key(slice_of(names[i], sizes[i]))
+                leaf_replace(&leaves[place.first >> (64 - LEAF_BITS)], none, head_item(&self.items[2 * i], place))
             for _round in range(rounds):
                 for i in range(self.count):
                     _update(
@@ -159,4 +157,4 @@ cdef inline void _update(
     Sum* leaves, const unsigned char* name, size_t size, const Head* old, const Head* new
 ) noexcept nogil:
     place = digest_key(slice_of(name, size))
-    leaf_replace(leaves, place, head_item(old, place), head_item(new, place))
+    leaf_replace(&leaves[place.first >> (64 - LEAF_BITS)], head_item(old, place), head_item(new, place))
