@@ -1,14 +1,15 @@
 """One client's socket with its buffers. Knows bytes, not commands.
 
-Invariants: output[sent:] is what the peer hasn't been given; input is what isn't parsed yet, from
-the start of a command; a DEAD connection's descriptor is closed and its memory lives until it is reaped.
+Invariants: output[sent:] is what the peer hasn't been given; input[executed:] is what isn't parsed yet, from
+the start of a command, and an input without such bytes is empty; a DEAD connection's descriptor is closed
+and its memory lives until it is reaped.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.server.redis.resp cimport Parser
-from everwrite.util.coding cimport Buffer, Slice, buffer_free
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, slice_of
 
 
 cdef extern from "<sys/socket.h>" nogil:
@@ -26,7 +27,7 @@ cdef enum SourceKind:
 
 cdef enum ConnectionState:
     CONNECTION_OPEN = 0
-    CONNECTION_CLOSING = 1      # closed once the output is sent; nothing more is read
+    CONNECTION_CLOSING = 1      # closed once the output is sent; further input is discarded
     CONNECTION_LINGERING = 2    # our half is shut; what still comes is thrown away, so that the last reply isn't
     CONNECTION_DEAD = 3
 
@@ -138,6 +139,8 @@ cdef struct Connection:
     bint subscribed             # to a channel or pattern
     bint tracking               # CLIENT TRACKING is on
     size_t sent
+    size_t executed             # bytes at the front of `input` that are done with
+    int64_t full_ns             # monotonic time since which its input is full and it has read nothing; 0: it is not
     size_t counted              # bytes behind `sent` that `ReplyCounts` has seen
     size_t nested               # elements that the last counted reply still lacks
     size_t discarded            # bytes thrown away while lingering
@@ -223,6 +226,11 @@ cdef inline bint has_sequel(const Connection* c) noexcept nogil:
     return c.request.size or c.captured.size or c.transaction.results.size
 
 
+cdef inline Slice input_waiting(const Connection* c) noexcept nogil:
+    """The bytes that it has sent and that are not executed yet."""
+    return slice_of(c.input.data + c.executed, c.input.size - c.executed)
+
+
 cdef inline Buffer* reply_buffer(Connection* c) noexcept nogil:
     """Where a reply goes that comes from another node or from Python."""
     return &c.captured if c.awaits != AWAITS_NOTHING else &c.output
@@ -257,7 +265,7 @@ cdef int64_t connection_receive(Connection* c, void* data, size_t size) noexcept
 cdef void connection_stamp(Connection* c) noexcept nogil
 cdef bint socket_ended(int descriptor) noexcept nogil          # the peer is gone and has sent nothing more
 cdef bint socket_broken(int descriptor) noexcept nogil         # nothing can be sent to the peer any more
-# Drop `used` bytes at the front of the input, and the memory of a large one that is empty.
+# Drop `used` bytes at the front of the waiting input, and the memory of a large one that is empty.
 cdef void input_drop(Connection* c, size_t used) noexcept nogil
 # Put whole commands in front of the input, between two turns. -1: out of memory.
 cdef int input_prepend(Connection* c, Slice commands) noexcept nogil

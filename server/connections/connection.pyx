@@ -213,21 +213,29 @@ cdef bint socket_broken(int descriptor) noexcept nogil:
 
 
 cdef void input_drop(Connection* c, size_t used) noexcept nogil:
-    if used and used < c.input.size:
-        memmove(c.input.data, c.input.data + used, c.input.size - used)
-    c.input.size -= used
+    cdef size_t left = c.input.size - c.executed - used
+    c.executed += used
+    # Moving the rest after every turn would make a long pipeline quadratic.
+    if c.executed and (left <= RECEIVE_BYTES or c.executed > left // 2):
+        memmove(c.input.data, c.input.data + c.executed, left)
+        c.input.size, c.executed = left, 0
     if c.input.size == 0 and c.input.capacity > KEPT_BUFFER_BYTES:
         buffer_free(&c.input)
 
 
 cdef int input_prepend(Connection* c, Slice commands) noexcept nogil:
     cdef Buffer joined
-    buffer_init(&joined)
-    if put_bytes(&joined, commands.data, commands.size) or put_bytes(&joined, c.input.data, c.input.size):
-        buffer_free(&joined)
-        return -1
-    buffer_free(&c.input)
-    c.input = joined
+    cdef Slice waiting = input_waiting(c)
+    if 0 < commands.size <= c.executed:
+        c.executed -= commands.size
+        memmove(c.input.data + c.executed, commands.data, commands.size)
+    else:
+        buffer_init(&joined)
+        if put_bytes(&joined, commands.data, commands.size) or put_bytes(&joined, waiting.data, waiting.size):
+            buffer_free(&joined)
+            return -1
+        buffer_free(&c.input)
+        c.input, c.executed = joined, 0
     c.readmitted = True
     parser_restart(&c.parser)
     return 0

@@ -64,6 +64,7 @@ cdef class Connections:
     cdef bint ticking                   # `tick` is at work; it must not be called from within
     cdef bint closed
     cdef int64_t now_ns                 # monotonic, of the round
+    cdef int64_t recheck_ns             # monotonic time at which `recheck_full` is due; 0: never
 
     cdef inline void touch(self, Connection* c) noexcept nogil:
         """Put a connection on the round's list, and remember where its output of this round begins."""
@@ -84,6 +85,8 @@ cdef class Connections:
     cdef void account(self, Connection* c) noexcept nogil
     cdef void drop(self, Connection* c) noexcept nogil
     cdef void drop_idle(self) noexcept nogil
+    # Watch the sockets of the clients whose input is full again, so that a round sees how long they have stalled.
+    cdef void recheck_full(self) noexcept nogil
     cdef void append(self, Connection* c, bytes data)
     # Move the connection's pushes behind the replies in its output.
     cdef void append_pushes(self, Connection* c) noexcept nogil

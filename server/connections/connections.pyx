@@ -365,6 +365,14 @@ cdef class Connections:
                 self.drop(c)
             c = c.next
 
+    cdef void recheck_full(self) noexcept nogil:
+        cdef Connection* c = self.first
+        self.recheck_ns = 0
+        while c != NULL:
+            if c.full_ns and c.state == ConnectionState.CONNECTION_OPEN:
+                self.watch(c, c.interest | Interest.WATCH_READ)
+            c = c.next
+
     cdef void flush(self, Connection* c) noexcept nogil:
         """Send what waits, and watch for what the connection's state makes of the rest."""
         cdef size_t before
@@ -387,11 +395,16 @@ cdef class Connections:
             self.drop(c)
             return
         self.traffic.bytes_sent += before - output_waiting(c)
+        if output_waiting(c) < before:
+            c.full_ns = 0
         self.account(c)
         if c.paused and output_waiting(c) <= OUTPUT_SOFT_BYTES_MAX // 2:
             c.paused = False
             self.make_ready(c)
-        if sent == 0:
+        if sent == 0 and (c.paused or c.state == ConnectionState.CONNECTION_CLOSING):
+            # The client may not read before it has sent its whole pipeline.
+            self.watch(c, Interest.WATCH_READ | Interest.WATCH_WRITE)
+        elif sent == 0:
             self.watch(c, c.interest | Interest.WATCH_WRITE)
         elif c.state == ConnectionState.CONNECTION_CLOSING:
             # Closing a socket with unread input resets it, and the peer may lose the reply: shut our

@@ -82,6 +82,8 @@ cdef class Executor:
     cdef void end_round(self) noexcept nogil
     # Execute the commands at the start of `data`, and keep what is left of it.
     cdef void run(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil
+    # The same for the commands in its input.
+    cdef void run_waiting(self, Connection* c) noexcept nogil
     # Answer with an error (the parser's when NULL) and close: what follows can't be understood.
     cdef void break_off(self, Connection* c, const char* error) noexcept nogil
 

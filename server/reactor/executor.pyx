@@ -10,8 +10,8 @@ from everwrite.server.commands.keyspace_commands cimport ALL_DATABASES, is_sweep
 from everwrite.server.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection,
-    ConnectionState, buffer_reset, connection_stamp, has_sequel, input_drop, monotonic_ns, must_wait, output_waiting,
-    unix_ms, unix_ns,
+    ConnectionState, buffer_reset, connection_stamp, has_sequel, input_drop, input_waiting, monotonic_ns, must_wait,
+    output_waiting, unix_ms, unix_ns,
 )
 from everwrite.server.connections.connections cimport REPLY_BYTES_MIN
 from everwrite.server.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
@@ -176,7 +176,7 @@ cdef class Executor:
     cdef void run(self, Connection* c, const uint8_t* data, size_t size) noexcept nogil:
         cdef size_t at = 0, consumed = 0, taken
         cdef int turns = 0, look_at = 0, parsed
-        cdef bint buffered = data == c.input.data, stopped = False, chained
+        cdef bint buffered = data == input_waiting(c).data, stopped = False, chained
         cdef const char* excess
         self.prefetched = 0
         self.connections.touch(c)
@@ -246,6 +246,10 @@ cdef class Executor:
                 self.connections.make_ready(c)
         if c.state != ConnectionState.CONNECTION_DEAD:
             self.connections.account(c)
+
+    cdef void run_waiting(self, Connection* c) noexcept nogil:
+        cdef Slice waiting = input_waiting(c)
+        self.run(c, waiting.data, waiting.size)
 
     cdef size_t _dispatch(self, Connection* c, Slice text, size_t available, bint sent) noexcept nogil:
         """See to the command that the connection's parser holds. `available`: the input from its start on.
@@ -374,7 +378,7 @@ cdef class Executor:
             c = (<Connection**>(self.blocking.woken.data + at))[0]
             at += sizeof(c)
             if c != running and c.state == ConnectionState.CONNECTION_OPEN and not must_wait(c):
-                self.run(c, c.input.data, c.input.size)
+                self.run_waiting(c)
         self.blocking.woken.size = 0
         self.waking = False
 
@@ -721,6 +725,7 @@ cdef class Executor:
             self.connections.reply_writer.failed |= put_bytes(&c.output, c.parser.error, strlen(c.parser.error))
             reply_raw(&self.connections.reply_writer, b"\r\n", 2)
         buffer_free(&c.input)
+        c.executed = 0
         c.state = ConnectionState.CONNECTION_CLOSING
         if self.connections.reply_writer.failed:
             self.connections.reply_writer.failed = 0

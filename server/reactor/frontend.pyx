@@ -160,6 +160,8 @@ cdef class Frontend:
             began = monotonic_ns()
             if 0 < self.expire_ns <= began:
                 self.expire()
+            if 0 < self.connections.recheck_ns <= began:
+                self.connections.recheck_full()
             while more and left > 0 and monotonic_ns() - began <= TICK_NS_MAX:
                 self.blocking.poll()
                 with nogil:
@@ -188,6 +190,7 @@ cdef class Frontend:
         if self.expire_ns == 0 and self._waiting():
             self.expire_ns = now + EXPIRE_INTERVAL_NS
         at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.due_ns))
+        at = _earlier(at, self.connections.recheck_ns)
         # An alarm that comes too early costs less than setting it each time.
         if at and (at < self.alarm_ns or self.alarm_ns <= now):
             self.alarm_ns = at

@@ -40,4 +40,5 @@ cdef class Rounds:
     cdef int _commit(self) noexcept nogil
     cdef void _finish_round(self) noexcept nogil
     cdef void _receive(self, Connection* c) noexcept nogil
+    cdef void _receive_paused(self, Connection* c) noexcept nogil
     cdef void _receive_blocked(self, Connection* c) noexcept nogil

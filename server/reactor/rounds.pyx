@@ -2,12 +2,13 @@
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from posix.unistd cimport read
 
 from everwrite.server.connections.connection cimport (
-    LINGER_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive, monotonic_ns,
-    must_wait, output_waiting, socket_broken,
+    LINGER_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive, input_waiting,
+    monotonic_ns, must_wait, output_waiting, socket_broken,
 )
 from everwrite.server.connections.subscriptions cimport may_chain
 from everwrite.server.connections.tls cimport SOURCE_TLS_CLIENT, peer_closed, tls_receive, uses_tls
@@ -24,6 +25,9 @@ cdef enum:
     PAUSE_NS = 50000
     GATHERS_MAX = 4
     BLOCKED_INPUT_BYTES_MAX = 1 << 20
+    # A client whose input is full, and which reads no reply for so long, is taken to be stuck in its send.
+    FULL_SECONDS_MAX = 5
+    FULL_RECHECK_NS = 500_000_000
     # What a round runs commands for, and as long again as a commit has just taken, but not more than so long; then its
     # replies go out.
     ROUND_NS_MAX = 2000000
@@ -127,7 +131,7 @@ cdef class Rounds:
             c = self.connections.ready.items[r]
             c.ready = False
             if c.state == ConnectionState.CONNECTION_OPEN and (not must_wait(c) or may_chain(c)):
-                self.executor.run(c, c.input.data, c.input.size)
+                self.executor.run_waiting(c)
         if resumed:
             for r in range(resumed, self.connections.ready.size):
                 self.connections.ready.items[r - resumed] = self.connections.ready.items[r]
@@ -229,6 +233,40 @@ cdef class Rounds:
             self.wrote = True
             self.replies.release()
 
+    cdef void _receive_paused(self, Connection* c) noexcept nogil:
+        """Keep the commands of a client that is not reading its replies: it may read only after it has sent them all.
+
+        One client gets a quarter of the memory for buffers, and none grows once half of that memory is in use.
+        """
+        cdef size_t waiting = input_waiting(c).size, limit = self.connections.buffer_bytes_max // 4
+        cdef int64_t count = -1, now_ns = self.connections.now_ns
+        cdef char error[256]
+        if waiting < limit and (waiting < BLOCKED_INPUT_BYTES_MAX or self.connections.buffer_bytes < 2 * limit or (
+            c.input.size + RECEIVE_BYTES <= c.input.capacity
+        )):
+            c.full_ns = 0
+            count = _read(c, self.received)
+        elif c.full_ns == 0 or now_ns - c.full_ns < <int64_t>FULL_SECONDS_MAX * 1000000000 or must_wait(c):
+            # Back pressure is enough for a client that reads while it sends.
+            c.full_ns = c.full_ns or now_ns
+            self.connections.recheck_ns = self.connections.recheck_ns or now_ns + FULL_RECHECK_NS
+        else:
+            snprintf(
+                error, sizeof(error), b"ERR the pipeline is too long: %zu bytes of commands wait for the client to "
+                b"read its replies (at most %zu, less while the node's buffers are half full); this command and the "
+                b"following ones were not run", waiting, limit,
+            )
+            self.executor.break_off(c, error)
+            return
+        if count < 0:
+            # Also at the end of the stream, which shows again after the waiting commands have run.
+            self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+        elif put_bytes(&c.input, self.received, count) < 0:
+            self.connections.drop(c)
+        else:
+            self.bytes_received += <uint64_t>count
+            self.connections.account(c)
+
     cdef void _receive_blocked(self, Connection* c) noexcept nogil:
         """Keep what a blocked client sends: the end of its stream shows only behind that."""
         cdef int64_t count
@@ -261,7 +299,13 @@ cdef class Rounds:
         if must_wait(c) and socket_broken(c.source.descriptor):
             self.connections.drop(c)
             return
-        if (must_wait(c) and not may_chain(c)) or c.paused or c.state == ConnectionState.CONNECTION_CLOSING:
+        if c.paused and c.state == ConnectionState.CONNECTION_OPEN:
+            self._receive_paused(c)
+            return
+        # A client that is still sending would never get to read the last replies.
+        if c.state == ConnectionState.CONNECTION_CLOSING and _read(c, place) >= 0:
+            return
+        if (must_wait(c) and not may_chain(c)) or c.state == ConnectionState.CONNECTION_CLOSING:
             # With output waiting, a peer that is gone shows when it is written to.
             self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
             return
@@ -297,6 +341,6 @@ cdef class Rounds:
         c.active_ns = self.connections.now_ns
         if place != self.received:
             c.input.size += <size_t>count
-            self.executor.run(c, c.input.data, c.input.size)
+            self.executor.run_waiting(c)
         else:
             self.executor.run(c, place, <size_t>count)

@@ -247,8 +247,8 @@ def test_memory_of_all_requests_is_bounded(tmp_path: Path) -> None:
             peer.sock.close()
 
 
-def test_a_client_that_does_not_read_is_not_read_from(host: Serving) -> None:
-    """Its requests wait in its socket, its replies stay bounded, and others are served meanwhile."""
+def test_the_commands_of_a_client_that_does_not_read_wait(host: Serving) -> None:
+    """Its replies stay bounded, and others are served meanwhile."""
     value = b"v" * 100_000
     count = 2000
     with host.connect() as slow, host.connect() as other:
