@@ -12,7 +12,7 @@ import trio
 from everwrite.server.auth.audit import Audit
 from everwrite.server.auth.directory import NO_PASSWORD, Directory
 from everwrite.server.auth.passwords import SALT_BYTES, derive, digest_of
-from everwrite.server.auth.rules import DEFAULT
+from everwrite.server.auth.rules import DEFAULT, User
 
 __all__ = ["Logins", "TooManyLogins"]
 
@@ -35,6 +35,11 @@ class _Source:
     waiting: int = 0
     failures: int = 0
     failed_at: float = 0.0
+
+
+def _salt_of(user: User | None) -> bytes:
+    """Unknown users get one too, so that timing does not tell which exist."""
+    return user.salt if user is not None and user.salt else bytes(SALT_BYTES)
 
 
 class Logins:
@@ -74,28 +79,50 @@ class Logins:
             async with source.turn:
                 credential = await self._check(name, password)
             if credential is None:
-                # An unknown name may be a password in the wrong place.
-                known = name in self._directory.users
-                self._audit.denied(name if known else b"(unknown)", client, context, "auth", b"AUTH")
+                self._audit_failure(name, client, context)
                 # Outside the turn: behind a proxy all clients share one address.
                 await self._penalize(source)
             return credential
         finally:
             source.waiting -= 1
 
+    def verify_blocking(self, name: bytes, password: bytes, client: str) -> bytes | None:
+        """As `verify`, in the calling thread: for a login while a script keeps the event loop from running.
+
+        No reply can be delayed then, so after a failure the address gets `TooManyLogins` for DELAY_SECONDS_MAX.
+        """
+        source = self._source(client.rpartition(":")[0])
+        if source.failures and trio.current_time() - source.failed_at < DELAY_SECONDS_MAX:
+            raise TooManyLogins("a login from this address has just failed; try again later")
+        if (credential := self.recall(name, password)) is not None:
+            return credential
+        user = self._directory.users.get(name)
+        credential = self._compare(name, password, user, derive(_salt_of(user), digest_of(password)))
+        if credential is None:
+            self._audit_failure(name, client, "toplevel")
+            source.failures, source.failed_at = source.failures + 1, trio.current_time()
+        return credential
+
+    def _audit_failure(self, name: bytes, client: str, context: str) -> None:
+        # An unknown name may be a password in the wrong place.
+        known = name in self._directory.users
+        self._audit.denied(name if known else b"(unknown)", client, context, "auth", b"AUTH")
+
     async def _check(self, name: bytes, password: bytes) -> bytes | None:
         self._directory.refresh()
         if (credential := self.recall(name, password)) is not None:
             return credential
-        user, digest = self._directory.users.get(name), digest_of(password)
-        # Unknown users cost the same, so that timing does not tell which exist.
-        salt = user.salt if user is not None and user.salt else bytes(SALT_BYTES)
-        stored = await trio.to_thread.run_sync(derive, salt, digest, limiter=self.hashing)
+        user = self._directory.users.get(name)
+        stored = await trio.to_thread.run_sync(derive, _salt_of(user), digest_of(password), limiter=self.hashing)
+        return self._compare(name, password, user, stored)
+
+    def _compare(self, name: bytes, password: bytes, user: User | None, stored: bytes) -> bytes | None:
+        """The credential, if `stored`, the derived form of the password, is one of the user's."""
         if user is None or not any(hmac.compare_digest(stored, each) for each in user.passwords):
             return None
         if len(self._verified) >= VERIFIED_MAX:
             del self._verified[next(iter(self._verified))]
-        self._verified[hmac.digest(self._key, user.salt + digest, "sha256")] = stored
+        self._verified[hmac.digest(self._key, user.salt + digest_of(password), "sha256")] = stored
         # The user may have changed meanwhile.
         return self.recall(name, password)
 

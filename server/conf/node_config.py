@@ -308,8 +308,16 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ] = 200
     script_time_limit_ms: Annotated[
         int,
-        msgspec.Meta(ge=1, le=60_000, description="How long a Lua script may run. Above 600 it can cost the lease."),
-    ] = 300
+        msgspec.Meta(ge=0, le=60_000, description="How long a Lua script may run until it is rolled back; 0: no limit."),
+    ] = 0
+    busy_reply_threshold_ms: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=10**9,
+            description="How long a Lua script runs before other clients get `BUSY` and can kill it; 0: never.",
+        ),
+    ] = 5000
     script_memory_bytes: Annotated[
         int, msgspec.Meta(ge=1 << 20, le=1 << 32, description="How much memory a Lua script may allocate.")
     ] = 64 << 20

@@ -19,6 +19,7 @@ from everwrite.server.connections.connections cimport Connections
 from everwrite.server.connections.latency cimport latency_shown, latency_sums_shown
 from everwrite.server.connections.tls cimport tls_in_handshake
 from everwrite.server.peers.reply_log cimport ReplyLog
+from everwrite.server.reactor.busy_replies cimport BusyReplies
 from everwrite.server.reactor.command_stats cimport CommandStats
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.executor cimport Executor
@@ -120,6 +121,7 @@ cdef class Frontend:
         self.rounds = Rounds(self.executor)
         self.scripts = Interpreter(store)
         self.scripts.scope = self.executor.script_scope
+        self.scripts.busy_handler = BusyReplies(self.executor)
         self.executor.call.scripts = <void*>self.scripts
         self.alarm = Alarm()
         self.alarm_source.kind = SourceKind.SOURCE_WAKE

@@ -48,7 +48,7 @@ def _is_flush_mode(options: list[bytes]) -> bool:
 
 
 def kill(call: StoreCall) -> object:
-    """SCRIPT KILL and FUNCTION KILL. A node runs no command while a script runs, so there is never one to kill."""
+    """SCRIPT KILL and FUNCTION KILL. While a script runs, reactor/busy_replies.pyx answers them instead."""
     raise CommandError("NOTBUSY No scripts in execution right now.")
 
 

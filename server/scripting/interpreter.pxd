@@ -36,19 +36,26 @@ cdef struct Job:
     int flags
 
 
+cdef class BusyHandler:
+    # Called every few milliseconds from within a script that has passed the busy threshold. True: stop the script.
+    cdef bint serve(self, bint is_function, bint wrote) noexcept nogil
+
+
 @cython.final
 cdef class Interpreter:
     cdef Store store
     cdef readonly object catalog
     cdef KeyScope scope
+    cdef BusyHandler busy_handler
     cdef public int64_t time_limit_ms
+    cdef public int64_t busy_threshold_ms
     cdef public size_t memory_limit_bytes
     cdef int redis_version
     cdef State* state                   # NULL until it is needed
     cdef Limits limits
     cdef Session session
     cdef Job job
-    cdef bint busy
+    cdef readonly bint busy             # Lua code is running
     cdef int64_t allowed_ms             # the time limit of the last job
     cdef int64_t timed_out_ms           # monotonic, when a job last exceeded its time limit; 0: never
     cdef uint64_t version               # of the catalog, when the caches were filled

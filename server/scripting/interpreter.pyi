@@ -4,13 +4,18 @@ from everwrite.replica.store import Store
 from everwrite.server.commands.store_calls import StoreCall
 from everwrite.server.scripting.catalog import Catalog, Function
 
+class BusyHandler: ...
+
 @final
 class Interpreter:
     time_limit_ms: int
+    busy_threshold_ms: int
     memory_limit_bytes: int
     def __new__(cls, store: Store) -> Self: ...
     @property
     def catalog(self) -> Catalog: ...
+    @property
+    def busy(self) -> bool: ...
     @property
     def cached_scripts(self) -> int: ...
     @property

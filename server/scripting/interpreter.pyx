@@ -59,6 +59,7 @@ cdef enum:
     FIRST_KEY = 3
     CACHED_SCRIPTS_MAX = 2048
     REDUCED_TIME_LIMIT_MS = 30
+    LIBRARY_TIME_LIMIT_MS = 500         # as in Redis; no client can stop a library's top level
     KEPT_BUFFER_BYTES = 1 << 16
 
 cdef bytes VERSION_NAME = catalog.VERSION
@@ -279,11 +280,25 @@ cdef int _cache_library(State* L) noexcept nogil:
 
 # -- the interpreter
 
+cdef class BusyHandler:
+    """Serves clients during a long script. This one lets them wait."""
+
+    cdef bint serve(self, bint is_function, bint wrote) noexcept nogil:
+        return False
+
+
+cdef bint _serve_clients(void* interpreter) noexcept nogil:
+    return (<Interpreter>interpreter).busy_handler.serve(
+        (<Interpreter>interpreter).job.cache == BY_FUNCTION, (<Interpreter>interpreter).session.wrote
+    )
+
+
 @cython.final
 cdef class Interpreter:
     """The Lua state of a node. Lua itself is loaded when the first script arrives.
 
-    A script may run for `time_limit_ms` and allocate `memory_limit_bytes` beyond its arguments.
+    A script may run for `time_limit_ms` (0: without limit) and allocate `memory_limit_bytes` beyond its arguments.
+    After `busy_threshold_ms` (0: never) other clients get BUSY, and can kill it.
     """
 
     def __cinit__(self, Store store not None):
@@ -291,10 +306,14 @@ cdef class Interpreter:
         self.store = store
         self.catalog = catalog.Catalog(store)
         self.scope = KeyScope()
+        self.busy_handler = BusyHandler()
+        self.busy_threshold_ms = defaults.busy_reply_threshold_ms
         self.time_limit_ms = defaults.script_time_limit_ms
         self.memory_limit_bytes = defaults.script_memory_bytes
         self.redis_version = int.from_bytes(bytes(map(int, REDIS_VERSION.split("."))), "big")
         self.limits.owner = &self.session
+        self.limits.on_busy = _serve_clients
+        self.limits.busy_context = <void*>self
         self.session.store = <PyObject*>store
         self.session.reply.out = &self.session.output
         self.session.reply.limit = REPLY_BYTES_MAX
@@ -381,6 +400,7 @@ cdef class Interpreter:
         session.reply.protocol = 2
         session.reply.failed = 0
         session.active = True
+        session.wrote = False
         self.job.call = call
         self.job.cache = cache
         self.job.name = name
@@ -544,7 +564,12 @@ cdef class Interpreter:
         self.job.reported = False
         self.busy = True
         self.allowed_ms = self._time_allowed_ms()
-        impose(&self.limits, self.state, self.allowed_ms, self.memory_limit_bytes + extra_bytes)
+        if self.allowed_ms == 0 and (work == _describe_library or work == _cache_library):
+            self.allowed_ms = LIBRARY_TIME_LIMIT_MS
+        impose(
+            &self.limits, self.state, self.allowed_ms, self.busy_threshold_ms if self.session.active else 0,
+            self.memory_limit_bytes + extra_bytes,
+        )
         lua.pushvalue(self.state, TRAMPOLINE)
         failed = lua.pcall(self.state, 0, 0, HANDLER) != 0 or self.limits.aborted
         lua.settop(self.state, TRAMPOLINE)
@@ -555,7 +580,7 @@ cdef class Interpreter:
         return not failed
 
     cdef int64_t _time_allowed_ms(self) noexcept nogil:
-        """The time limit. After a runaway script it recovers gradually, so that a series does not cost the lease."""
+        """The time limit. After a runaway script it recovers gradually, so that a series does not stall the node."""
         if self.timed_out_ms == 0:
             return self.time_limit_ms
         return min(self.time_limit_ms, max(monotonic_ms() - self.timed_out_ms, <int64_t>REDUCED_TIME_LIMIT_MS))
@@ -566,7 +591,18 @@ cdef class Interpreter:
         reply.out.size = self.job.mark
         reply.failed = 0
         reply_raw(reply, b"-", 1)
-        if self.limits.aborted == Abort.ABORT_TIME:
+        if self.limits.aborted == Abort.ABORT_KILLED and not self.session.wrote:
+            reply_line_part(reply, _text(b"ERR Script killed by user with SCRIPT KILL... script: "))
+            reply_line_part(reply, self.job.label)
+            reply_raw(reply, b"\r\n", 2)
+            return
+        if self.limits.aborted == Abort.ABORT_KILLED:
+            reply_line_part(reply, _text(b"ERR the script was stopped by SHUTDOWN NOSAVE"))
+        elif self.limits.aborted == Abort.ABORT_TIME and self.time_limit_ms == 0:
+            snprintf(text, sizeof(text), b"ERR FUNCTION LOAD timeout: the top level of a library may run for %d ms",
+                     <int>LIBRARY_TIME_LIMIT_MS)
+            reply_line_part(reply, _text(text))
+        elif self.limits.aborted == Abort.ABORT_TIME:
             snprintf(text, sizeof(text), b"ERR the script exceeded its time limit of %lld ms (script_time_limit_ms",
                      <long long>self.allowed_ms)
             reply_line_part(reply, _text(text))

@@ -15,6 +15,7 @@ cdef enum Abort:
     ABORT_TIME = 1
     ABORT_MEMORY = 2
     ABORT_REFUSED = 3       # by the owner of the state, who knows why
+    ABORT_KILLED = 4        # by `on_busy`
 
 
 cdef enum:
@@ -26,6 +27,9 @@ cdef struct Limits:
     size_t used             # bytes that the state has allocated
     size_t ceiling
     int64_t deadline_ns     # monotonic
+    int64_t busy_ns         # monotonic time of the next call of `on_busy`
+    bint (*on_busy)(void* context) noexcept nogil       # True: abort the script
+    void* busy_context
     size_t work             # steps since the clock was read
     int aborted
     uint64_t run            # counts the scripts that were started
@@ -44,8 +48,9 @@ cdef inline Limits* limits_of(State* L) noexcept nogil:
 cdef int64_t monotonic_ms() noexcept nogil
 # A state without libraries or limits. NULL: out of memory.
 cdef State* limited_state(Limits* limits) noexcept nogil
-# Allow what runs next so much time, and so many bytes beyond those in use.
-cdef void impose(Limits* limits, State* L, int64_t time_ms, size_t memory_bytes) noexcept nogil
+# Allow what runs next so much time, and so many bytes beyond those in use. After `busy_ms`, `on_busy` is called every
+# few milliseconds. A time of 0 means never.
+cdef void impose(Limits* limits, State* L, int64_t time_ms, int64_t busy_ms, size_t memory_bytes) noexcept nogil
 cdef void lift(Limits* limits) noexcept nogil
 # Tell which coroutine runs from now on.
 cdef void switch_to(Limits* limits, State* thread) noexcept nogil

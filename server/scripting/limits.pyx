@@ -14,6 +14,7 @@ cdef enum:
     BYTES_PER_HOOK = 16 << 20
     INSTRUCTIONS_PER_HOOK_MIN = 2
     KEPT_TEXT_BYTES = 1 << 16
+    BUSY_INTERVAL_NS = 1_000_000
 
 
 cdef inline int64_t _now_ns(int clock) noexcept nogil:
@@ -61,9 +62,15 @@ cdef State* limited_state(Limits* limits) noexcept nogil:
     return lua.newstate(_allocate, limits)
 
 
-cdef void impose(Limits* limits, State* L, int64_t time_ms, size_t memory_bytes) noexcept nogil:
+cdef inline int64_t _after_ms(int64_t now_ns, int64_t time_ms) noexcept nogil:
+    return now_ns + time_ms * 1000000 if 0 < time_ms < (INT64_MAX - now_ns) // 1000000 else INT64_MAX
+
+
+cdef void impose(Limits* limits, State* L, int64_t time_ms, int64_t busy_ms, size_t memory_bytes) noexcept nogil:
+    cdef int64_t now_ns = _now_ns(CLOCK_MONOTONIC)
     limits.ceiling = limits.used + memory_bytes
-    limits.deadline_ns = _now_ns(CLOCK_MONOTONIC) + time_ms * 1000000
+    limits.deadline_ns = _after_ms(now_ns, time_ms)
+    limits.busy_ns = _after_ms(now_ns, busy_ms)
     limits.aborted = Abort.ABORT_NONE
     limits.work = 0
     limits.run += 1
@@ -72,7 +79,7 @@ cdef void impose(Limits* limits, State* L, int64_t time_ms, size_t memory_bytes)
 
 cdef void lift(Limits* limits) noexcept nogil:
     limits.ceiling = SIZE_MAX
-    limits.deadline_ns = INT64_MAX
+    limits.deadline_ns = limits.busy_ns = INT64_MAX
     limits.thread = NULL
     limits.text.size = 0
     if limits.text.capacity > KEPT_TEXT_BYTES:
@@ -88,10 +95,15 @@ cdef int abort_script(State* L, int reason) noexcept nogil:
 
 
 cdef void check_limits(State* L, Limits* limits) noexcept nogil:
-    limits.work = 0
     # The coarse clock is cheaper, and never ahead.
-    if limits.aborted or _now_ns(CLOCK_MONOTONIC_COARSE) > limits.deadline_ns:
+    cdef int64_t now_ns = _now_ns(CLOCK_MONOTONIC_COARSE)
+    limits.work = 0
+    if limits.aborted or now_ns > limits.deadline_ns:
         abort_script(L, Abort.ABORT_TIME)
+    if now_ns > limits.busy_ns:
+        if limits.on_busy(limits.busy_context):
+            abort_script(L, Abort.ABORT_KILLED)
+        limits.busy_ns = _now_ns(CLOCK_MONOTONIC) + BUSY_INTERVAL_NS
 
 
 cdef void check_room(State* L, Limits* limits, size_t size) noexcept nogil:

@@ -45,6 +45,7 @@ cdef struct Session:
     PyObject* scope         # a KeyScope
     bint active             # a script is running, rather than a library's top level
     bint read_only
+    bint wrote              # it has run a write command
     Call call               # encloses the script's commands
     Reply reply             # of these, in the protocol that the script has chosen
     Buffer output

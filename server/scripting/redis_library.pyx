@@ -185,6 +185,7 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
     else:
         if not (<KeyScope>session.scope).is_open():
             _check_keys(L, session, command, count)
+        session.wrote |= command.family == FAMILY_WRITE
         run_nested(<Store>session.store, &session.call, args, count)
     if session.reply.failed:
         abort_script(L, Abort.ABORT_MEMORY)

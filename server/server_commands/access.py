@@ -125,6 +125,11 @@ class Access:
             except TooManyLogins as error:
                 raise CommandError(f"ERR {error}") from None
 
+        if self._frontend.scripts.busy:
+            try:
+                return accept(self.logins.verify_blocking(name, password, client.address))
+            except TooManyLogins as error:
+                raise CommandError(f"ERR {error}") from None
         self.directory.refresh()
         credential = self.logins.recall(name, password)
         return self.later(client, verify) if credential is None else accept(credential)

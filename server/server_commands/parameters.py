@@ -68,7 +68,7 @@ INERT: Final[dict[str, tuple[str, Callable[[str], str]]]] = {
 # The names before Redis 7.
 ALIASES: Final = {
     name.replace("listpack", "ziplist"): name for name in INERT if "listpack" in name and not name.startswith("set")
-}
+} | {"lua-time-limit": "busy-reply-threshold"}
 APPENDFSYNC: Final = {"always": "always", "interval": "everysec", "os": "no"}
 
 
@@ -96,6 +96,11 @@ class Parameters:
         self.add("cluster-enabled", lambda: "no")
         self.add("databases", lambda: "16")
         self.add("proto-max-bulk-len", lambda: str(64 << 20))
+        self.add(
+            "busy-reply-threshold",
+            lambda: str(host.frontend.scripts.busy_threshold_ms),
+            lambda text: setattr(host.frontend.scripts, "busy_threshold_ms", parse_number(text)),
+        )
 
     def add(
         self,

@@ -58,6 +58,7 @@ class RedisServer:
         close_handshakes = partial(self.frontend.close_anonymous, in_handshake=True)
         self.tls = ClientTls(config.tls, close_handshakes) if config.tls is not None else None
         self.frontend.scripts.time_limit_ms = config.script_time_limit_ms
+        self.frontend.scripts.busy_threshold_ms = config.busy_reply_threshold_ms
         self.frontend.scripts.memory_limit_bytes = config.script_memory_bytes
         core.replicator.features.watch(self._features_changed)
         self.access: Access = Access(self)

@@ -22,6 +22,7 @@ logger = logging.getLogger("everwrite.node")
 
 RELOADABLE: Final = (
     "peers", "alert_command", "alert_webhook", "backup_max_age_seconds", "script_time_limit_ms", "script_memory_bytes",
+    "busy_reply_threshold_ms",
 )  # fmt: skip
 
 
@@ -70,6 +71,8 @@ class Reloader:
         # Only if changed, so that a reload does not undo CONFIG SET.
         if "script_time_limit_ms" in changed:
             self._redis.frontend.scripts.time_limit_ms = config.script_time_limit_ms
+        if "busy_reply_threshold_ms" in changed:
+            self._redis.frontend.scripts.busy_threshold_ms = config.busy_reply_threshold_ms
         if "script_memory_bytes" in changed:
             self._redis.frontend.scripts.memory_limit_bytes = config.script_memory_bytes
 

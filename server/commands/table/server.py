@@ -52,7 +52,7 @@ ROWS: tuple[Row, ...] = (
     Row("replconf", -1, _ADMIN, "", "3.0.0", _OWN_REPLICATION),
     Row("failover", -1, _ADMIN, "", "6.2.0", "Not supported: nodes elect their leaders"),
     Row("migrate", -6, "noscript", "@keyspace @dangerous", "2.6.0", "Not supported: use DUMP and RESTORE"),
-    Row("shutdown", -1, _ADMIN, "", "1.0.0", "Not supported: send SIGTERM to the node"),
+    Row("shutdown", -1, _ADMIN, "", "1.0.0", "Only NOSAVE during a busy script: otherwise send SIGTERM to the node"),
     Row("debug", -2, _ADMIN, "", "1.0.0", "Not supported: it exposes Redis's internals"),
     Row("command", -1, "loading stale", "@connection", "2.8.13", "Describe all commands"),
     Row("command|count", 2, "loading stale", "@connection", "2.8.13", "Count the commands"),
