@@ -17,7 +17,7 @@ from everwrite.keys.strings cimport op_get, op_set
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, reader_left, reader_of,
 )
-from everwrite.util.status cimport Status, fault_key
+from everwrite.util.status cimport Status, fault_key, last_fault
 
 cdef enum:
     DELTA_BYTES = 1 << 18       # a change ends with the element that passes this size
@@ -82,6 +82,7 @@ cdef int _copy_elements(Keyspace keys, int kind, Slice source, Slice target, Buf
         return status
     status = kind_content(keys, kind, GROUP_BYTES_LIMIT, content)
     if status == 0:
+        last_fault().offset = GROUP_BYTES_LIMIT     # as in `delta_end`
         return fault_key(Status.ERR_TOO_LARGE, source)
     elements = reader_of(buffer_slice(content))
     while status >= 0 and reader_left(&elements):

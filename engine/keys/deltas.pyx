@@ -23,7 +23,7 @@ from everwrite.util.coding cimport (
     Slice, buffer_slice, empty_slice, put_bytes, put_slice, put_u8, put_u64, put_varint, slice_of, store_varint,
 )
 from everwrite.util.fixed_point cimport fixed_t, parse_fixed
-from everwrite.util.status cimport Status, fault_corrupt, fault_key
+from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
 
 cdef enum:
     # Of the length of a value that `delta` doesn't hold, where `delta` has a zero.
@@ -57,6 +57,7 @@ cdef int delta_end(Keyspace keys) noexcept nogil:
         size += keys.large.size + LENGTH_BYTES_MAX
     # What other stores could not take in one batch must not get into the log.
     if keys.log.group.size + keys.log.borrowed_bytes + size > GROUP_BYTES_LIMIT:
+        last_fault().offset = GROUP_BYTES_LIMIT     # names the limit, for the server's dispatcher
         return fault_key(Status.ERR_TOO_LARGE, keys.loaded_key())
     status = keys.log.reserve(size)
     if status < 0:

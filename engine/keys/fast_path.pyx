@@ -22,7 +22,7 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.prefetch cimport prefetch_line
-from everwrite.util.status cimport Status, fault_corrupt, fault_key
+from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
 
 cdef enum:
     SHORT_KEY = 255              # keys up to so many bytes are put together on the stack
@@ -272,6 +272,7 @@ cdef int _write_plain(
     cdef int status
     # What other stores could not take in one batch must not get into the log.
     if group.size + keys.log.borrowed_bytes + size > GROUP_BYTES_LIMIT:
+        last_fault().offset = GROUP_BYTES_LIMIT     # as in `delta_end`
         return fault_key(Status.ERR_TOO_LARGE, plain.name)
     # What can fail comes first.
     if buffer_reserve(group, size + 8) < 0:

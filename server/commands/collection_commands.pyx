@@ -10,6 +10,7 @@ from everwrite.keys.collections cimport (
 )
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open, elements_open_from
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.reply_sizes cimport measure_reply
 from everwrite.server.redis.counts cimport count_argument, least_argument
 from everwrite.server.redis.cursors cimport cursors_add, cursors_find
 from everwrite.server.redis.dispatch cimport Call, note_lookup, reply_value
@@ -209,6 +210,7 @@ cdef void run_hmget(Store store, Call* call) noexcept nogil:
     cdef size_t mark = call.reply.out.size
     cdef Slice value
     cdef int found
+    cdef bint measured = False
     reply_array(call.reply, <int64_t>call.count - 2)
     for i in range(2, call.count):
         found = op_map_get(store.keyspace, call.args[1], call.args[i], &value)
@@ -217,6 +219,7 @@ cdef void run_hmget(Store store, Call* call) noexcept nogil:
             reply_status(call.reply, found)
             return
         reply_value(call, found, value)
+        measured = measured or measure_reply(store, call, mark, i - 1, call.count - 2)
         if call.reply.failed:
             return
 

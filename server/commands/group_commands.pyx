@@ -1,6 +1,7 @@
 """Groups of commands, and the key versions that guard them; see group_commands.pxd."""
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdio cimport snprintf
 from libc.stdlib cimport bsearch, free, malloc, qsort
 from libc.string cimport memcmp, memcpy
 
@@ -13,6 +14,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.key_commands cimport run_deadline
 from everwrite.server.commands.once_commands cimport run_once
+from everwrite.server.commands.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.redis.dispatch cimport (
     Call, Command, Family, KeyWalk, check_call, command_of, keys_begin, keys_next, put_stored_key, require_types,
     run_nested,
@@ -47,6 +49,7 @@ cdef struct Group:
     int database            # at the beginning
     bint transaction        # it may have commands without keys
     bint writes
+    size_t measured         # the replies of the commands before this offset are known to fit
 
 
 # -- versions
@@ -270,19 +273,54 @@ cdef bint _is_declared(Group* group, const Command* command) noexcept nogil:
     return True
 
 
+cdef bint _next_reads_fit(Store store, Group* group) noexcept nogil:
+    """Whether the reply has room for the values that the next commands read. A write ends what can be foreseen."""
+    cdef Call* call = &group.call
+    cdef size_t at = group.at, room = call.reply.limit - call.reply.out.size, total = 0
+    cdef int database = call.database
+    cdef const Command* command
+    while total <= room and group.at < group.text.size and _next_command(group) == Parsed.PARSE_COMMAND:
+        command = command_of(call.args, call.count)
+        if command.family == Family.FAMILY_WRITE or command.atomic:
+            break
+        total += least_reply_bytes(store, command, call.args, call.count, database, room - total)
+        database = database_after(command, call.args, call.count, database)
+    group.measured, group.at = group.at, at
+    return total <= room
+
+
+cdef void _reply_discarded(Call* call, size_t mark, size_t error_at) noexcept nogil:
+    """Replace the reply from `mark` on by EXECABORT, with the error at `error_at` as its cause."""
+    cdef const char* error = <const char*>call.reply.out.data + error_at
+    cdef size_t size = call.reply.out.size - error_at
+    cdef char cause[320]
+    snprintf(cause, sizeof(cause), b"' failed while it was running")
+    if size > 3 and error[0] == c'-':
+        snprintf(cause, sizeof(cause), b"' failed while it was running: %.*s", <int>(size - 3), error + 1)
+    call.reply.out.size = mark
+    reply_error_about(call.reply, b"EXECABORT Transaction discarded because '", call.args[0], cause)
+
+
 cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
     """Run the commands. As in Redis, an error of one does not undo the others."""
     cdef Call* call = &group.call
     cdef const Command* command
-    cdef size_t mark = call.reply.out.size
+    cdef size_t mark = call.reply.out.size, last = mark, done = 0
+    cdef bint fits = True
     cdef int status = atomic_begin(store.keyspace) if group.writes else Status.OK
     if status < 0:
         reply_status(call.reply, status)
         return
     reply_array(call.reply, count)
-    group.at = 0
+    group.at = group.measured = 0
     call.database = group.database
     while group.at < group.text.size and not (call.reply.failed or call.aborted):
+        last = call.reply.out.size
+        if group.at >= group.measured and may_outgrow(last - mark, call.reply.limit - mark, done, count):
+            fits = _next_reads_fit(store, group)
+        if not fits:
+            break
+        done += 1
         if _next_command(group) != Parsed.PARSE_COMMAND:
             status = Status.ERR_MEMORY
             break
@@ -292,15 +330,16 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
             reply_null(call.reply)
         else:
             run_nested(store, call, call.args, call.count)
-    if group.writes and (call.reply.failed or call.aborted or status < 0):
+    if group.writes and (call.reply.failed or call.aborted or status < 0 or not fits):
         atomic_rollback(store.keyspace)
     elif group.writes:
         status = atomic_end(store.keyspace)
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)
-    elif call.aborted:
+    elif not fits:
         call.reply.out.size = mark
-        reply_error_about(
-            call.reply, b"EXECABORT Transaction discarded because '", call.args[0], b"' failed while it was running"
-        )
+        reply_error(call.reply, b"EXECABORT Transaction discarded because the reply is too large: "
+                    b"ask for less at a time")
+    elif call.aborted:
+        _reply_discarded(call, mark, last)

@@ -430,9 +430,7 @@ cdef void _flush(Store store, Call* call, int first, int end) noexcept nogil:
 cdef void _finish(Call* call, int status) noexcept nogil:
     """After an error, reply it and have the atomic group rolled back."""
     call.aborted |= status < 0
-    if status == Status.ERR_TOO_LARGE:
-        reply_error(call.reply, b"ERR the command's changes exceed the 144 MiB of an atomic group; nothing was done")
-    elif status < 0:
+    if status < 0:
         reply_status(call.reply, status)
 
 

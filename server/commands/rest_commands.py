@@ -54,12 +54,17 @@ def batch(call: StoreCall) -> object:
     except (ValueError, msgspec.DecodeError) as error:
         raise CommandError(f"ERR EW.BATCH: {error}") from None
     replies: list[bytes] = []
+    used = 0
     for words in commands:
         reply = call.run_raw(words, call.protocol, internal=False)
         if reply.startswith(b"-"):
             call.abort()
             raise CommandError(batch_failure(len(replies), reply[1:-2].decode(errors="replace")))
         replies.append(reply)
+        used += len(reply)
+        if not call.has_room(used, len(replies), commands):
+            call.abort()
+            raise CommandError("ERR the reply is too large: ask for less at a time")
     return Raw(b"*%d\r\n%s" % (len(replies), b"".join(replies)))
 
 

@@ -5,8 +5,10 @@ from libc.stdlib cimport free
 
 from everwrite.crdt.databases cimport DATABASES
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.redis.dispatch cimport (
-    FEATURE_REDIS_TYPES, Call, KeyWalk, client_key, keys_begin, keys_next, put_stored_key, require_types, run_nested,
+    FEATURE_REDIS_TYPES, Call, Command, Family, KeyWalk, client_key, command_of, keys_begin, keys_next, put_stored_key,
+    require_types, run_nested,
 )
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply, reply_raw
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
@@ -159,6 +161,23 @@ cdef class StoreCall:
         finally:
             free(args)
             buffer_free(&output)
+
+    def has_room(self, size_t used, size_t done, list commands not None):
+        """Whether the reply may hold those of `commands` (lists of bytes), whose first `done` have `used` bytes."""
+        cdef Call* call = self.live()
+        cdef size_t room = call.reply.limit - call.reply.out.size
+        cdef const Command* command
+        cdef Slice* args
+        for words in commands[done:] if done and may_outgrow(used, room, done, len(commands)) else ():
+            args = bytes_slices(words)
+            command = command_of(args, len(words))
+            foreseen = used <= room and command != NULL and command.family == Family.FAMILY_READ
+            if foreseen:
+                used += least_reply_bytes(self.store, command, args, len(words), call.database, room - used)
+            free(args)
+            if not foreseen:
+                break
+        return used <= room
 
     def abort(self):
         """Roll back the enclosing atomic group when it ends."""

@@ -10,6 +10,7 @@ from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.lattice_commands cimport add_to_bounded
+from everwrite.server.commands.reply_sizes cimport measure_reply
 from everwrite.server.redis.dispatch cimport Call, note_lookup, reply_value, require_types
 from everwrite.server.redis.replies cimport (
     is_word, reply_count, reply_error_about, reply_not_integer, reply_status, reply_syntax_error, reply_wrong_arity,
@@ -239,6 +240,7 @@ cdef void run_mget(Store store, Call* call) noexcept nogil:
     cdef int found
     cdef size_t mark = call.reply.out.size
     cdef Slice value
+    cdef bint measured = False
     reply_array(call.reply, <int64_t>call.count - 1)
     for i in range(1, call.count):
         found = op_get(store.keyspace, call.args[i], &value)
@@ -248,6 +250,7 @@ cdef void run_mget(Store store, Call* call) noexcept nogil:
         if found < 0:
             call.reply.out.size = mark
         reply_value(call, found, value)
+        measured = measured or measure_reply(store, call, mark, i, call.count - 1)
         if found < 0 or call.reply.failed:
             return
 

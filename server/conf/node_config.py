@@ -308,7 +308,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ] = 200
     script_time_limit_ms: Annotated[
         int,
-        msgspec.Meta(ge=0, le=60_000, description="How long a Lua script may run until it is rolled back; 0: no limit."),
+        msgspec.Meta(
+            ge=0, le=60_000, description="How long a Lua script may run until it is rolled back; 0: no limit."
+        ),
     ] = 0
     busy_reply_threshold_ms: Annotated[
         int,

@@ -127,6 +127,7 @@ _KNOWN: Final[tuple[tuple[str, Callable[[str], EverwriteError], Outcome, Remedy]
     ("ERR decrement would overflow", OverflowError, _NO, Remedy.NONE),
     ("ERR key is too long", TooLargeError, _NO, Remedy.NONE),
     ("ERR too long", TooLargeError, _NO, Remedy.NONE),
+    ("ERR the writes exceed", TooLargeError, _NO, Remedy.NONE),
     ("ERR this is no session token", TokenError, _NO, Remedy.NONE),
     ("ERR the session token is", TokenError, _NO, Remedy.NONE),
     ("ERR a session token has", TokenError, _NO, Remedy.NONE),

@@ -3,11 +3,12 @@
 from cpython.pycapsule cimport PyCapsule_GetName, PyCapsule_GetPointer
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
-from libc.string cimport memcpy, memset
+from libc.string cimport memcmp, memcpy, memset
 
 from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, database_of
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.replies cimport is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity
 from everwrite.server.redis.resp cimport ReplyFailure, reply_error, reply_raw
@@ -16,7 +17,7 @@ from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes, slice_of, store_u64,
 )
 from everwrite.util.decimals cimport parse_integer
-from everwrite.util.status cimport Status
+from everwrite.util.status cimport Status, last_fault
 
 cdef enum:
     NAME_BYTES_MAX = 24
@@ -183,10 +184,20 @@ cdef bint require_types(Call* call) noexcept nogil:
     return False
 
 
+cdef void _refuse_large_group(Call* call, size_t mark) noexcept nogil:
+    """Abort a command after a change did not fit into its atomic group. So does every command that encloses it."""
+    cdef Buffer* out = call.reply.out
+    call.aborted = True
+    if out.size < mark + 10 or memcmp(out.data + mark, b"-EXECABORT", 10):
+        out.size = mark
+        reply_error(call.reply, b"ERR the writes exceed the 144 MiB of an atomic group; nothing was done")
+
+
 cdef void run_checked(Store store, const Command* command, Call* call) noexcept nogil:
     cdef size_t mark = call.reply.out.size
     cdef uint64_t before = store.keyspace.last_timestamp() if call.observe != NULL else 0
     cdef bint groups = command.atomic and not store.keyspace.atomic
+    cdef bint writes = command.family == Family.FAMILY_WRITE or command.atomic
     cdef int status = Status.OK
     call.command = command
     call.scratch.size = 0
@@ -196,7 +207,11 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     if groups:
         status = atomic_begin(store.keyspace)
     if status == Status.OK:
+        if writes and call.depth == 0:
+            last_fault().offset = 0
         command.run(store, call)
+        if writes and last_fault().offset == GROUP_BYTES_LIMIT:
+            _refuse_large_group(call, mark)
         if groups and (call.reply.failed or call.aborted):
             atomic_rollback(store.keyspace)
         elif groups:
@@ -224,6 +239,7 @@ cdef void run_command(Store store, const Command* command, Call* call) noexcept 
         failure = call.reply.failed
         call.reply.out.size = mark
         call.reply.failed = 0
+        call.aborted |= call.depth > 0      # the enclosing command would go on with a reply that is full
         if failure == ReplyFailure.REPLY_TOO_LARGE:
             reply_error(call.reply, b"ERR the reply is too large: ask for less at a time")
         else:

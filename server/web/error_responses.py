@@ -48,6 +48,7 @@ _REPLIES: Final = (
     ("ERR unknown command", 503, "unavailable", "the node that holds the key runs an older release: upgrade it"),
 )
 _FAULTS_OF_THE_NODE: Final = ("ERR stored data", "ERR can't read", "ERR the store", "ERR internal", "ERR the node")
+_REPLY_TOO_LARGE: Final = "the reply is too large: ask for less at a time"
 _BATCH_FAILURE: Final = re.compile(r"EXECABORT (command (\d+) failed.*)")
 
 
@@ -69,6 +70,8 @@ def error_of(text: str) -> Exception:
     for start, status, code, message in _REPLIES:
         if text.startswith(start):
             return ApiError(status, code, message or text.partition(" ")[2])
+    if text.endswith(_REPLY_TOO_LARGE):
+        return ApiError(413, "reply_too_large", _REPLY_TOO_LARGE, outcome=_NOT_APPLIED)
     if found := _BATCH_FAILURE.match(text):
         return ApiError(409, "batch_failed", found[1], index=int(found[2]), outcome=_NOT_APPLIED)
     error = exception_of(text)

@@ -224,3 +224,11 @@ def test_a_home_that_may_be_of_the_last_release_gets_type_whole(api, server, sen
     assert not sent_whole
     assert api("PUT", "a?type=set", b"") == (200, b"old")
     assert api.headers.get_all("x-everwrite-home") == ["eu"]
+
+
+@pytest.mark.parametrize("first", [["GET", "n"], ["INCR", "n"]])
+def test_a_batch_with_too_large_results_is_refused(api, first):
+    api("POST", "/v1/batch", {"commands": [["SETRANGE", "large", 2 << 20, "x"]]})
+    commands = [first, *[["GET", "large"]] * 999]
+    assert api.error("POST", "/v1/batch", {"commands": commands}) == (413, "reply_too_large")
+    assert api("GET", "n")[0] == 404

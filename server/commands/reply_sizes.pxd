@@ -1,0 +1,27 @@
+"""Finds out that a reply will exceed its limit before its values are copied.
+
+A short request can name one large value many times. Measuring costs a lookup per value, so it is done only once a
+reply grows at a rate that would take it past the limit.
+"""
+
+from everwrite.replica.store cimport Store
+from everwrite.server.redis.dispatch cimport Call, Command
+from everwrite.util.coding cimport Slice
+
+cdef enum:
+    UNMEASURED_BYTES_MAX = 1 << 20
+
+
+cdef inline bint may_outgrow(size_t used, size_t room, size_t done, size_t total) noexcept nogil:
+    """Whether a reply of `total` parts is worth measuring, after `done` of them have used so much of its room."""
+    return used > UNMEASURED_BYTES_MAX and used // done * total > room
+
+
+# A lower bound of the reply to a command: the values that GET, MGET, HGET or HMGET would return, else 0. Counting stops
+# beyond `room`. `database` is 0 if the keys are in stored form.
+cdef size_t least_reply_bytes(
+    Store store, const Command* command, const Slice* args, size_t count, int database, size_t room
+) noexcept nogil
+# For a handler whose reply began at `mark` and has `done` of its `total` values: fail the reply if they cannot all fit.
+# Returns whether it has measured them, which need not be repeated.
+cdef bint measure_reply(Store store, Call* call, size_t mark, size_t done, size_t total) noexcept nogil

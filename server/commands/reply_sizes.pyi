@@ -1,0 +1,1 @@
+"""Lower bounds of replies: nothing of it is for Python."""

@@ -1,0 +1,74 @@
+"""Commands and transactions whose reply or writes exceed a limit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from tests.support.serving import Peer, Serving, request, served
+
+VALUE = b"v" * (2 << 20)
+TOO_LARGE = b"the reply is too large: ask for less at a time\r\n"
+GROUP_LIMIT = b"ERR the writes exceed the 144 MiB of an atomic group; nothing was done\r\n"
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Serving]:
+    with served(tmp_path, buffer_bytes_max=64 << 20) as host:
+        yield host
+
+
+@pytest.fixture(params=[0, 3])
+def peer(host: Serving, request: pytest.FixtureRequest) -> Iterator[Peer]:
+    with host.connect() as peer:
+        peer.ask("SELECT", request.param)
+        peer.ask("SET", "k", VALUE)
+        peer.ask("HSET", "h", "f", VALUE)
+        yield peer
+
+
+def transact(peer: Peer, *commands: tuple[str | int | bytes, ...]) -> bytes:
+    peer.send(b"".join(request(*command) for command in [("MULTI",), *commands, ("EXEC",)]))
+    return [peer.reply() for _ in range(len(commands) + 2)][-1]
+
+
+def test_repeated_reads_are_refused_after_the_first_value(host: Serving, peer: Peer) -> None:
+    batch = msgspec.msgpack.encode([[b"INCR", b"n"], *[[b"GET", b"k"]] * 100])
+    assert peer.ask("MGET", *["k"] * 100) == b"-ERR " + TOO_LARGE
+    assert peer.ask("HMGET", "h", *["f"] * 100) == b"-ERR " + TOO_LARGE
+    assert peer.ask("EW.BATCH", "n", batch, "k") == b"-ERR " + TOO_LARGE
+    for read in (("GET", "k"), ("HGET", "h", "f"), ("MGET", "k", "k")):
+        reply = transact(peer, ("INCR", "n"), *[read] * 100)
+        assert reply == b"-EXECABORT Transaction discarded because " + TOO_LARGE
+    assert host.frontend.statistics()["keyspace_hits"] == 7
+    assert peer.ask("EXISTS", "n") == b":0\r\n"
+
+
+def test_a_reply_that_overflows_unforeseen_discards_its_transaction(peer: Peer) -> None:
+    reply = transact(peer, ("INCR", "n"), *[("HVALS", "h")] * 100)
+    assert reply.startswith(b"-EXECABORT")
+    assert reply.endswith(TOO_LARGE)
+    assert peer.ask("EXISTS", "n") == b":0\r\n"
+
+
+def test_a_large_first_value_is_not_taken_for_all(peer: Peer) -> None:
+    expected = b"$%d\r\n%s\r\n" % (len(VALUE), VALUE)
+    assert peer.ask("MGET", "k", *["none"] * 99) == b"*100\r\n" + expected + b"$-1\r\n" * 99
+    reply = transact(peer, ("GET", "k"), ("GET", "none"), ("DEL", "k"), *[("GET", "k")] * 97)
+    assert reply == b"*100\r\n" + expected + b"$-1\r\n:1\r\n" + b"$-1\r\n" * 97
+
+
+@pytest.mark.slow
+def test_writes_over_the_limit_apply_nothing_and_name_it(host: Serving) -> None:
+    script = "for i = 1, 80 do redis.pcall('copy', 'k', 'copy' .. i) end"
+    with host.connect() as peer:
+        peer.ask("SET", "k", VALUE)
+        reply = transact(peer, *[("COPY", "k", f"copy{i}") for i in range(80)])
+        assert reply == b"-EXECABORT Transaction discarded because 'COPY' failed while it was running: " + GROUP_LIMIT
+        assert transact(peer, ("INCR", "n"), ("EVAL", script, 0), ("INCR", "n")).endswith(GROUP_LIMIT)
+        assert peer.ask("EVAL", script, 0) == b"-" + GROUP_LIMIT
+        assert peer.ask("DBSIZE") == b":1\r\n"
+        assert transact(peer, ("SADD", "s", "x" * 70_000), ("INCR", "n")).startswith(b"*2\r\n-ERR too long")
