@@ -1,9 +1,12 @@
 from typing import Self, final
 
+from typing_extensions import disjoint_base
+
 from everwrite.replica.store import Store
 from everwrite.server.commands.store_calls import StoreCall
 from everwrite.server.scripting.catalog import Catalog, Function
 
+@disjoint_base
 class BusyHandler: ...
 
 @final
