@@ -1,36 +1,88 @@
-"""The stored keys of the Redis databases, for Python; databases.pxd has the format and the native functions."""
+"""The stored keys of the Redis databases, for Python; databases.pxd has the format, ids and native functions."""
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
 
-__all__ = ["DATABASES", "database_of", "database_pin", "database_prefix", "reserved_range_end"]
+__all__ = [
+    "DATABASES",
+    "DATABASE_ID_MAX",
+    "database_number",
+    "database_of",
+    "database_pin",
+    "database_prefix",
+    "instance_id",
+    "instances_prefix",
+    "is_instance",
+    "reserved_range_end",
+]
 
 DATABASES: Final = 16
+DATABASE_ID_MAX: Final = (1 << 31) - 1
 _MARK: Final = b"\0ew.db\0"
 _RECORD_MARK: Final = b"\0ew.once\0"
+_REGION_TAGS: Final = (1 << 20) - 1
+# Of the bits of an id that the letters of an instance's prefix spell.
+_SHIFTS: Final = range(4, 32, 4)
+
+
+def database_number(database: int) -> int:
+    """The number by which clients select the database with this id."""
+    return database % DATABASES
+
+
+def is_instance(database: int) -> bool:
+    """Whether an id is that of one region's instance of a regional database."""
+    return database >= DATABASES
+
+
+def instance_id(number: int, region: str) -> int:
+    """The id of a region's instance of a regional database, in generation 0. Raises ValueError unless 1 to 15."""
+    if not 0 < number < DATABASES:
+        raise ValueError(f"a regional database has a number from 1 to {DATABASES - 1}, not {number}")
+    tag = int.from_bytes(hashlib.sha256(region.encode()).digest()[:8], "big") % _REGION_TAGS + 1
+    return tag * DATABASES + number
+
+
+def instances_prefix(number: int) -> bytes:
+    """The prefix that all instances of a regional database share."""
+    return _MARK + bytes([DATABASES + number])
 
 
 def database_prefix(database: int) -> bytes:
-    """The prefix of a database's stored keys; empty for database 0. Raises ValueError unless it is 0 to 15."""
-    if not 0 <= database < DATABASES:
+    """The prefix of a database's stored keys; empty for database 0.
+
+    Raises ValueError unless `database` is 0 to 15, or the id of an instance.
+    """
+    if 0 <= database < DATABASES:
+        return _MARK + bytes([database]) if database else b""
+    if not 0 < database <= DATABASE_ID_MAX or not database_number(database):
         raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {database}")
-    return _MARK + bytes([database]) if database else b""
+    return instances_prefix(database_number(database)) + bytes(ord("a") + (database >> at & 15) for at in _SHIFTS)
 
 
 def database_pin(database: int) -> bytes:
     """The pin of a `PlacementRule` that keeps a database in one partition. Raises ValueError unless it is 0 to 15."""
+    if not 0 <= database < DATABASES:
+        raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {database}")
     return database_prefix(database) or _MARK + b"\0"
 
 
 def database_of(key: bytes) -> int:
-    """The database of a stored key."""
-    number = key[len(_MARK)] if len(key) > len(_MARK) and key.startswith(_MARK) else 0
-    return number if number < DATABASES else 0
+    """The id of a stored key's database."""
+    code = key[len(_MARK)] if len(key) > len(_MARK) and key.startswith(_MARK) else 0
+    if code <= DATABASES or code >= 2 * DATABASES:
+        return code if code < DATABASES else 0
+    letters = key[len(_MARK) + 1 : len(_MARK) + 1 + len(_SHIFTS)]
+    if len(letters) < len(_SHIFTS):
+        return database_number(code)
+    instance = sum((letter - ord("a") & 15) << at for letter, at in zip(letters, _SHIFTS, strict=True))
+    return instance & DATABASE_ID_MAX | database_number(code)
 
 
 def reserved_range_end(key: bytes) -> bytes | None:
     """The first key after the range that hides `key` from database 0; None if database 0 shows `key`."""
     if database_of(key):
-        return _MARK + bytes([DATABASES])
+        return _MARK + bytes([DATABASES if key[len(_MARK)] < DATABASES else 2 * DATABASES])
     return _RECORD_MARK[:-1] + b"\1" if key.startswith(_RECORD_MARK) else None

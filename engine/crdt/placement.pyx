@@ -15,7 +15,7 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.hashing cimport hash64_behind
 
-from everwrite.crdt.database_keys import database_pin
+from everwrite.crdt.database_keys import database_pin, instances_prefix
 from everwrite.errors import FormatError, shown_key
 
 cdef enum:
@@ -62,6 +62,8 @@ cdef class PlacementRule:
                 raise ValueError(f"the prefix of a pinned bucket has 1 to {PIN_BYTES_MAX} bytes: {pin!r}")
         # Negative for a pin that includes the prefix of a database. The prefix of database 0 is empty.
         prefixes = [b"" if pin == database_pin(0) else pin for pin in self.pins]
+        # The pin of a database covers its regional instances.
+        prefixes += [instances_prefix(number) for number in range(1, 16) if database_pin(number) in self.pins]
         self.pinned = Buckets({pin: -len(pin) if database_of(bytes_slice(pin)) else len(pin) for pin in prefixes})
 
     cdef uint64_t _tagged_position(self, Slice key, uint64_t key_hash) noexcept nogil:

@@ -9,7 +9,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from everwrite.crdt.database_keys import DATABASES
+from everwrite.crdt.database_keys import DATABASE_ID_MAX
 from everwrite.errors import CursorError
 
 __all__ = [
@@ -41,13 +41,13 @@ Key = Annotated[bytes, msgspec.Meta(max_length=65_537)]
 
 
 class Selection(msgspec.Struct, array_like=True, frozen=True):
-    """The keys of a feed: those of a Redis database that begin with a prefix.
+    """The keys of a feed: those of a Redis database, given by its id, that begin with a prefix.
 
     With `full_state`, a "set" event of the whole key replaces each "update" and "ttl" event.
     """
 
     prefix: bytes = b""
-    database: Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)] = 0
+    database: Annotated[int, msgspec.Meta(ge=0, le=DATABASE_ID_MAX)] = 0
     full_state: bool = False
 
 

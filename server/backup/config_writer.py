@@ -10,7 +10,7 @@ from everwrite.server.auth.directory import PREFIX as USERS
 from everwrite.server.auth.rules import DEFAULT
 from everwrite.server.backup.key_writer import run_retried
 from everwrite.server.cluster_config.config_agent import newest_in
-from everwrite.server.conf.global_settings import flat
+from everwrite.server.conf.global_settings import Value, flat
 from everwrite.server.homes.home_table import HomeTable
 from everwrite.server.scripting.catalog import Catalog
 
@@ -20,7 +20,12 @@ if TYPE_CHECKING:
     from everwrite.server.backup.messages import Layout
     from everwrite.server.backup.nodes import Nodes
 
-__all__ = ["add_homes", "add_scripts", "add_settings", "add_users"]
+__all__ = ["add_homes", "add_scripts", "add_settings", "add_users", "settings_of"]
+
+
+def settings_of(nodes: Nodes) -> dict[str, Value]:
+    """The cluster-wide settings of a running cluster."""
+    return flat(json.loads(nodes.fetch("GET", "/v1/config", None))["settings"])
 
 
 def add_settings(image: Image, nodes: Nodes, target: Layout) -> list[str]:
@@ -28,10 +33,10 @@ def add_settings(image: Image, nodes: Nodes, target: Layout) -> list[str]:
 
     Lists of nodes never apply to another cluster; weights and the topology only to one with the same regions.
     """
-    sections: tuple[str, ...] = ("buckets.", "features.")
+    sections: tuple[str, ...] = ("buckets.", "databases.", "features.")
     if image.backup.regions == target.regions:
         sections += ("regions.", "replication.")
-    present = flat(json.loads(nodes.fetch("GET", "/v1/config", None))["settings"])
+    present = settings_of(nodes)
     changes = {
         path: value
         for path, value in newest_in(image.stores[0]).settings.items()

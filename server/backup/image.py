@@ -10,7 +10,14 @@ from typing import Final
 
 from everwrite.api.database import Database
 from everwrite.bindings import access
-from everwrite.crdt.database_keys import database_of, database_prefix, reserved_range_end
+from everwrite.crdt.database_keys import (
+    DATABASES,
+    database_of,
+    database_prefix,
+    instance_id,
+    instances_prefix,
+    reserved_range_end,
+)
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.fs.files import PosixFiles
@@ -20,6 +27,8 @@ from everwrite.integrity.log_archive import Replay
 from everwrite.replica.identity import decode_identity
 from everwrite.server.backup.capture import Progress
 from everwrite.server.backup.repository import Entry, Repository, Source, covering
+from everwrite.server.cluster_config.config_agent import newest_in
+from everwrite.server.conf.global_settings import regional_in
 from everwrite.server.placement.ring import bitmap_of
 
 __all__ = ["Image", "rebuilt", "verify"]
@@ -33,6 +42,7 @@ class Image:
 
     def __init__(self, entry: Entry, at_ms: int, stores: list[Database]) -> None:
         self.backup, self.at_ms, self.stores = entry.backup, at_ms, stores
+        self.regional = regional_in(newest_in(stores[0]).settings)
         self._owners = {
             partition: store
             for source, store in zip(self.backup.sources, stores, strict=True)
@@ -43,8 +53,23 @@ class Image:
         """The store that answers for a stored key."""
         return self._owners[self.stores[0].placement.partition_of(key, self.backup.bits)]
 
+    def database_id(self, number: int, region: str) -> int:
+        """The id of the database that clients in `region` selected with `number`."""
+        return instance_id(number, region) if number in self.regional else number
+
+    def instances(self, number: int) -> set[int]:
+        """The ids of a database's regional instances that have keys."""
+        found: set[int] = set()
+        for store in self.stores:
+            start = prefix = instances_prefix(number)
+            while (page := access.keys(store, start, 1)) and page[0][0].startswith(prefix):
+                found.add(database := database_of(page[0][0]))
+                stem = database_prefix(database)
+                start = max(stem[:-1] + bytes([stem[-1] + 1]), page[0][0] + b"\0")
+        return found - {number}
+
     def keys(self, database: int, prefix: bytes) -> Iterator[tuple[Database, bytes, str]]:
-        """The store, stored key and kind of each key of a database that begins with `prefix`."""
+        """The store, stored key and kind of each key that has a database id and begins with `prefix`."""
         prefix = database_prefix(database) + prefix
         for store in self.stores:
             start = prefix
@@ -108,7 +133,8 @@ def verify(repository: Repository, entry: Entry, scratch: Path | None, progress:
         for source, store in zip(entry.backup.sources, image.stores, strict=True):
             for damage in store.verify().damages:
                 raise CorruptionError(f"the data of node {source.node} is damaged: {damage.fault}", path=repository.url)
-        return sum(1 for database in range(16) for _ in image.keys(database, b""))
+        instances = [each for number in range(1, DATABASES) for each in image.instances(number)]
+        return sum(1 for database in (*range(DATABASES), *instances) for _ in image.keys(database, b""))
 
 
 def _download(repository: Repository, source: Source, path: Path) -> Iterator[int]:

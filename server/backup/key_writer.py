@@ -44,10 +44,11 @@ TRANSIENT_CODES: Final = ("LOADING", "OVERLOADED", "TRYAGAIN", "BUSY")
 
 @dataclass(frozen=True)
 class Scope:
-    """The keys of some databases that begin with a prefix."""
+    """The keys of some databases that begin with a prefix; of regional databases, those that `region` had."""
 
     databases: Sequence[int]
     prefix: bytes = b""
+    region: str = ""
 
 
 @dataclass
@@ -77,18 +78,18 @@ class KeyWriter:
 
     def has_live_keys(self, image: Image) -> bool:
         """Whether the image has a key within the scope that has not expired by now."""
-        keys = (each for database in self._scope.databases for each in image.keys(database, self._scope.prefix))
+        keys = (each for database in self._scope.databases for each in self._keys(image, database))
         return any(_is_live(store, key) for store, key, _ in keys)
 
     def preview(self, image: Image, existing: Existing) -> None:
         """Set `counts` as `write` would, without writing."""
         counts, prefix = self.counts, self._scope.prefix
         for database in self._scope.databases:
-            for store, key, _ in image.keys(database, prefix):
+            for store, key, _ in self._keys(image, database):
                 live = _is_live(store, key)
                 counts.restored += live
                 counts.expired += not live
-            stem = database_prefix(database)
+            stem = self._stem(image, database)
             for key in self._client_of(database).keys(prefix) if existing in ("keep", "replace") else ():
                 live = _is_live(image.store_of(stem + key), stem + key)
                 counts.kept += live and existing == "keep"
@@ -98,18 +99,24 @@ class KeyWriter:
     def write(self, image: Image, existing: Existing) -> None:
         """Write the image's keys. With "replace", then delete the other keys of the scope."""
         scope = self._scope
-        self._total = sum(1 for database in scope.databases for _ in image.keys(database, scope.prefix))
+        self._total = sum(1 for database in scope.databases for _ in self._keys(image, database))
         for database in scope.databases:
             self._write_database(image, database, keep=existing == "keep")
         if existing == "replace":
             for database in scope.databases:
                 self._delete_others(image, database)
 
+    def _keys(self, image: Image, database: int) -> Iterator[tuple[Database, bytes, str]]:
+        return image.keys(image.database_id(database, self._scope.region), self._scope.prefix)
+
+    def _stem(self, image: Image, database: int) -> bytes:
+        return database_prefix(image.database_id(database, self._scope.region))
+
     def _write_database(self, image: Image, database: int, *, keep: bool) -> None:
-        skipped = len(database_prefix(database))
+        skipped = len(self._stem(image, database))
         batch: list[Words] = []
         size = 0
-        for store, stored, kind in image.keys(database, self._scope.prefix):
+        for store, stored, kind in self._keys(image, database):
             key, expiry_ms = stored[skipped:], access.deadline(store, stored)
             if expiry_ms is not None and expiry_ms <= time.time() * 1000:
                 self.counts.expired += 1
@@ -161,7 +168,7 @@ class KeyWriter:
         self.counts.restored += 1
 
     def _delete_others(self, image: Image, database: int) -> None:
-        client, stem = self._client_of(database), database_prefix(database)
+        client, stem = self._client_of(database), self._stem(image, database)
         others = (
             key for key in client.keys(self._scope.prefix) if not _is_live(image.store_of(stem + key), stem + key)
         )

@@ -8,12 +8,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from everwrite.crdt.database_keys import DATABASES
+from everwrite.crdt.database_keys import DATABASES, database_number, instance_id
 from everwrite.errors import BackupError, shown_key
-from everwrite.server.backup.config_writer import add_homes, add_scripts, add_settings, add_users
+from everwrite.server.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
 from everwrite.server.backup.flushes import merge_flushes
-from everwrite.server.backup.image import rebuilt
+from everwrite.server.backup.image import Image, rebuilt
 from everwrite.server.backup.key_writer import Counts, Existing, KeyWriter, Scope
+from everwrite.server.commands.flush_history import Flush
+from everwrite.server.conf.global_settings import regional_in
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -21,9 +23,17 @@ if TYPE_CHECKING:
     from everwrite.server.backup.messages import Layout
     from everwrite.server.backup.nodes import Nodes
     from everwrite.server.backup.repository import Catalog, Entry, Repository
-    from everwrite.server.commands.flush_history import Flush
 
-__all__ = ["Restore", "Result", "choose", "describe_flush", "flushes_of", "iso_time", "last_time_before"]
+__all__ = [
+    "Restore",
+    "Result",
+    "choose",
+    "describe_flush",
+    "flushes_of",
+    "flushes_within",
+    "iso_time",
+    "last_time_before",
+]
 
 
 def iso_time(unix_ms: int) -> str:
@@ -62,9 +72,20 @@ def choose(catalog: Catalog, backup_id: str | None, at_ms: int | None) -> tuple[
     )
 
 
+def flushes_within(flushes: Sequence[Flush], scope: Scope) -> list[Flush]:
+    """The flushes that concern a scope, with database numbers in place of ids."""
+    numbers = {number: number for number in scope.databases}
+    numbers |= {instance_id(number, scope.region): number for number in scope.databases if number}
+    return [
+        each if each.database is None else Flush(each.at_ms, numbers[each.database])
+        for each in flushes
+        if each.database is None or each.database in numbers
+    ]
+
+
 def describe_flush(flush: Flush) -> str:
     """The command and its time, for a message."""
-    command = "FLUSHALL" if flush.database is None else f"FLUSHDB of database {flush.database}"
+    command = "FLUSHALL" if flush.database is None else f"FLUSHDB of database {database_number(flush.database)}"
     return f"{command} at {iso_time(flush.at_ms)}"
 
 
@@ -83,7 +104,10 @@ def last_time_before(entries: Sequence[Entry], flush: Flush) -> int:
 
 @dataclass
 class Result:
-    """What a restore has written. `users_kept`: the cluster has other users of these names."""
+    """What a restore has written. `users_kept`: the cluster has other users of these names.
+
+    `other_regions`: by regional database, the regions whose keys the backup also has.
+    """
 
     keys: Counts
     settings: list[str] = field(default_factory=list)
@@ -91,6 +115,7 @@ class Result:
     scripts: int = 0
     users: list[bytes] = field(default_factory=list)
     users_kept: list[bytes] = field(default_factory=list)
+    other_regions: dict[int, list[str]] = field(default_factory=dict)
 
 
 @dataclass
@@ -139,6 +164,8 @@ class Restore:
                     "delete keys; nothing was changed. Check --prefix (which is not a pattern) and --database, choose "
                     "another time from `everwrite backups list`, or add --allow-empty"
                 )
+            result.other_regions = self._other_regions(image)
+            self._check_scopes(image, nodes, adds_settings=config)
             if self.dry_run:
                 writer.preview(image, self.existing)
                 return result
@@ -152,3 +179,23 @@ class Restore:
                 result.scripts = add_scripts(image, client_of(0))
                 result.users, result.users_kept = add_users(image, client_of(0))
         return result
+
+    def _other_regions(self, image: Image) -> dict[int, list[str]]:
+        found = {}
+        for number in sorted({*image.regional} & {*self.scope.databases}):
+            ids = image.instances(number) - {instance_id(number, self.scope.region)}
+            if regions := [region for region in image.backup.regions if instance_id(number, region) in ids]:
+                found[number] = regions
+        return found
+
+    def _check_scopes(self, image: Image, nodes: Nodes, *, adds_settings: bool) -> None:
+        """Raise `BackupError` if one region's keys would be shared with all regions."""
+        for number in sorted({*image.regional} & {*self.scope.databases}):
+            if instance_id(number, self.scope.region) not in image.instances(number):
+                continue
+            settings, path = settings_of(nodes), f"databases.{number}.scope"
+            if number not in regional_in(settings) and (path in settings or not adds_settings):
+                raise BackupError(
+                    f"database {number} is regional in the backup and global in the cluster, so nothing was restored: "
+                    f"run `everwrite config set {path}=regional`, or choose other databases with --database"
+                )

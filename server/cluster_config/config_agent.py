@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -134,6 +134,9 @@ class ConfigAgent:
     ) -> None:
         # What is told of settings that hold now, when they are others.
         self.followers: list[Callable[[Settings], object]] = []
+        # Awaited with the old and the new settings: before a change, which they may refuse by raising, and after it.
+        self.before_change: list[Callable[[Settings, Settings], Awaitable[None]]] = []
+        self.after_change: list[Callable[[Settings, Settings], Awaitable[None]]] = []
         # The handlers that this node may run.
         self.resolvers: Callable[[], Sequence[str]] = lambda: ()
         # The rings that are known, by region, and the regions that were expelled.
@@ -373,9 +376,15 @@ class ConfigAgent:
                     settings = self._wished(wish, before)
                     if settings == before.settings:
                         return True
+                    for hook in self.before_change:
+                        await hook(before.settings, settings)
+                    if self.document != before:
+                        continue
                     after = before.with_settings(settings, self._store.now_ms(), f"{self._region}/{self._node}")
                 await self._settle(after, deadline)
                 if not wish.leader and after.history[-1] in self.document.history:
+                    for hook in self.after_change:
+                        await hook(before.settings, after.settings)
                     return True
 
     def _wished(self, wish: Wish, before: Document) -> dict[str, Value]:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from everwrite.crdt.database_keys import database_number
 from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.server.cmdline.login import current_login, login_options
 from everwrite.server.cmdline.node_api import NodeAddress, node_session, tls_prefix
@@ -293,6 +294,10 @@ def backup(
     help="Restore only this Redis database; can be repeated.",
 )  # fmt: skip
 @click.option(
+    "--from-region", metavar="REGION",
+    help="Of regional databases, restore this region's keys into the node's region.  [default: the node's region]",
+)  # fmt: skip
+@click.option(
     "--existing", type=click.Choice(["refuse", "keep", "overwrite", "replace"]), default="refuse", show_default=True,
     help="If the cluster has keys within the prefix and databases: stop, keep them, overwrite those that the backup "
     "has, or also delete those that it lacks.",
@@ -320,6 +325,7 @@ def restore(
     backup_id: str | None,
     prefix: str,
     databases: tuple[int, ...],
+    from_region: str | None,
     existing: Existing,
     allow_empty: bool,
     dry_run: bool,
@@ -349,7 +355,7 @@ def restore(
         return
     from everwrite.server.backup.key_writer import Scope
     from everwrite.server.backup.nodes import Nodes
-    from everwrite.server.backup.restoring import Restore, choose, flushes_of
+    from everwrite.server.backup.restoring import Restore, choose, flushes_of, flushes_within
 
     if before_flush and (at_ms is not None or backup_id is not None):
         raise click.UsageError("--before-flush excludes --at and --backup")
@@ -363,17 +369,21 @@ def restore(
     except ValueError as error:
         raise click.BadParameter(f"it {error}", param_hint="--redis") from None
     repository, reporter = _open(path), _Reporter(output)
-    catalog, scope = repository.catalog(), Scope(sorted({*databases}) or range(16), os.fsencode(prefix))
+    catalog = repository.catalog()
     with _interrupted_by_sigterm(), node_session(address) as fetch, ExitStack() as clients:
         nodes = Nodes(fetch)
         target = nodes.layout()
-        flushes = [each for each in flushes_of(catalog.entries, target) if each.database in (None, *scope.databases)]
+        scope = Scope(sorted({*databases}) or range(16), os.fsencode(prefix), from_region or target.region)
+        flushes = flushes_within(flushes_of(catalog.entries, target), scope)
         if before_flush:
             at_ms, databases = _before_last_flush(catalog, flushes, databases, reporter)
-            scope = Scope(sorted({*databases}) or scope.databases, scope.prefix)
+            scope = Scope(sorted({*databases}) or scope.databases, scope.prefix, scope.region)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
+        if from_region is not None and from_region not in entry.backup.regions:
+            known = ", ".join(entry.backup.regions)
+            raise click.BadParameter(f"the backup has the regions {known}", param_hint="--from-region")
         if lagging := entry.archive.missing:
             reporter.warning(f"the backup may lack the latest writes of {', '.join(lagging)}")
         job = Restore(entry, at_ms, scope, existing, config, scratch, dry_run, allow_empty)
@@ -389,8 +399,14 @@ def restore(
             if job.started:
                 mode = "keep" if existing == "refuse" else existing
                 options = f"--at {at_ms}{_database_options(databases)} --existing {mode}"
+                options += f" --from-region {from_region}" if from_region else ""
                 reporter.warning(f"the restore is incomplete; to finish, repeat it with {options}")
             raise
+    for number, regions in result.other_regions.items():
+        reporter.warning(
+            f"database {number} is regional, and the backup also has the keys of {', '.join(regions)}: restore "
+            f"them with --database {number} at a node of each region, or choose one with --from-region"
+        )
     if not (result.keys.restored or result.keys.kept or result.keys.expired):
         which = " with this prefix (which is not a pattern)" if prefix else ""
         reporter.warning(f"the backup has no keys{which} at that time; --at chooses another")
@@ -521,7 +537,12 @@ def list_backups(ctx: click.Context, location: str, output: str) -> None:
     undo = {flush: iso_time(last_time_before(entries, flush)) for flush in flushes_of(entries)}
     if output == "json":
         flushes = [
-            {"at": iso_time(flush.at_ms), "at_ms": flush.at_ms, "database": flush.database, "restore_at": before}
+            {
+                "at": iso_time(flush.at_ms),
+                "at_ms": flush.at_ms,
+                "database": flush.database and database_number(flush.database),
+                "restore_at": before,
+            }
             for flush, before in undo.items()
         ]
         click.echo(json.dumps({"backups": shown, "flushes": flushes, "damaged": damaged}, indent=2))

@@ -17,8 +17,8 @@ cdef inline bint has_stored_keys(const Command* command) noexcept nogil:
 
 # Whether a command of a transaction is left to the client's node. Its element in the reply is a placeholder.
 cdef bint runs_at_client(const Command* command) noexcept nogil
-# The database that is selected after a command, if `database` was before it.
-cdef int database_after(const Command* command, const Slice* args, size_t count, int database) noexcept nogil
+# The id of the database that is selected after a call, if `database` was before it.
+cdef int database_after(const Command* command, const Call* call, int database) noexcept nogil
 cdef void run_group(Store store, Call* call) noexcept nogil
 cdef void run_exec(Store store, Call* call) noexcept nogil
 cdef void run_versions(Store store, Call* call) noexcept nogil

@@ -6,7 +6,7 @@ from libc.stdlib cimport bsearch, free, malloc, qsort
 from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.databases cimport DATABASES
+from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.crdt.digest cimport digest_key, head_item, no_sum
 from everwrite.crdt.state cimport ContextWalk, Sum, context_next, context_walk
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
@@ -153,10 +153,11 @@ cdef bint runs_at_client(const Command* command) noexcept nogil:
     return command.run == NULL or command.run == run_deadline
 
 
-cdef int database_after(const Command* command, const Slice* args, size_t count, int database) noexcept nogil:
+cdef int database_after(const Command* command, const Call* call, int database) noexcept nogil:
     cdef int64_t number = 0
-    if command.run == NULL and count == 2 and is_word(args[0], b"SELECT") and parse_integer(args[1], &number):
-        return <int>number if 0 <= number < DATABASES else database
+    cdef const Slice* args = call.args
+    if command.run == NULL and call.count == 2 and is_word(args[0], b"SELECT") and parse_integer(args[1], &number):
+        return call.databases[number] if 0 <= number < DATABASES else database
     return database
 
 
@@ -172,7 +173,7 @@ cdef void run_group(Store store, Call* call) noexcept nogil:
 cdef void run_exec(Store store, Call* call) noexcept nogil:
     cdef Group group
     cdef int64_t database = 0
-    if not parse_integer(call.args[1], &database) or not 0 <= database < DATABASES:
+    if not parse_integer(call.args[1], &database) or not is_database_id(database):
         reply_error(call.reply, b"ERR DB index is out of range")
         return
     group.text = call.args[2]
@@ -248,7 +249,7 @@ cdef int64_t _check(Group* group) noexcept nogil:
             return -1
         if command.run != NULL and not _is_declared(group, command):
             return -1
-        call.database = database_after(command, call.args, call.count, call.database)
+        call.database = database_after(command, call, call.database)
         group.writes |= command.family == Family.FAMILY_WRITE
         count += 1
     return count
@@ -326,7 +327,7 @@ cdef void _run(Store store, Group* group, int64_t count) noexcept nogil:
             break
         command = command_of(call.args, call.count)
         if runs_at_client(command):
-            call.database = database_after(command, call.args, call.count, call.database)
+            call.database = database_after(command, call, call.database)
             reply_null(call.reply)
         else:
             run_nested(store, call, call.args, call.count)

@@ -76,8 +76,8 @@ def _selected(call: StoreCall, database: int) -> Iterator[None]:
         call.database = before
 
 
-def _run_in(call: StoreCall, database: int, *words: bytes | str | int) -> object:
-    with _selected(call, database):
+def _run_in(call: StoreCall, number: int, *words: bytes | str | int) -> object:
+    with _selected(call, call.database_id(number)):
         return call.run(*words)
 
 
@@ -104,7 +104,7 @@ def swapdb(call: StoreCall) -> object:
         )
     names: dict[int, set[bytes]] = {}
     for number in pair:
-        with _selected(call, number):
+        with _selected(call, call.database_id(number)):
             names[number] = set(call.run("keys", "*"))
     spare = b"\0ew.swap\0" + random.randbytes(16)
     try:

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport uint64_t
 
-from everwrite.crdt.databases cimport DATABASES
+from everwrite.crdt.databases cimport DATABASES, database_number
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.dispatch cimport Call, Command
@@ -17,17 +17,20 @@ cdef inline const char* reserved_key_error() noexcept nogil:
 
 
 cdef inline uint64_t keys_in(Keyspace keys, int database) noexcept nogil:
-    """The number of keys in a database, or in ALL_DATABASES, with those that have expired but are not yet removed."""
+    """The number of keys in a database, or in ALL_DATABASES, with those that have expired but are not yet removed.
+
+    For an instance of a regional database it is an upper bound: the keys of all instances.
+    """
     cdef uint64_t count = keys.live_keys
     cdef int i
     if database > 0:
-        return keys.reserved_keys[database]
+        return keys.reserved_keys[database_number(database)]
     for i in range(DATABASES if database == 0 else 1):
         count -= keys.reserved_keys[i]
     return count
 
 
-# The database that the arguments of COPY name; -1 if they name no valid one.
+# The number of the database that the arguments of COPY name; -1 if they name no valid one.
 cdef int copy_database(const Slice* args, size_t count) noexcept nogil
 
 cdef void run_dbsize(Store store, Call* call) noexcept nogil

@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
-from everwrite.crdt.databases cimport DATABASES, database_of, reserved_range_of, without_database
+from everwrite.crdt.databases cimport DATABASES, database_of, is_instance, reserved_range_of, without_database
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.keys.copying cimport op_copy
 from everwrite.keys.generic cimport op_delete, op_type
@@ -112,8 +112,10 @@ cdef int _next(Store store, Listing* listing, Slice* key, int* kind) noexcept no
             return status
         if reserved == 0:
             status = _seek(store, listing, slice_of(record_end(), MARK_BYTES))
-        else:
+        elif key.data[7] < DATABASES:
             status = _seek(store, listing, slice_of(b"\0ew.db\0\x10", 8))
+        else:
+            status = _seek(store, listing, slice_of(b"\0ew.db\0\x20", 8))
         if status < 0:
             return status
 
@@ -126,7 +128,25 @@ cdef Reply _list_writer(Call* call) noexcept nogil:
 
 
 cdef void run_dbsize(Store store, Call* call) noexcept nogil:
-    reply_integer(call.reply, <int64_t>keys_in(store.keyspace, call.database))
+    cdef Listing listing
+    cdef Slice key
+    cdef int64_t found = 0
+    cdef int kind = 0, status
+    if not is_instance(call.database):
+        reply_integer(call.reply, <int64_t>keys_in(store.keyspace, call.database))
+        return
+    # The store's count includes the standby copies of other regions.
+    status = _open(store, &listing, call.database, empty_slice(), NULL, 0, False)
+    while status >= 0:
+        status = _next(store, &listing, &key, &kind)
+        if status <= 0:
+            break
+        found += 1
+    _close(store, &listing)
+    if status < 0:
+        reply_status(call.reply, status)
+    else:
+        reply_integer(call.reply, found)
 
 
 cdef bint _has_all_keys(Call* call) noexcept nogil:
@@ -406,17 +426,18 @@ cdef void _record_flush(Store store, int database) noexcept with gil:
     record_flush(store, None if database == ALL_DATABASES else database)
 
 
-cdef void _flush(Store store, Call* call, int first, int end) noexcept nogil:
-    cdef int database, status = Status.OK
+cdef void _flush(Store store, Call* call, const int* databases, int count) noexcept nogil:
+    cdef int i, database, status = Status.OK
     if call.count > 2 or (call.count == 2 and not (is_word(call.args[1], b"ASYNC") or is_word(call.args[1], b"SYNC"))):
         reply_syntax_error(call.reply)
         return
     if not _has_all_keys(call):
         return
-    database = first if end == first + 1 else <int>ALL_DATABASES
+    database = databases[0] if count == 1 else <int>ALL_DATABASES
     if keys_in(store.keyspace, database):
         _record_flush(store, database)
-    for database in range(first, end):
+    for i in range(count):
+        database = databases[i]
         if status >= 0:
             status = _delete_listed(store, database, False, call.scratch)
         if status >= 0:
@@ -435,11 +456,11 @@ cdef void _finish(Call* call, int status) noexcept nogil:
 
 
 cdef void run_flushdb(Store store, Call* call) noexcept nogil:
-    _flush(store, call, call.database, call.database + 1)
+    _flush(store, call, &call.database, 1)
 
 
 cdef void run_flushall(Store store, Call* call) noexcept nogil:
-    _flush(store, call, 0, DATABASES)
+    _flush(store, call, call.databases, DATABASES)
 
 
 # -- renaming and copying
@@ -563,16 +584,17 @@ cdef int copy_database(const Slice* args, size_t count) noexcept nogil:
 
 
 cdef void run_copy(Store store, Call* call) noexcept nogil:
-    cdef int database = call.database
+    cdef int database, number = -1
     cdef bint replaces
-    if _copy_options(call.reply, call.args, call.count, &database, &replaces):
+    if _copy_options(call.reply, call.args, call.count, &number, &replaces):
+        database = call.database if number < 0 else call.databases[number]
         _transfer_to(store, call, database, without_database(call.args[2]), replaces, False)
 
 
 cdef void run_move(Store store, Call* call) noexcept nogil:
-    cdef int database = _database_argument(call.reply, call.args[2])
-    if database >= 0:
-        _transfer_to(store, call, database, without_database(call.args[1]), False, True)
+    cdef int number = _database_argument(call.reply, call.args[2])
+    if number >= 0:
+        _transfer_to(store, call, call.databases[number], without_database(call.args[1]), False, True)
 
 
 cdef void run_ew_move(Store store, Call* call) noexcept nogil:

@@ -8,6 +8,7 @@ HANDLERS: dict[int, Callable[[StoreCall], object]]
 @final
 class StoreCall:
     database: int
+    def database_id(self, number: int) -> int: ...
     @property
     def store(self) -> Store: ...
     @property

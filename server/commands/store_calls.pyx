@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdlib cimport free
 
-from everwrite.crdt.databases cimport DATABASES
+from everwrite.crdt.databases cimport DATABASES, is_database_id
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.redis.dispatch cimport (
@@ -81,14 +81,20 @@ cdef class StoreCall:
 
     @property
     def database(self):
-        """The database of the commands that `run` runs. Set it back before the handler returns."""
+        """The database id of the commands that `run` runs. Set it back before the handler returns."""
         return self.live().database
 
     @database.setter
-    def database(self, int number):
+    def database(self, int database):
+        if not is_database_id(database):
+            raise CommandError("ERR DB index is out of range")
+        self.live().database = database
+
+    def database_id(self, int number):
+        """The id that a database number has in this region. Raises CommandError unless it is 0 to 15."""
         if not 0 <= number < DATABASES:
             raise CommandError("ERR DB index is out of range")
-        self.live().database = number
+        return self.live().databases[number]
 
     @property
     def depth(self):

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from everwrite.bindings.siblings import POLICIES
+from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.errors import ConfigError
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
@@ -38,6 +39,7 @@ __all__ = [
     "nested",
     "parse_pairs",
     "read_file",
+    "regional_in",
     "switched_on",
     "taken",
     "topology_in",
@@ -136,6 +138,10 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "a duration from 0 to 1d, such as 5s", _max_age, "0s",
         "maximum age of a cached reply to a read at the default level; 0: no caching",
     ),
+    ("databases", "scope"): _Kind(
+        "global or regional", _word("global", "regional"), "global",
+        "`regional`: each region has its own keys in this Redis database; changes only while it is empty",
+    ),
     ("regions", "weight"): _Kind(
         "a number, 0 or more", _share, "the name server's `--weight`, or 1", "the region's share of clients; 0: none"
     ),
@@ -158,7 +164,13 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("rings", "replication_factor"): _Kind("a number", _share, "read-only", "replicas of each partition"),
 }  # fmt: skip
 # What each section has names of.
-NAMED: Final = {"buckets": "PREFIX", "regions": "REGION", "nodes": "REGION/NODE", "rings": "REGION"}
+NAMED: Final = {
+    "buckets": "PREFIX",
+    "databases": "NUMBER",
+    "regions": "REGION",
+    "nodes": "REGION/NODE",
+    "rings": "REGION",
+}
 
 
 def paths() -> list[str]:
@@ -173,6 +185,9 @@ def _kind_of(path: str) -> _Kind:
     kind = KINDS.get((section, setting))
     if kind is None or bool(name) != (section in NAMED) or len(name) > PREFIX_CHARACTERS_MAX:
         raise ConfigError(f"{path[:100]}: there is no such setting: there are {', '.join(paths())}")
+    if section == "databases" and name not in map(str, range(1, DATABASES)):
+        why = "database 0 is always global, since HTTP serves it" if name == "0" else "there is no such database"
+        raise ConfigError(f"{path[:100]}: {why}: choose one from 1 to {DATABASES - 1}")
     return kind
 
 
@@ -276,6 +291,13 @@ def check(settings: Settings, before: Settings, *, regions: Collection[str], res
     topology = topology_in(new)
     if topology is not None and (unknown := sorted({*topology.regions} - {*regions})):
         raise ConfigError(f"replication.topology names {', '.join(unknown)}: there are {', '.join(sorted(regions))}")
+    for number in regional_in(settings):
+        for prefix in _buckets(settings):
+            if prefix.startswith(database_prefix(number)):
+                raise ConfigError(
+                    f"databases.{number}.scope = regional conflicts with the bucket {prefix!r}, which names keys of "
+                    "the global database: use the prefix as clients name it"
+                )
     held = policies_in(before)
     for prefix, policy in policies_in(settings).items():
         if policy != held.get(prefix):
@@ -320,6 +342,11 @@ def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:
         if section == "buckets" and prefix:
             found.setdefault(prefix.encode(), {})[setting] = value
     return found
+
+
+def regional_in(settings: Settings) -> list[int]:
+    """The numbers of the regional databases, ascending."""
+    return [number for number in range(1, DATABASES) if settings.get(f"databases.{number}.scope") == "regional"]
 
 
 def topology_in(settings: Settings) -> Topology | None:

@@ -4,7 +4,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport vector_dict, vector_load
-from everwrite.crdt.databases cimport DATABASES
+from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.connections.connection cimport (
     BYPASS_NONE, BYPASS_ONCE, ConnectionState, capped_wait, monotonic_ns,
 )
@@ -72,13 +72,13 @@ cdef class Client:
 
     @property
     def database(self):
-        """The number of the selected database. It goes along with forwarded commands."""
+        """The id of the selected database. It goes along with forwarded commands."""
         return self.connection.database if self.connection != NULL else 0
 
     @database.setter
     def database(self, int database):
-        if not 0 <= database < DATABASES:
-            raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {database}")
+        if not is_database_id(database):
+            raise ValueError(f"{database} is neither a database number from 0 to 15 nor the id of an instance")
         if self.connection != NULL:
             self.connection.database = database
 

@@ -1,8 +1,8 @@
 """What a command takes along to the node that runs it, besides the level and deadline of its batch.
 
-In a batch with FLAG_CONTEXT each command has one more argument in front of its name: the database (varint), the user
-(slice), and, in a session, a byte 1 and the token's vector. A command in a session is answered with an array of its
-reply and the vector that it has seen; with an integer if it has to wait for the token first; or with an error.
+In a batch with FLAG_CONTEXT each command has one more argument in front of its name: the database id (varint), the
+user (slice), and, in a session, a byte 1 and the token's vector. A command in a session is answered with an array of
+its reply and the vector that it has seen; with an integer if it has to wait for the token first; or with an error.
 """
 
 from libc.stdint cimport uint8_t

@@ -1,10 +1,10 @@
 """The context of a forwarded command; context.pxd has the format."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memmove
 
 from everwrite.crdt.clock cimport Vector, vector_raise
-from everwrite.crdt.databases cimport DATABASES
+from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.connections.connection cimport Connection
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Parser, Reply, reply_array, reply_bulk
 from everwrite.util.coding cimport (
@@ -52,7 +52,7 @@ cdef bint adopt_context(Connection* c, Slice context) noexcept nogil:
     cdef Reader r = reader_of(context)
     cdef uint64_t database = get_varint(&r)
     cdef Slice user = get_slice(&r)
-    if r.failed or database >= DATABASES:
+    if r.failed or not is_database_id(<int64_t>database):
         return False
     c.database = <int>database
     c.user.size = c.seen.size = 0

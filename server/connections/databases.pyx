@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t, uint8_t, uintptr_t
 
-from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_of, without_database
+from everwrite.crdt.databases cimport DATABASES, INSTANCE_PREFIX_BYTES, database_of, without_database
 from everwrite.server.commands.group_commands cimport has_stored_keys
 from everwrite.server.commands.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
 from everwrite.server.connections.context cimport strip_context
@@ -16,7 +16,7 @@ from everwrite.util.decimals cimport parse_integer
 cdef const char* NO_MEMORY = b"OOM out of memory; the command was not run"
 
 
-cdef const char* rewrite_keys(Parser* parsed, int database, const Command** command) noexcept nogil:
+cdef const char* rewrite_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command[0], parsed.args, parsed.count)
     cdef size_t room = 0
     cdef int target
@@ -25,7 +25,7 @@ cdef const char* rewrite_keys(Parser* parsed, int database, const Command** comm
     while keys_next(&walk):
         if database == 0 and database_of(walk.key):
             return reserved_key_error()
-        room += DATABASE_PREFIX_BYTES + walk.key.size
+        room += INSTANCE_PREFIX_BYTES + walk.key.size
     target = _target_database(command[0], parsed)
     if database <= 0 and target < 0:
         return NULL
@@ -34,11 +34,11 @@ cdef const char* rewrite_keys(Parser* parsed, int database, const Command** comm
     walk = keys_begin(command[0], parsed.args, parsed.count)
     while database > 0 and keys_next(&walk) and walk.position:
         parsed.args[walk.position] = _stored(parsed, database, walk.key)
-    return _name_target(parsed, target, command) if target >= 0 else NULL
+    return _name_target(parsed, ids[target], command) if target >= 0 else NULL
 
 
 cdef int _target_database(const Command* command, const Parser* parsed) noexcept nogil:
-    """The database that MOVE or COPY writes to; -1 if it names no valid one."""
+    """The number of the database that MOVE or COPY writes to; -1 if it names no valid one."""
     cdef int64_t number = -1
     if command.run == run_copy:
         return copy_database(parsed.args, parsed.count)
@@ -80,9 +80,9 @@ cdef Slice _stored(Parser* parsed, int database, Slice key) noexcept nogil:
     return slice_of(parsed.words.data + start, parsed.words.size - start)
 
 
-cdef const Command* stored_command(Parser* parsed, bint has_context, int database) noexcept nogil:
+cdef const Command* stored_command(Parser* parsed, bint has_context, int database, const int* ids) noexcept nogil:
     cdef const Command* command
     if has_context:
         database = database_in(strip_context(parsed))
     command = command_of(parsed.args, parsed.count)
-    return command if store_keys(parsed, database, &command) == NULL else NULL
+    return command if store_keys(parsed, database, ids, &command) == NULL else NULL

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from everwrite.crdt.buckets import Buckets
+from everwrite.crdt.database_keys import DATABASES, instances_prefix
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.peers.replicated_store import ReplicatedStore
@@ -141,8 +142,17 @@ class HomeTable:
             numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
         if numbers == self.numbers:
             return False
-        self.numbers, self._buckets = numbers, Buckets(numbers)
+        self.numbers = numbers
+        self._buckets = Buckets(self.routes())
         return True
+
+    def routes(self) -> dict[bytes, int]:
+        """`numbers`, and entries that exempt regional databases from the homes of buckets, but not from a drain."""
+        if not self.numbers:
+            return {}
+        stand_in = self.drained().get(self._region)
+        number = self._names.index(stand_in, ARRIVING + 1) if stand_in else HERE
+        return {instances_prefix(database): number for database in range(1, DATABASES)} | self.numbers
 
     def _number(self, move: Move, stand_in: str) -> int:
         region = move.region or stand_in

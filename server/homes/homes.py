@@ -69,7 +69,7 @@ class Homes:
     """See the module. `configured`: region by prefix.
 
     `regions` gives the other ones with their nodes that can be reached, `neighbours` all other nodes of this one.
-    `changed` gets the numbers of `HomeTable`, `joined` is called after something was written or joined.
+    `changed` gets `HomeTable.routes`, `joined` is called after something was written or joined.
     No write is forwarded to a region that is `tunnelled` through Kafka.
     """
 
@@ -112,7 +112,7 @@ class Homes:
         self._moved = trio.Event()
         self._pause = trio.CancelScope()
         remote.servers.update({HOME: self._serve, MOVE_HOME: self._serve_move})
-        changed(self._table.numbers)
+        changed(self._table.routes())
 
     async def run(self) -> None:
         """Follow moves, until cancelled."""
@@ -126,7 +126,7 @@ class Homes:
             self._tell_changed()
 
     def _tell_changed(self) -> None:
-        self._changed(self._table.numbers)
+        self._changed(self._table.routes())
         self._moved.set()
         self._moved = trio.Event()
 
@@ -263,6 +263,11 @@ class Homes:
             }
             for move, here in self._table.moves()
         ]
+
+    def homed_prefixes(self) -> list[bytes]:
+        """The key prefixes that have a home region."""
+        self._refresh()
+        return [move.prefix for move, _ in self._table.moves() if move.region]
 
     async def move(self, prefix: bytes, region: str, *, force: bool = False) -> None:
         """Make a region the home of the keys that begin with `prefix`; an empty one: all are.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.crdt.database_keys import database_of, database_prefix, reserved_range_end
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix, reserved_range_end
 from everwrite.server.inspection.big_keys import BigKeys, Scan
 from everwrite.util.json_bytes import shown_bytes
 
@@ -88,5 +88,5 @@ def _items(ranked: Iterable[tuple[bytes, dict[str, Any]]], visible: Callable[[by
         database = database_of(stored)
         key = stored.removeprefix(database_prefix(database))
         if (database or reserved_range_end(stored) is None) and visible(key):
-            items.append({"key": shown_bytes(key, whole=True), "database": database, **fields})
+            items.append({"key": shown_bytes(key, whole=True), "database": database_number(database), **fields})
     return items[:ITEMS_MAX]

@@ -16,6 +16,7 @@ __all__ = [
     "BACKUP",
     "COMMANDS",
     "CONFIG",
+    "DATABASE_SCOPE",
     "FEED",
     "FETCH",
     "HAND_OVER",
@@ -63,16 +64,18 @@ INSPECT: Final = 22
 BACKUP: Final = 23
 FEED: Final = 24
 REPLIES: Final = 28
+DATABASE_SCOPE: Final = 30
 # Their requests or replies may have key states.
 WITH_STATES: Final = frozenset((HTTP, SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME))
 
 # Nodes of other regions may send these alone.
 ACROSS: Final = frozenset(
-    (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT)
+    (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT,
+     DATABASE_SCOPE)
 )  # fmt: skip
 # What releases answer that don't tell; one that they don't know ends the connection there.
 _UNTOLD: Final = frozenset(range(HEALTH + 1))
-KINDS: Final = _UNTOLD | {CONFIG, HAND_OVER, INSPECT, BACKUP, FEED, LISTING, REPLIES}
+KINDS: Final = _UNTOLD | {CONFIG, HAND_OVER, INSPECT, BACKUP, FEED, LISTING, REPLIES, DATABASE_SCOPE}
 # What a `Hello` tells of them.
 ANSWERED: Final = bitmap_of(KINDS, 32)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from everwrite.server.commands.table.pubsub import check_length
 from everwrite.server.pubsub.pushes import Pushes, bulk, push_header
 from everwrite.server.pubsub.router import Router
-from everwrite.server.pubsub.topics import CHANNEL, PATTERN, REGIONAL, SHARD, Publication
+from everwrite.server.pubsub.topics import CHANNEL, PATTERN, REGIONAL, REGIONAL_SHARD, SHARD, Publication
 from everwrite.server.redis.glob import matches
 from everwrite.server.redis.resp import encode
 
@@ -69,7 +69,7 @@ class Channels:
                 for pattern, clients in patterns.items():
                     if matches(pattern, channel):
                         self._push(clients, b"4\r\n$8\r\npmessage\r\n" + bulk(pattern), channel, payload)
-            elif kind == SHARD and (clients := shards.get(channel)):
+            elif kind in (SHARD, REGIONAL_SHARD) and (clients := shards.get(channel)):
                 self._push(clients, b"3\r\n$8\r\nsmessage\r\n", channel, payload)
 
     def _push(self, clients: dict[Client, None], head: bytes, channel: bytes, payload: bytes) -> None:

@@ -7,7 +7,7 @@ from functools import cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from everwrite.crdt.database_keys import database_of, database_prefix
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix, is_instance
 from everwrite.server.commands.command_table import TABLE
 from everwrite.server.commands.rows import Row
 from everwrite.server.pubsub.topics import CHANNEL, REGIONAL, Publication
@@ -63,7 +63,7 @@ class _Command(NamedTuple):
 
 
 def split_database(stored: bytes) -> tuple[int, bytes]:
-    """The database of a stored key, and the key as its clients name it."""
+    """The database id of a stored key, and the key as its clients name it."""
     database = database_of(stored)
     return database, stored[len(database_prefix(database)) :] if database else stored
 
@@ -76,9 +76,10 @@ def is_leaf(row: Row) -> bool:
 
 
 class Notifications:
-    """Turns commands and expiry into messages. `flags` is notify-keyspace-events."""
+    """Turns commands and expiry into messages. `flags` is notify-keyspace-events, `databases()` the ids by number."""
 
-    def __init__(self) -> None:
+    def __init__(self, databases: Callable[[], Sequence[int]]) -> None:
+        self._databases = databases
         self.flags = ""
         self._classes = ""
         self._side_effects: list[tuple[str, bytes]] = []
@@ -122,10 +123,15 @@ class Notifications:
 
     def _messages(self, kind: int, event: str, stored: bytes) -> Iterator[Publication]:
         database, key = split_database(stored)
+        number = database_number(database)
+        if number and is_instance(own := self._databases()[number]):
+            if database not in (number, own):
+                return  # a standby copy
+            kind = REGIONAL
         if "K" in self._classes:
-            yield kind, b"__keyspace@%d__:%b" % (database, key), event.encode()
+            yield kind, b"__keyspace@%d__:%b" % (number, key), event.encode()
         if "E" in self._classes:
-            yield kind, b"__keyevent@%d__:%b" % (database, event.encode()), key
+            yield kind, b"__keyevent@%d__:%b" % (number, event.encode()), key
 
 
 def _with_lifetimes(events: list[Event]) -> Iterator[Event]:

@@ -18,7 +18,16 @@ from everwrite.server.pubsub.channels import Channels
 from everwrite.server.pubsub.notifications import KeyState, Notifications, is_leaf, split_database
 from everwrite.server.pubsub.pushes import OutputLimit, Pushes
 from everwrite.server.pubsub.router import Router
-from everwrite.server.pubsub.topics import CHANNEL, FLUSH, PATTERN, SHARD, TRACKING, Publication
+from everwrite.server.pubsub.topics import (
+    CHANNEL,
+    FLUSH,
+    PATTERN,
+    REGIONAL,
+    REGIONAL_SHARD,
+    SHARD,
+    TRACKING,
+    Publication,
+)
 from everwrite.server.pubsub.tracking import Tracking
 from everwrite.server.redis.arguments import LATER
 from everwrite.server.redis.glob import matches
@@ -72,7 +81,7 @@ class PubSub:
         self._events = frontend.events
         self._perform = perform
         self._data_nodes = data_nodes
-        self._notifications = Notifications()
+        self._notifications = Notifications(lambda: frontend.databases)
         self._changes = Changes(store, self._events)
         self._configured_events = config.notify_keyspace_events
         self._mode: tuple[str, bool, bool] | None = None
@@ -89,9 +98,9 @@ class PubSub:
 
     # -- for command handlers
 
-    def publish(self, channel: bytes, payload: bytes, *, shard: bool = False) -> int:
-        """Stage a message of the running command. Returns the number of its receivers in the region."""
-        kind = SHARD if shard else CHANNEL
+    def publish(self, channel: bytes, payload: bytes, *, shard: bool = False, regional: bool = False) -> int:
+        """Stage a message of the running command; a `regional` one stays here. Returns its receivers in the region."""
+        kind = (REGIONAL_SHARD if shard else REGIONAL) if regional else (SHARD if shard else CHANNEL)
         self._published += 1
         self._events.stage((kind, channel, payload))
         return self.router.region.receivers(kind, channel)

@@ -7,7 +7,18 @@ from typing import Final
 
 from everwrite.server.redis.glob import matches
 
-__all__ = ["CHANNEL", "FLUSH", "PATTERN", "REGIONAL", "SHARD", "TRACKING", "Interest", "Publication", "Topic"]
+__all__ = [
+    "CHANNEL",
+    "FLUSH",
+    "PATTERN",
+    "REGIONAL",
+    "REGIONAL_SHARD",
+    "SHARD",
+    "TRACKING",
+    "Interest",
+    "Publication",
+    "Topic",
+]
 
 CHANNEL: Final = 0
 SHARD: Final = 1
@@ -18,6 +29,8 @@ TRACKING: Final = 3
 # Only kinds of messages: one for a channel's subscribers in this region, and "any key may have changed".
 REGIONAL: Final = 4
 FLUSH: Final = 5
+# As REGIONAL, for a shard channel.
+REGIONAL_SHARD: Final = 6
 
 # Kind and name.
 Topic = tuple[int, bytes]
@@ -51,7 +64,7 @@ class Interest:
 
     def receivers(self, kind: int, channel: bytes) -> int:
         """How many subscriptions a message matches."""
-        if kind == SHARD:
+        if kind in (SHARD, REGIONAL_SHARD):
             return self.counts[SHARD].get(channel, 0)
         if kind in (TRACKING, FLUSH):
             return len(self.counts[TRACKING])

@@ -343,14 +343,18 @@ def request_of(words: Sequence[bytes]) -> bytes:
 
 
 def request_in(database: int, words: Sequence[bytes], user: bytes = b"") -> tuple[bytes, int]:
-    """A command of a database, with its keys as clients name them, and the flags to run it with.
+    """A command of a database, given by its id, with its keys as clients name them, and the flags to run it with.
 
     Above database 0 it has a context (connections/context.pxd), which also replaces the user of its connection.
     """
     if database == 0:
         return request_of(words), 0
-    context, size = bytearray([database]), len(user)
-    while size > 127:
-        context.append(size & 127 | 128)
-        size >>= 7
-    return request_of([bytes(context) + bytes([size]) + user, *words]), CONTEXT
+    return request_of([_varint(database) + _varint(len(user)) + user, *words]), CONTEXT
+
+
+def _varint(number: int) -> bytes:
+    encoded = bytearray()
+    while number > 127:
+        encoded.append(number & 127 | 128)
+        number >>= 7
+    return bytes([*encoded, number])

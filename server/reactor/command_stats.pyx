@@ -5,6 +5,7 @@ from libc.stdint cimport INT64_MAX, int64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset, strlen
 
+from everwrite.crdt.databases cimport database_number
 from everwrite.server.connections.connection cimport Connection, ConnectionState, monotonic_ns, unix_ns
 from everwrite.server.connections.connections cimport Connections
 from everwrite.server.connections.context cimport carries_contexts
@@ -64,7 +65,7 @@ cdef class CommandStats:
     cdef void report(self, Connection* c, Slice text, int64_t nanoseconds) noexcept nogil:
         cdef size_t mark = self.reports.size
         cdef int failed = put_slice(&self.reports, text) | put_u8(&self.reports, carries_contexts(c) != 0)
-        failed |= put_u8(&self.reports, c.database)
+        failed |= put_u8(&self.reports, database_number(c.database))
         failed |= put_slice(&self.reports, slice_of(c.peer, 0 if c.token else strlen(c.peer)))
         failed |= put_u64(&self.reports, c.id)
         failed |= put_u64(&self.reports, unix_ns())

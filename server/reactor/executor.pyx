@@ -5,8 +5,11 @@ from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
+from everwrite.crdt.databases cimport is_instance
 from everwrite.server.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
-from everwrite.server.commands.keyspace_commands cimport ALL_DATABASES, is_sweep, keys_in, run_flushall, run_keys
+from everwrite.server.commands.keyspace_commands cimport (
+    ALL_DATABASES, is_sweep, keys_in, run_dbsize, run_flushall, run_keys,
+)
 from everwrite.server.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection,
@@ -52,6 +55,10 @@ cdef enum:
     HANDED_BYTES_MAX = 1 << 20          # arguments of one command that goes up to Python
     CHAINED_BYTES_MAX = 1024            # of a subscription command; a longer one may have a name that is refused
 
+cdef const char* ONLY_DATABASE_0 = (
+    b"ERR only database 0 is available while a node of an older release is a member; nothing was done"
+)
+cdef const char* NOW_REGIONAL = b"ERR the database has become regional; nothing was done: select it again"
 cdef const char* CROSSES_SETS = (
     b"CROSSSLOT Keys in request don't hash to the same slot: they are in different replica sets; nothing was done: "
     b"give them the same {hash tag}, or pin their bucket or database to one replica set"
@@ -80,6 +87,14 @@ cdef inline bint _is_listing(Executor executor, const Connection* c, const Comma
         return False
     level = executor.levels.level_of(c, command, &c.parser)
     return executor.forwarder.routes.lists_at_quorum(command, &c.parser, level)
+
+
+cdef inline bint _counts_in_steps(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+    """Whether a client's command is DBSIZE on a regional database that may be too large to scan at once."""
+    if not is_instance(c.database) or c.token or command == NULL or command.run != run_dbsize or c.parser.count != 1:
+        return False
+    executor._lock()
+    return keys_in(executor.store.keyspace, c.database) > UNSWEPT_KEYS_MAX
 
 
 cdef inline bint _leads_all(Executor executor) noexcept nogil:
@@ -129,6 +144,7 @@ cdef class Executor:
         self.call.cursors = &self.cursors
         self.call.scratch = &self.scratch
         self.call.features = UINT64_MAX
+        self.call.databases = self.levels.databases
         if cursors_init(&self.cursors, unix_ms()) < 0:
             raise MemoryError("out of memory")
 
@@ -283,11 +299,12 @@ cdef class Executor:
             self.stats.note(c, command, start, text, True)
             self.stats.show(c, text)
             return text.size
-        refusal = store_keys(&c.parser, key_database(c), &command)
-        if c.database and not self.call.features & FEATURE_REDIS_TYPES and command != NULL and (
-            command.keyed or command.family == Family.FAMILY_READ
-        ):
-            refusal = b"ERR only database 0 is available while a node of an older release is a member; nothing was done"
+        refusal = store_keys(&c.parser, key_database(c), self.levels.databases, &command)
+        if c.database and command != NULL and (command.keyed or command.family == Family.FAMILY_READ):
+            if not self.call.features & FEATURE_REDIS_TYPES:
+                refusal = ONLY_DATABASE_0
+            elif not is_instance(c.database) and is_instance(self.levels.databases[c.database]):
+                refusal = NOW_REGIONAL  # the client's node has yet to hear of it
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
         if command != NULL and self.blocking.may_block[command.index] and c.token == 0 and refusal == NULL:
             self.blocking.begin(c, text)
@@ -297,7 +314,7 @@ cdef class Executor:
             self._refuse(c, TOO_LATE)
         elif (c.stamped and c.credit == 0 and self._overdue(c)) or self._is_scattered(c, command):
             pass
-        elif is_sweep(command) and self._needs_steps(c, command):
+        elif (is_sweep(command) and self._needs_steps(c, command)) or _counts_in_steps(self, c, command):
             self._split(c)
         elif (c.across or c.behind or self.levels.wants_regions(c)) and is_data_command(command, &c.parser):
             self._split(c)

@@ -380,6 +380,15 @@ cdef class Frontend:
         """Say which keys are written in which region; see `Levels.set_homes`."""
         self.levels.set_homes(homes)
 
+    @property
+    def databases(self):
+        """The id that each of the 16 database numbers has in this region, a list; see crdt/databases.pxd."""
+        return self.levels.databases
+
+    @databases.setter
+    def databases(self, ids):
+        self.levels.databases = ids
+
     def level_of_keys(self, keys):
         """The level of a command on these keys that names none: the strongest that one of them asks for."""
         return self.levels.level_of_keys(keys)

@@ -88,7 +88,8 @@ cdef struct Call:
     bint limits_all         # that bounds all that come later instead; 0: they aren't bounded
     bint unresolved         # set by a read of a key that has several values
     const Command* command
-    int database            # the keys in `args` have its prefix
+    int database            # its id; the keys in `args` have its prefix
+    const int* databases    # the id that each database number has in this region
     Slice user              # empty: the default user
     uint64_t client_id      # of the connection at this node
     uint64_t features       # that all members have

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcmp, memcpy, memset
 
-from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, database_of
+from everwrite.crdt.databases cimport INSTANCE_PREFIX_BYTES, database_of
 from everwrite.crdt.guarded_clock cimport GuardedClock
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
@@ -132,7 +132,7 @@ cdef const Slice* stored_arguments(
     cdef KeyWalk walk = keys_begin(command, args, count)
     cdef size_t start, size = count * sizeof(Slice)
     while keys_next(&walk):
-        size += DATABASE_PREFIX_BYTES + walk.key.size
+        size += INSTANCE_PREFIX_BYTES + walk.key.size
     space.size = 0
     # Reserved at once, so that the slices stay valid.
     if buffer_reserve(space, size) < 0 or put_bytes(space, args, count * sizeof(Slice)) < 0:

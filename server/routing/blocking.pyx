@@ -6,7 +6,7 @@ from libc.stdio cimport snprintf
 from libc.stdlib cimport free
 from libc.string cimport memcmp
 
-from everwrite.crdt.databases cimport DATABASES
+from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
 from everwrite.crdt.state cimport KIND_NONE, KIND_SEQUENCE, KIND_SORTED_SET
 from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
 from everwrite.replica.key_stream cimport KeyStream, user_key_hash
@@ -57,8 +57,10 @@ cdef int64_t TIMEOUT_MS_MAX = <int64_t>1 << 42  # longer ones do not fit in nano
 cdef bytes READY = b"+READY\r\n"
 cdef bytes UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 cdef bytes MALFORMED = b"-ERR the request to wait for a blocking command is malformed\r\n"
-# A request to wait: the ticket, the database and `Waiter.placed`, then the command.
+# A request to wait: the ticket, the database and `Waiter.placed`, then the command. For an instance of a regional
+# database, the database is DATABASES and the id precedes the command.
 _HEADER = struct.Struct("<qB?")
+_INSTANCE = struct.Struct("<I")
 
 
 cdef inline bint _begins_with(const Buffer* reply, const char* text, size_t size) noexcept nogil:
@@ -252,7 +254,8 @@ cdef class Blocking:
         waiter.place = target
         waiter.number = next_batch_number()
         self.sent[waiter.number] = waiter
-        text = _HEADER.pack(waiter.rank[0], waiter.database, waiter.placed) + waiter.text
+        header = _HEADER.pack(waiter.rank[0], min(waiter.database, <int>DATABASES), waiter.placed)
+        text = header + (_INSTANCE.pack(waiter.database) if is_instance(waiter.database) else b"") + waiter.text
         waiter.placed = True
         self.outbox.append((self.send_batch, (waiter.number, target, waiter.level, 2, REQUEST_NS, 1, text, flags)))
         return 0
@@ -570,7 +573,12 @@ cdef class Blocking:
         cdef bint placed = False
         if len(text) > _HEADER.size:
             ticket, database, placed = _HEADER.unpack_from(text)
-            waiter = self._waiter(text[_HEADER.size :], database, ticket) if database < DATABASES else None
+            start = _HEADER.size
+            if database == DATABASES and len(text) > start + _INSTANCE.size:
+                database, start = _INSTANCE.unpack_from(text, start)[0], start + _INSTANCE.size
+            elif database >= DATABASES:
+                database = -1
+            waiter = self._waiter(text[start:], database, ticket) if is_database_id(database) else None
         if waiter is None:
             self.outbox.append((self.on_served, (token, MALFORMED, False, "", 0)))
             return

@@ -45,6 +45,7 @@ cdef class Caching:
     cdef int bits                       # of a key's hash that say its partition
     cdef object teller
     cdef Buckets max_ages               # in milliseconds
+    cdef const int* databases           # `Levels.databases`
     cdef Buffer written                 # hashes of keys that were written through here and that others own
     cdef bint cacheable[COMMANDS_MAX]
     cdef Parser reader                  # of commands that were answered

@@ -220,7 +220,7 @@ cdef class Caching:
             # Out of memory: which keys it may have written isn't known.
             self.cache.end_all()
         elif slot.writes:
-            command = stored_command(&self.reader, slot.flags & FLAG_CONTEXT, ALREADY_STORED)
+            command = stored_command(&self.reader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.databases)
             if command == NULL:
                 self.cache.end_all()
             else:

@@ -138,6 +138,7 @@ cdef class Forwarder:
         buffer_init(&self.wrapped)
         parser_init(&self.rereader)
         self.caching = Caching()
+        self.caching.databases = levels.databases
         self.waves = Waves()
         self.tenures = {}
 
@@ -256,7 +257,7 @@ cdef class Forwarder:
         cdef int partition = slot.partition
         if partition < 0:
             parser_next(&self.rereader, batch.text.data + slot.start, slot.size, &consumed)
-            command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED)
+            command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.levels.databases)
             if is_data_command(command, &self.rereader):
                 walk = keys_begin(command, self.rereader.args, self.rereader.count)
                 if keys_next(&walk):
@@ -403,7 +404,9 @@ cdef class Forwarder:
             # A command with a context has its keys as the client names them.
             if wraps and put_command(&self.wrapped, c, &self.scout):
                 break
-            if store_keys(&self.scout, database, &command) != NULL or (commands and is_sweep(command)):
+            if store_keys(&self.scout, database, self.levels.databases, &command) != NULL or (
+                commands and is_sweep(command)
+            ):
                 break
             level = self.levels.level_of(c, command, &self.scout)
             target = self.routes.route(command, &self.scout, level, c.flags, 0)
@@ -818,7 +821,7 @@ cdef class Forwarder:
             answer(self.connections, slot, b"")
             return
         parser_next(&self.rereader, text, slot.size, &consumed)
-        command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED)
+        command = stored_command(&self.rereader, slot.flags & FLAG_CONTEXT, ALREADY_STORED, self.levels.databases)
         self.leaders.check()
         target = self.routes.route(command, &self.rereader, slot.level, slot.flags, slot.tried)
         if target == TARGET_SPLIT and not (

@@ -25,6 +25,7 @@ cdef class Levels:
     cdef int bucket_count
     cdef Buckets homes                  # prefixes with a home region: 1 this one, above it another
     cdef int home_count
+    cdef int databases[16]              # the id that each database number has in this region
     cdef int64_t timeout_ns
 
     cdef inline int level_of(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil:

@@ -23,6 +23,7 @@ cdef class Levels:
         self.leaders = leaders
         self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
         self.set_homes({})
+        self.databases = list(range(16))
 
     def configure(self, consistency, buckets, double timeout_seconds):
         """Set the level of commands that name none, its exceptions by key prefix, and how long a command may wait."""

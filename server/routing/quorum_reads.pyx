@@ -116,7 +116,7 @@ cdef class QuorumReads:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:
                 break
             at += consumed
-            command = stored_command(&self.scout, carries_contexts(c), key_database(c))
+            command = stored_command(&self.scout, carries_contexts(c), key_database(c), self.levels.databases)
             if self.levels.shared_level(c, command, &self.scout) != level:
                 break
             mark = question.size

@@ -99,6 +99,7 @@ cdef class Transactions:
         call.count = parsed.count
         call.reply = reply
         call.features = self.template.features
+        call.databases = self.template.databases
         if verb == VERB_EXEC and parsed.count > 1:
             self.end(c)
             reply_error(
@@ -146,7 +147,7 @@ cdef class Transactions:
 
     cdef void _queue(self, Connection* c, const Command* command, Call* call, Slice text) noexcept nogil:
         cdef Transaction* t = &c.transaction
-        cdef int database = database_after(command, call.args, call.count, t.database)
+        cdef int database = database_after(command, call, t.database)
         cdef bint local = runs_at_client(command), queued = False
         if self.verbs[command.index] == VERB_FORBIDDEN:
             reply_error(call.reply, b"ERR Command not allowed inside a transaction")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from everwrite.crdt.database_keys import is_instance
 from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import WAIT
 from everwrite.server.placement.ring import bitmap_of, partitions_in
@@ -121,7 +122,9 @@ class Scatter:
         """Begin a command of a client; it is owed the reply from now on."""
         name = args[0].lower()
         starts_listing = name in _LISTINGS and not b"".join(args[1:2]).strip(b"0")
-        if self.list_here is not None and starts_listing and not self._frontend.quorums.sharded:
+        # No node has a count of one region's keys in a regional database.
+        needs_steps = self._frontend.quorums.sharded or (name == b"dbsize" and is_instance(client.database))
+        if self.list_here is not None and starts_listing and not needs_steps:
             self.list_here(client, args)
         else:
             self._commands[name](client, args)

@@ -86,7 +86,7 @@ class Sweeps:
         scopes = [self._scope(client)]
         if word(args[0]) == "flushall":
             count = DATABASES if self._frontend.features & Feature.REDIS_TYPES else 1
-            scopes = [scopes[0]._replace(database=database) for database in range(count)]
+            scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases[:count]]
         self._send.send_nowait((client.id, partial(self._flush, scopes)))
         return LATER
 

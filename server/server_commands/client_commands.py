@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
+from everwrite.crdt.database_keys import database_number
 from everwrite.server.auth.rules import DEFAULT
 from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, shown, word
 from everwrite.server.redis.resp import Error, Verbatim
@@ -66,7 +67,7 @@ class ClientCommands:
             "age": int(time.time() - client.created),
             "idle": int(client.idle_seconds),
             "flags": "",
-            "db": client.database,
+            "db": database_number(client.database),
             "sub": 0,
             "psub": 0,
             "ssub": 0,

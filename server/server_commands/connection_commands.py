@@ -103,7 +103,7 @@ class ConnectionCommands:
             return Error("ERR DB index is out of range")
         if database and not self._host.frontend.features & Feature.REDIS_TYPES:
             return Error("ERR only database 0 is available while a node of an older release is a member")
-        client.database = database
+        client.database = self._host.frontend.databases[database]
         return OK
 
     def _reset(self, client: Client, args: list[bytes]) -> object:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
+from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.command_table import row_of
 from everwrite.server.commands.rows import Row
 from everwrite.server.redis.arguments import OK, CommandError, integer, shown, word
@@ -217,8 +218,8 @@ class Diagnostics:
         self, text: bytes, has_contexts: bool, database: int, address: str, name: str, at_ns: int, nanoseconds: int
     ) -> None:
         for command in RespParser().feed(text):
-            # A context begins with the number of the database.
-            selected, words = (command[0][0], command[1:]) if has_contexts else (database, command)
+            # A context begins with the database id, a varint whose lowest bits are the number.
+            selected, words = (database_number(command[0][0]), command[1:]) if has_contexts else (database, command)
             if nanoseconds >= 0:
                 self._note_slow(words, at_ns, nanoseconds, address or FORWARDED, name)
             else:

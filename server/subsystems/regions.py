@@ -1,4 +1,4 @@
-"""Agreements between regions: convergence proofs, homes, counter rights, drains and the configuration."""
+"""Agreements between regions: proofs, homes, counter rights, drains, regional databases, the configuration."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from functools import partial
 
 from everwrite.server.failover.drains import Drains
 from everwrite.server.homes.homes import Homes
+from everwrite.server.homes.regional_databases import RegionalDatabases
 from everwrite.server.peers.request_kinds import CONFIG, POSITIONS, PROVE
 from everwrite.server.quorum.counter_rights import Rights
 from everwrite.server.ring_control.convergence import Convergence
@@ -72,3 +73,19 @@ class Regions:
         routing.serial.has_home = self.homes.has_own
         neighbours = coordination.living_neighbours
         self.configuration = self.control.configuration(config, partial(core.reachable, CONFIG), neighbours, remote)
+        databases = RegionalDatabases(
+            store,
+            redis.frontend,
+            remote,
+            place=(config.region, config.node),
+            regions=lambda kind: {
+                region: nodes for region, nodes in core.reachable(kind).items() if region not in membership.left_out
+            },
+            neighbours=core.other_nodes,
+            homed=self.homes.homed_prefixes,
+        )
+        databases.follow(self.configuration.document.settings)
+        self.configuration.followers.append(databases.follow)
+        self.configuration.before_change.append(databases.check)
+        self.configuration.after_change.append(databases.confirm)
+        redis.control.info_fields["everwrite"].append(databases.info)

@@ -122,7 +122,9 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         Route("/openapi.json", routes.openapi),
         Route("/v1/status", routes.status),
         *data_routes(node),
-        *feed_routes(lambda: node.feed.subscriptions, lambda: node.state == "draining"),
+        *feed_routes(
+            lambda: node.feed.subscriptions, lambda: node.state == "draining", lambda: node.frontend.databases
+        ),
         *repair_routes(node.repairs),
         *ring_routes(node.ring),
         *region_routes(node.regions, node.health),

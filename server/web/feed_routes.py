@@ -63,14 +63,16 @@ _QUERY: Final = (
 _LAST_EVENT_ID: Final = Parameter("Last-Event-ID", "Replaces `cursor`; a reconnecting EventSource sends it.")
 
 
-def feed_routes(subscriptions: Callable[[], Subscriptions], draining: Callable[[], bool]) -> list[Route]:
-    """The route of the change feed. Its streams end once `draining()` is true."""
+def feed_routes(
+    subscriptions: Callable[[], Subscriptions], draining: Callable[[], bool], databases: Callable[[], list[int]]
+) -> list[Route]:
+    """The route of the change feed. Its streams end once `draining()` is true. `databases()`: the ids by number."""
 
     @describe(query=_QUERY, headers=[_LAST_EVENT_ID], response=str, media_type=_MEDIA_TYPES["sse"])
     async def changes(request: Request) -> Response:
         """Stream the change feed, as server-sent events or NDJSON."""
         scope, query = request.scope, parse_query(request.scope["query_string"], _QUERY)
-        selection = Selection(query.get("prefix", b""), int(query.get("database", 0)))
+        selection = Selection(query.get("prefix", b""), databases()[int(query.get("database", 0))])
         subscription = Subscription(scope[USER_KEY], scope[CREDENTIAL_KEY], selection, query.get("snapshot", "never"))
         form = query.get("format", "sse" if _MEDIA_TYPES["sse"] in request.headers.get("accept", "") else "ndjson")
         cursor = request.headers.get(_LAST_EVENT_ID.name) or query.get("cursor", "")

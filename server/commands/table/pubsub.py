@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from everwrite.crdt.database_keys import is_instance
 from everwrite.server.commands.rows import Row
 from everwrite.server.redis.arguments import CommandError, shown
 
@@ -28,7 +29,8 @@ def check_length(name: bytes, *, pattern: bool = False) -> bytes:
 
 def _publish(call: StoreCall) -> object:
     name, channel, payload = call.args
-    return call.host.pubsub.publish(check_length(channel), payload, shard=len(name) > len("publish"))
+    shard = len(name) > len("publish")
+    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=is_instance(call.database))
 
 
 def _is_shard(call: StoreCall) -> bool:

@@ -11,7 +11,7 @@ import pytest
 import everwrite
 from everwrite.bindings.access import database_key_counts
 from everwrite.crdt.buckets import Buckets
-from everwrite.crdt.database_keys import database_of, database_pin, database_prefix
+from everwrite.crdt.database_keys import database_of, database_pin, database_prefix, instance_id
 from everwrite.crdt.placement import PlacementRule
 from everwrite.storage import manifest
 from tests.support.stores import exchange
@@ -24,6 +24,28 @@ def test_a_prefix_names_its_database() -> None:
     assert database_of(b"\0ew.db\0\x10") == database_of(b"\0ew.db\0") == 0
     with pytest.raises(ValueError, match="0 to 15"):
         database_prefix(16)
+
+
+def test_each_region_and_generation_has_its_own_stored_prefix() -> None:
+    east = instance_id(1, "us-east")
+    assert database_prefix(east) == b"\x00ew.db\x00\x11nejdmaa"
+    ids = [east, east | 127 << 24, instance_id(1, "eu-west"), instance_id(15, "us-east")]
+    assert [database_of(database_prefix(each) + b"k") for each in ids] == ids
+    assert len({*ids}) == 4
+    with pytest.raises(ValueError, match="1 to 15"):
+        instance_id(0, "us-east")
+
+
+def test_buckets_pins_and_counts_cover_regional_instances(tmp_path: Path) -> None:
+    east, west = (database_prefix(instance_id(1, region)) for region in ("us-east", "eu-west"))
+    assert [Buckets({b"cart:": 2}).level_of(east + key) for key in (b"cart:7", b"other")] == [2, 0]
+    keys = [east + b"{%d}" % number for number in range(40)]
+    pinned, unpinned = PlacementRule(8, [database_pin(1)]), PlacementRule(8, [database_pin(2)])
+    assert len({pinned.partition_of(key, 8) for key in keys}) == 1
+    assert [unpinned.partition_of(key, 8) for key in keys] == [unpinned.partition_of(key[15:], 8) for key in keys]
+    with everwrite.open(tmp_path) as db:
+        db.update({east + b"k": b"v", west + b"k": b"v"})
+        assert database_key_counts(db)[:3] == [0, 2, 0]
 
 
 def test_key_counts_follow_writes_replication_and_restarts(tmp_path: Path) -> None:
