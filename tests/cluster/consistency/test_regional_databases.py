@@ -183,8 +183,9 @@ def test_a_change_of_scope_is_refused_with_its_cause(lab: Lab, connect: Connect)
     eventually(lambda: not any(stored_keys(connect(region), 3) for region in REGIONS))
     conflicting = {"databases.3.scope": "regional", "buckets.\0ew.db\0\3a.priority": "low"}
     assert "conflicts with the bucket" in json.dumps(post_to(port, {"changes": conflicting})[1])
-    lab.control("cut", "apac")
-    assert "region apac is unreachable" in refusal(3, "regional")
+    lab.control("cut", "apac", "us-east")
+    lab.control("cut", "apac", "eu-west")
+    eventually(lambda: " is unreachable from " in refusal(3, "regional"))
     lab.heal()
 
     # A client that waits in the former scope would never be served.
@@ -197,6 +198,32 @@ def test_a_change_of_scope_is_refused_with_its_cause(lab: Lab, connect: Connect)
     eventually(lambda: set_scope(port, 3, "global")[0] == 200)
     connect("apac", 3).set("key", 2)
     eventually(lambda: connect("us-east", 3).get("key") == b"2")
+
+
+def test_a_drained_region_keeps_its_instance(lab: Lab, connect: Connect) -> None:
+    def region(*words: str) -> bool:
+        node = f"--node={HOST}:{lab.port('us-east', 'http')}"
+        return everwrite("region", *words, node, cwd=lab.folder, check=False).returncode == 0
+
+    east, west = connect("us-east"), connect("eu-west")
+    west.rpush("jobs", "before")
+    eventually(lambda: region("drain", "eu-west", "--to=us-east"))
+    try:
+        assert west.eval("redis.call('incr', 'id'); return redis.call('rpush', KEYS[1], 'during')", 1, "jobs") == 2
+        assert (west.lpop("jobs"), west.incr("id"), east.keys()) == (b"before", 2, [])
+    finally:
+        assert region("restore", "eu-west")
+    assert west.lpop("jobs") == b"during"
+
+
+def test_an_import_fills_the_instance_of_its_node(lab: Lab, connect: Connect, tmp_path) -> None:
+    east, west = (f"redis://{HOST}:{lab.port(region)}" for region in ("us-east", "eu-west"))
+    connect("us-east").set("job", 1)
+    connect("apac").set("other", 1)
+    eventually(lambda: stored_keys(connect("us-east")) == stored_keys(connect("eu-west")) == 2)
+    everwrite("export", "dump.rdb", f"--from={east}", cwd=tmp_path)
+    everwrite("import", "dump.rdb", f"--to={west}", "--verify", cwd=tmp_path)
+    assert [connect(region).keys() for region in ("eu-west", "apac")] == [[b"job"], [b"other"]]
 
 
 def test_a_backup_has_every_instance(lab: Lab, connect: Connect, tmp_path) -> None:
