@@ -41,7 +41,9 @@ cdef inline int call_database(const Connection* c, const Command* command) noexc
 cdef const char* rewrite_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil
 
 
-cdef inline const char* store_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil:
+cdef inline const char* store_keys(
+    Parser* parsed, int database, const int* ids, const Command** command
+) noexcept nogil:
     """Give the keys in `parsed` the prefix of `database`; MOVE becomes EW.MOVE. Returns NULL, or an error to reply.
 
     `ids` has the id of each database number.
