@@ -285,7 +285,7 @@ cdef bint _next_reads_fit(Store store, Group* group) noexcept nogil:
         if command.family == Family.FAMILY_WRITE or command.atomic:
             break
         total += least_reply_bytes(store, command, call.args, call.count, database, room - total)
-        database = database_after(command, call.args, call.count, database)
+        database = database_after(command, call, database)
     group.measured, group.at = group.at, at
     return total <= room
 
