@@ -122,9 +122,10 @@ class Scatter:
         """Begin a command of a client; it is owed the reply from now on."""
         name = args[0].lower()
         starts_listing = name in _LISTINGS and not b"".join(args[1:2]).strip(b"0")
-        # No node has a count of one region's keys in a regional database.
-        needs_steps = self._frontend.quorums.sharded or (name == b"dbsize" and is_instance(client.database))
-        if self.list_here is not None and starts_listing and not needs_steps:
+        if name == b"dbsize" and is_instance(client.database):
+            # No node has a count of one region's keys in a regional database.
+            self._dbsize(client, args)
+        elif self.list_here is not None and starts_listing and not self._frontend.quorums.sharded:
             self.list_here(client, args)
         else:
             self._commands[name](client, args)
