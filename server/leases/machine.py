@@ -320,10 +320,8 @@ class Leases:
         """Go on sealing the previous tenures. Returns the partitions in which that is done."""
         sealing, holder, start = tenures.sealing, self._holder, self._timestamp()
         leased, late = self._leased(now)[1], now >= self._changed_at + self._interval
-        if start < holder.ceiling and sealing.propose(
-            sets, self._takeover.reports, leased, holder.floor, start, late=late
-        ):
-            tenures.publish(now, accepted=True)
+        if start < holder.ceiling:
+            tenures.propose(now, sets, self._takeover.reports, leased, holder.floor, start, late=late)
         if sealing.choose(sets, self._leased(now)[1]):
             tenures.publish(now, accepted=False)
         ready = sealing.chosen & self._takeover.unconfirmed and tenures.applied and tenures.follow_predecessors(now)
@@ -485,7 +483,7 @@ class Leases:
         return self._coordinated & self._filled[1]
 
     def _willing(self) -> bool:
-        return self._complete() and self.willing()
+        return self._complete() and self.willing() and not (self._tenures is not None and self._tenures.lagging)
 
     def _alive(self, now: float) -> set[str]:
         return {peer.node or "" for peer in self._membership.members() if self._is_alive(now, peer)}

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from everwrite.server.leases.ledger import Ledger, cut_bounds
 from everwrite.server.leases.replica_sets import Members, ReplicaSets, decode_mask, majority
 from everwrite.server.leases.takeover import Report
-from everwrite.server.peers.messages import Tenure, TenureNews
+from everwrite.server.peers.messages import Seal, Tenure, TenureNews
 from everwrite.server.placement.ring import quorum_of
 
 __all__ = ["Sealing"]
@@ -17,10 +17,14 @@ class Sealing:
     """Proposes the tenures of `node`, which writes as `origin`.
 
     `proposed`: the partitions whose current tenure is in the ledger. `chosen`: those in which a majority has it.
+    The last `propose` may have waited for log positions, by origin: `missing` ones, which another replica has
+    reported, and `stranded` ones, which only a silent replica can have.
     """
 
     def __init__(self, ledger: Ledger, node: str, origin: int) -> None:
         self.proposed = self.chosen = 0
+        self.missing: dict[int, int] = {}
+        self.stranded: dict[int, int] = {}
         self._ledger, self._node, self._origin = ledger, node, origin
         self._accepted: dict[Tenure, dict[str, int]] = {}
 
@@ -34,13 +38,22 @@ class Sealing:
         return self.proposed & sum(mask for each, mask in self._ledger.tenures.items() if each.origin != self._origin)
 
     def propose(
-        self, sets: ReplicaSets, reports: Mapping[str, Report], partitions: int, floor: int, start: int, *, late: bool
+        self,
+        sets: ReplicaSets,
+        reports: Mapping[str, Report],
+        partitions: int,
+        floor: int,
+        start: int,
+        *,
+        late: bool,
+        durable_stores: Container[int] = (),
     ) -> bool:
         """Begin a tenure at the timestamp `start` wherever the cut can be chosen. Returns whether it has.
 
         `floor` is above all writes of earlier tenures. `late`: the replicas that are alive have had time to report.
+        `durable_stores`: the ids of the replicas' stores, if a crash loses nothing that they have acknowledged.
         """
-        before = self.proposed
+        before, self.missing, self.stranded = self.proposed, {}, {}
         partitions = majority(sets.writes, dict.fromkeys(reports, sets.all), partitions & ~before)
         known = self._ledger.tenures
         for previous, mask in [*known.items(), (None, ~sum(known.values()))]:
@@ -49,9 +62,11 @@ class Sealing:
             for members, group in sets.reads.items():
                 for part, able in _by_able(members, reports, partitions & mask & group):
                     cut = self._cut(sets, members, able, previous, floor, late=late)
-                    if cut is not None:
-                        committed = self._ledger.commit_position(previous.origin, part) if previous else 0
-                        cut = min(max(cut, committed), start)
+                    if cut is None:
+                        continue
+                    committed = self._ledger.commit_position(previous.origin, part) if previous else 0
+                    cut = min(max(cut, committed), start)
+                    if self._has_history(sets, members, able, previous, cut, part, durable_stores):
                         self._ledger.propose(start, self._origin, self._node, previous, cut, part)
                         self.proposed |= part
         return self.proposed != before
@@ -96,6 +111,40 @@ class Sealing:
         # No node relays a dead leader's log in a sharded region. Catching up writes its keys back to a majority.
         unrelayed = late and previous.node not in reports and (sets.ring.sharded or sets.ring.target is not None)
         return needed if held >= needed or unrelayed else None
+
+    def _has_history(
+        self,
+        sets: ReplicaSets,
+        members: Members,
+        reports: Mapping[str, Report],
+        previous: Tenure | None,
+        cut: int,
+        partitions: int,
+        durable_stores: Container[int],
+    ) -> bool:
+        """Whether this node's log reaches every cut; updates `missing` and `stranded`.
+
+        The leader of an unsharded region sends writes before its own fsync. After a power loss a single replica may
+        have them, so a quorum read can miss them.
+        """
+        if previous is None or sets.ring.sharded or sets.ring.target is not None:
+            return True
+        if (own := reports.get(self._node)) is None:
+            return False
+        earlier = [*previous.seals, *(seal for seal, mask in self._ledger.seals.items() if mask & partitions)]
+        found = True
+        for seal in (*earlier, newest := Seal(previous.origin, previous.start, cut, 0)):
+            best = min(seal.cut, max(report.committed.get(seal.origin, 0) for report in reports.values()))
+            if max(seal.start, own.committed.get(seal.origin, 0)) < best:
+                self.missing[seal.origin], found = max(best, self.missing.get(seal.origin, 0)), False
+            elif (
+                max(seal.start, best) < seal.cut
+                and seal is not newest
+                and len(reports) < len(members)
+                and seal.origin >> 16 in durable_stores
+            ):
+                self.stranded[seal.origin], found = seal.cut, False
+        return found
 
 
 def _by_able(members: Members, reports: Mapping[str, Report], partitions: int) -> list[tuple[int, dict[str, Report]]]:

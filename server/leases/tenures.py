@@ -21,6 +21,7 @@ from everwrite.server.leases.commit_gate import POLL_SECONDS, CommitGate
 from everwrite.server.leases.ledger import Ledger, Writes, majority_position
 from everwrite.server.leases.replica_sets import ReplicaSets, majority
 from everwrite.server.leases.sealing import Sealing
+from everwrite.server.leases.takeover import Report
 from everwrite.server.peers.effects import Effect, Log, SendFrame
 from everwrite.server.peers.features import Feature, Features
 from everwrite.server.peers.membership import Link, Membership
@@ -43,6 +44,9 @@ AHEAD_MAX: Final = 10_000 << 16
 WITHHELD: Final = 1.25
 # In lease durations: how long a new leader waits for the end of its predecessor's log.
 BACKFILL_WAIT: Final = 0.25
+# In lease durations: how long a candidate waits for the end of a sealed log before it yields to a replica that has it.
+LAG_WAIT: Final = 0.25
+WARN_SECONDS: Final = 10.0
 _STORED: Final = msgspec.msgpack.Decoder(tuple[TenureNews, Commits])
 
 
@@ -92,7 +96,9 @@ class Tenures:
         self._emit, self._host, self._duration = emit, host, settings.lease_duration
         self._durable, self._unannounced = True, False
         self._opened_at = take_timestamp(database)
-        self._withheld_until = self._backfill_until = -math.inf
+        self.lagging = False  # another replica should lead, because it has more of the sealed logs
+        self._withheld_until = self._backfill_until = self._lagged_at = self._warned_at = -math.inf
+        self._missing_since = math.inf
         self._sets: ReplicaSets | None = None
         self._asked_at: dict[int, float] = {}
         if (stored := database.system_get(self.writes.ledger_name)) is not None:
@@ -157,6 +163,8 @@ class Tenures:
             self._host.guarded(now, self._apply, now)
         if -math.inf < self._withheld_until <= now:
             self._stop_withholding()
+        if now >= self._lagged_at + self._duration:
+            self.lagging, self._missing_since = False, math.inf
         self._commit(now)
         self.gate.collect(now)
         if self._unannounced:
@@ -179,6 +187,38 @@ class Tenures:
                 self._send(link, news)
         self.applied = False
         self._host.guarded(now, self._apply, now)
+
+    def propose(
+        self,
+        now: float,
+        sets: ReplicaSets,
+        reports: Mapping[str, Report],
+        partitions: int,
+        floor: int,
+        start: int,
+        *,
+        late: bool,
+    ) -> None:
+        """Publish a tenure where `Sealing.propose` allows it, and fetch the logs for which that waits."""
+        sealing, stores = self.sealing, set[int]()
+        if self._database.durability == "always":
+            stores = {
+                self._database.store_id,
+                *(peer.origin >> 16 for peer in self._membership.members() if peer.origin),
+            }
+        if sealing.propose(sets, reports, partitions, floor, start, late=late, durable_stores=stores):
+            self.publish(now, accepted=True)
+        if sealing.missing:
+            if self._missing_since > now:
+                self._host.request_backfill(sealing.missing)
+            self._missing_since, self._lagged_at = min(self._missing_since, now), now
+            self.lagging = now >= self._missing_since + LAG_WAIT * self._duration
+        else:
+            self._missing_since = math.inf
+        if sealing.stranded and late and now >= self._warned_at + WARN_SECONDS:
+            self._warned_at = now
+            text = "committed writes of an earlier leader are only on a replica that is down: restart or replace it"
+            self._emit(Log(logging.WARNING, "committed_log_missing", text))
 
     def follow_predecessors(self, now: float) -> bool:
         """Have other regions apply the sealed tenures before this node's next writes. Returns False while it waits.

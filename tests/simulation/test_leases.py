@@ -11,6 +11,7 @@ import pytest
 from everwrite.server.leases.machine import Leases
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import PARTITIONS_MIN
+from tests.reference.vocabulary import covers
 from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
@@ -59,6 +60,21 @@ def test_commands_resume_within_a_second_and_a_half_of_a_leaders_failure(members
         region.wait(0.01)
     assert region.incr(follower) == 2
     assert region.world.now - failed_at <= 1.5
+
+
+@pytest.mark.parametrize("seed", seeds(10, 1))
+@pytest.mark.parametrize("behind", [0, 1])
+def test_a_successor_has_the_sealed_log_before_it_serves(behind: int, seed: int) -> None:
+    region = Region(3, seed=seed)
+    leader, laggard = region.leader, region.followers[behind]
+    region.network.cut_one_way(leader, laggard)
+    assert region.incr(leader) == 1
+    (write,), failed_at = region.scenario.acknowledged[KEY], region.world.now
+    leader.pause(5.0)
+    while not (serving := [node for node in region.nodes if node is not leader and node.clerk.leaders.leading]):
+        assert region.world.now - failed_at <= 1.5
+        region.wait(0.001)
+    assert covers(serving[0].store.applied, write)
 
 
 @SHAPES

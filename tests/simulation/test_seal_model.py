@@ -27,12 +27,12 @@ Write = tuple[int, int]  # origin and timestamp
 
 
 class Replica:
-    """`positions` in each origin's log, and the `stored` ledger, survive a crash."""
+    """The `stored` ledger and the `positions` in each origin's log survive a crash, its own only up to `synced`."""
 
     def __init__(self, number: int) -> None:
         self.name, self.origin = str(number), number << 16
         self.positions: Counter[int] = Counter()
-        self.stored = Ledger().news(durable=True)
+        self.stored, self.synced = Ledger().news(durable=True), 0
         self.restart()
 
     def restart(self) -> None:
@@ -79,11 +79,15 @@ class Model:
     def crash(self, replica: Replica) -> None:
         if replica is self.leader:
             self.elect(replica)
-        replica.origin += self.random.randrange(2)
+        if self.random.randrange(2):
+            replica.positions[replica.origin] = replica.synced
+            replica.origin, replica.synced = replica.origin + 1, 0
+            self.counts["power losses"] += 1
         replica.restart()
 
     def report(self, replica: Replica) -> None:
         self._hear(replica, self.leader, replica.ledger.news(durable=True))
+        replica.synced = replica.positions[replica.origin]
         self.reports[replica.name] = Report(PARTITION, None, dict(replica.positions))
 
     def lead(self, other: Replica) -> None:
@@ -92,7 +96,9 @@ class Model:
         if leader.sealing.chosen:
             self.writes.append((leader.origin, self.clock))
             leader.positions[leader.origin] = self.clock
-        elif leader.sealing.propose(self.sets, self.reports, PARTITION, self.floor, self.clock, late=late):
+        elif leader.sealing.propose(
+            self.sets, self.reports, PARTITION, self.floor, self.clock, late=late, durable_stores=range(1, 6)
+        ):
             self._publish(leader, accepted=True)
         elif leader.sealing.choose(self.sets, PARTITION):
             self._publish(leader, accepted=False)
@@ -120,6 +126,7 @@ class Model:
     def commit(self, listener: Replica) -> None:
         leader = self.leader
         if leader.sealing.chosen:
+            leader.synced = leader.positions[leader.origin]
             position = self._on_majority(leader.origin)
             leader.ledger.commit(leader.origin, position, PARTITION)
             for write in self.writes:
@@ -163,8 +170,14 @@ class Model:
         for write in self.writes:
             assert not _has(uncommitted, write), f"seed {self.seed}: {write} is undecided at the first command"
             self._decide(write, kept=not _has(void, write))
-            readable = self._on_majority(write[0]) >= write[1]
-            assert readable or not self.fates[write], f"seed {self.seed}: a quorum read may miss the kept {write}"
+            if self.fates[write]:
+                held = self.leader.positions[write[0]] >= write[1]
+                assert held, f"seed {self.seed}: the successor lacks the kept {write}"
+                # Its leader counts as a holder even after it has lost the write, since then the successor has it.
+                holders = [
+                    e for e in self.replicas if e.positions[write[0]] >= write[1] or e.origin >> 16 == write[0] >> 16
+                ]
+                assert 2 * len(holders) > len(self.replicas), f"seed {self.seed}: a majority may miss the kept {write}"
 
     def _decide(self, write: Write, *, kept: bool) -> None:
         assert kept or write not in self.acknowledged, f"seed {self.seed}: the committed {write} is void"
@@ -181,7 +194,8 @@ def _has(ranges: Iterable[Writes], write: Write) -> bool:
 @pytest.mark.parametrize("size", [3, 5])
 def test_each_write_has_one_fate_before_the_successors_first_command(size: int) -> None:
     counts = sum((Model(size, seed).run() for seed in range(sized(40, 3000))), Counter[str]())
-    assert counts.keys() == {"kept", "void", "deposed when new", "deposed when proposed", "deposed when chosen"}
+    deposed = {f"deposed when {step}" for step in ("new", "proposed", "chosen")}
+    assert counts.keys() == {"kept", "void", "power losses", *deposed}
 
 
 # Planted bugs.
@@ -209,6 +223,7 @@ BUGS: Final[dict[str, tuple[str, Callable[..., Any], int, str]]] = {
     "a seal that may be chosen is not adopted": ("ledger.Ledger.propose", _without_adoption, 3, "has changed"),
     "a cut at the successor's own position": ("sealing.Sealing._cut", _own_position, 3, "is void"),
     "a cut that no majority holds": ("sealing.cut_bounds", _without_waiting, 5, "may miss"),
+    "a successor without the sealed logs": ("sealing.Sealing._has_history", lambda *_: True, 3, "lacks"),
 }
 
 
