@@ -616,7 +616,7 @@ cdef class Frontend:
         return {
             "connected_clients": connections.connected,
             "blocked_clients": blocked,
-            "blocking_keys": self.blocking.queue_count,
+            "blocking_keys": len(self.blocking.queues),
             "clients_max": connections.clients_max,
             "failed": int(self.replies.store_failed),
             "connections_received": connections.traffic.connections_received,

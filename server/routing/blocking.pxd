@@ -8,6 +8,9 @@ client's node alone decides on timeouts.
 An attempt for another node that finds nothing is answered `-BLOCKS ticket timeout_ms retry`, with `retry` in
 hexadecimal. The *ticket* is the time of the first attempt, and orders the waiters of a key. A waiter that would
 consume something has the key's *turn* until its attempt arrives; the next one is woken after that.
+
+The waiters of a queue have the same *condition*, so a write tries only the first: if that one would still block, the
+key has nothing for the others. A stream has one queue per consumer group, and one per ID that XREAD waits behind.
 """
 
 cimport cython
@@ -35,6 +38,7 @@ cdef class Waiter:
     cdef bytes text                     # the command, in client form
     cdef list words                     # the same in stored form
     cdef list keys
+    cdef list queues                    # those that it is in, while it waits here
     cdef const Command* command
     cdef int database
     cdef int level
@@ -49,7 +53,9 @@ cdef class Waiter:
 cdef class WaitQueue:
     cdef bytes key
     cdef uint64_t key_hash
-    cdef int kind                       # that the key must hold; 0: each waiter's command is tried
+    cdef int kind                       # that the key must hold; 0: any, as XREADGROUP fails on the others
+    cdef object condition               # of a stream: the group's name, or a tuple of XREAD's IDs; else None
+    cdef uint64_t turn_tag              # of the attempts that end its turn
     cdef list entries                   # (rank, waiter), sorted
     cdef bint in_turn
 
@@ -78,7 +84,7 @@ cdef class Blocking:
     cdef dict queues                    # lists of WaitQueue, by the hash of their key
     cdef size_t queue_count
     cdef uint32_t filter[FILTER_SLOTS]  # the number of queues, by the low bits of that hash
-    cdef Buffer signals                 # pairs: the hash of a key that was written, and whether by an attempt
+    cdef Buffer signals                 # pairs: the hash of a key that was written, and its attempt's tag or 0
     cdef Buffer woken                   # pointers to the connections that `wake_ready` has unblocked
     cdef KeyStream changes              # None while nothing waits here
     cdef int64_t needed_ns              # when a queue last existed
@@ -121,7 +127,7 @@ cdef class Blocking:
     cdef int _finish(self, Waiter waiter, bytes reply, str refused) except -1
     cdef bint _wake(self, Waiter waiter) except -1
     cdef int _serve_queue(self, WaitQueue queue) except -1
-    cdef bint _would_proceed(self, Waiter waiter) except -1
+    cdef int _try_command(self, Waiter waiter) except -1
     cdef int _read_changes(self) except -1
     cdef int _fire_timers(self, int64_t now) except -1
     cdef int _schedule(self, int64_t at_ns) except -1

@@ -7,7 +7,7 @@ from libc.stdlib cimport free
 from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport DATABASES, is_database_id, is_instance
-from everwrite.crdt.state cimport KIND_NONE, KIND_SEQUENCE, KIND_SORTED_SET
+from everwrite.crdt.state cimport KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM
 from everwrite.keys.atomic cimport atomic_begin, atomic_rollback
 from everwrite.replica.key_stream cimport KeyStream, user_key_hash
 from everwrite.replica.store cimport Store
@@ -21,6 +21,7 @@ from everwrite.server.redis.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, command_of, keys_begin, keys_next, run_command,
     stored_arguments,
 )
+from everwrite.server.redis.replies cimport is_word
 from everwrite.server.redis.resp cimport (
     REPLY_BYTES_MAX, Parsed, Parser, Reply, parser_free, parser_init, parser_next, parser_restart, reply_raw,
 )
@@ -30,7 +31,10 @@ from everwrite.server.routing.levels cimport Levels
 from everwrite.server.routing.quorums cimport LEVEL_LOCAL_QUORUM
 from everwrite.server.routing.routes cimport TARGET_HERE, Routes
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, load_u64, put_bytes, put_u64
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, put_bytes, put_u64,
+)
+from everwrite.util.hashing cimport hash64
 
 import heapq
 import struct
@@ -47,6 +51,12 @@ cdef enum:
     IDLE_NS = 1_000_000_000     # for which the log stays open after the last wait
     REQUEST_NS = 1_000_000_000  # a request needs a timeout, though a wait ignores it
     READS_MAX = 8               # of changed keys in one tick
+    POP_TAG = 1                 # the turn tag of lists and sorted sets
+
+cdef enum Trial:
+    TRIAL_BLOCKS
+    TRIAL_PROCEEDS
+    TRIAL_WRONG_TYPE            # a reader outlasts a value of another type
 
 # How long a turn lasts without an attempt: the waiter that was woken has probably left.
 TURN_NS = 250_000_000
@@ -71,6 +81,45 @@ cdef bytes _timeout_reply(const Connection* c):
     return b"_\r\n" if c.protocol == 3 else b"*-1\r\n"
 
 
+cdef Slice _group_argument(const Slice* args, size_t count) noexcept nogil:
+    """The consumer group that an XREADGROUP names."""
+    cdef Slice group = empty_slice()
+    cdef size_t at = 1
+    while at + 1 < count and not is_word(args[at], b"STREAMS"):
+        if is_word(args[at], b"GROUP"):
+            group = args[at + 1]
+            at += 3
+        else:
+            at += 1 if is_word(args[at], b"NOACK") else 2
+    return group
+
+
+cdef inline uint64_t _group_tag(Slice group) noexcept nogil:
+    return hash64(group, 0) | 2  # neither 0 nor POP_TAG
+
+
+cdef dict _conditions(Waiter waiter, int kind):
+    """`WaitQueue.condition` for each key of a waiter."""
+    cdef Slice* args
+    cdef KeyWalk walk
+    if kind and kind != KIND_STREAM:
+        return dict.fromkeys(waiter.keys)
+    args = bytes_slices(waiter.words)
+    try:
+        if kind == 0:
+            return dict.fromkeys(waiter.keys, slice_bytes(_group_argument(args, len(waiter.words))))
+        named = []
+        walk = keys_begin(waiter.command, args, len(waiter.words))
+        while keys_next(&walk):
+            named.append(waiter.words[walk.position])
+    finally:
+        free(args)
+    ids = {}
+    for key, after in zip(named, waiter.words[len(waiter.words) - len(named) :]):
+        ids.setdefault(key, []).append(after)
+    return {key: tuple(ids[key]) for key in waiter.keys}
+
+
 @cython.final
 cdef class Waiter:
     """A blocked command between two attempts."""
@@ -78,7 +127,7 @@ cdef class Waiter:
 
 @cython.final
 cdef class WaitQueue:
-    """The waiters that need one key to hold one kind of value."""
+    """The waiters that need the same thing of one key."""
 
 
 @cython.final
@@ -101,6 +150,8 @@ cdef class Blocking:
             self.may_block[index] = "blocking" in row.flags and row.run is not None
             if "@list" in row.categories or "@sortedset" in row.categories:
                 self.kinds[index] = KIND_SEQUENCE if "@list" in row.categories else KIND_SORTED_SET
+            elif "@stream" in row.categories and not row.writes:
+                self.kinds[index] = KIND_STREAM
 
     def __dealloc__(self):
         parser_free(&self.parser)
@@ -274,19 +325,23 @@ cdef class Blocking:
         if self.changes is None:
             self.changes = KeyStream(self.store)
         waiter.place = HERE
-        for key in waiter.keys:
+        waiter.queues = []
+        for key, condition in _conditions(waiter, kind).items():
             key_hash = user_key_hash(bytes_slice(key))
             queues = self.queues.setdefault(key_hash, [])
             for queue in queues:
-                if queue.kind == kind and queue.key == key:
+                if queue.kind == kind and queue.condition == condition and queue.key == key:
                     break
             else:
                 queue = WaitQueue.__new__(WaitQueue)
                 queue.key, queue.key_hash, queue.kind, queue.entries = key, key_hash, kind, []
+                queue.condition = condition
+                queue.turn_tag = POP_TAG if kind else _group_tag(bytes_slice(condition))
                 queues.append(queue)
                 self.queue_count += 1
                 self.filter[key_hash % FILTER_SLOTS] += 1
             insort(queue.entries, (waiter.rank, waiter))
+            waiter.queues.append(queue)
             # The key may have changed since the attempt.
             if not fresh and (put_u64(&self.signals, key_hash) | put_u64(&self.signals, False)):
                 raise MemoryError("out of memory")
@@ -300,12 +355,9 @@ cdef class Blocking:
             self.outbox.append(
                 (self.send_batch, (waiter.number, waiter.place, waiter.level, 2, REQUEST_NS, 0, b"", FLAG_BLOCKING))
             )
-        for key in waiter.keys if waiter.place == HERE else ():
-            key_hash = user_key_hash(bytes_slice(key))
+        for queue in waiter.queues or ():
+            key_hash = queue.key_hash
             queues = self.queues[key_hash]
-            for queue in queues:
-                if queue.kind == self.kinds[waiter.command.index] and queue.key == key:
-                    break
             del queue.entries[bisect_left(queue.entries, (waiter.rank,))]
             if not queue.entries:
                 queues.remove(queue)
@@ -315,6 +367,7 @@ cdef class Blocking:
                 self.needed_ns = monotonic_ns()
                 if not queues:
                     del self.queues[key_hash]
+        waiter.queues = None
         waiter.place = NOWHERE
         return 0
 
@@ -392,9 +445,11 @@ cdef class Blocking:
         # The log would tell, too, but only after its commit; a waiter at this node comes before the next command.
         cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
         cdef uint64_t signal[2]
+        signal[1] = 0
+        if self.may_block[command.index] and command.family == FAMILY_WRITE:
+            signal[1] = POP_TAG if self.kinds[command.index] else _group_tag(_group_argument(parsed.args, parsed.count))
         while keys_next(&walk):
             signal[0] = user_key_hash(walk.key)
-            signal[1] = self.may_block[command.index] and command.family == FAMILY_WRITE
             if self.filter[signal[0] % FILTER_SLOTS]:
                 put_bytes(&self.signals, signal, sizeof(signal))
 
@@ -402,13 +457,17 @@ cdef class Blocking:
         cdef bytes signals = slice_bytes(buffer_slice(&self.signals))
         cdef const uint8_t* data = signals
         cdef size_t at
+        cdef uint64_t tag
         cdef WaitQueue queue
         buffer_reset(&self.signals)
         queues = {}
         for at in range(0, len(signals), 16):
+            tag = load_u64(data + at + 8)
             for queue in self.queues.get(load_u64(data + at), ()):
-                queues[queue] = None
-                if queue.in_turn and load_u64(data + at + 8):
+                # One group's read brings nothing for other queues.
+                if tag <= POP_TAG or tag == queue.turn_tag:
+                    queues[queue] = None
+                if queue.in_turn and tag == queue.turn_tag:
                     queue.in_turn = False
                     del self.turns[queue]
         for queue in queues:
@@ -420,7 +479,7 @@ cdef class Blocking:
         cdef Py_ssize_t at = 0
         cdef Waiter waiter
         cdef bint writes
-        cdef int kind
+        cdef int kind, trial
         if queue.in_turn:
             return 0
         with nogil:
@@ -432,7 +491,10 @@ cdef class Blocking:
         while at < len(queue.entries):
             waiter = queue.entries[at][1]
             writes = waiter.command.family == FAMILY_WRITE
-            if not queue.kind and not ((writes or kind != KIND_NONE) and self._would_proceed(waiter)):
+            trial = TRIAL_PROCEEDS if queue.condition is None else self._try_command(waiter)
+            if trial == TRIAL_BLOCKS:
+                break
+            if trial == TRIAL_WRONG_TYPE:
                 at += 1
             elif self._wake(waiter) and writes and queue.entries:
                 queue.in_turn = True
@@ -441,12 +503,13 @@ cdef class Blocking:
                 return self._schedule(ends_ns)
         return 0
 
-    cdef bint _would_proceed(self, Waiter waiter) except -1:
-        """Run a waiter's command and roll it back, to see whether it would still block."""
+    cdef int _try_command(self, Waiter waiter) except -1:
+        """Run a waiter's command and roll it back. Returns a `Trial`."""
         cdef Call call = self.template[0]
         cdef Buffer output, scratch, retry
         cdef Reply reply
-        cdef bint writes = waiter.command.family == FAMILY_WRITE, proceeds = True
+        cdef bint writes = waiter.command.family == FAMILY_WRITE
+        cdef int trial = TRIAL_PROCEEDS
         cdef Slice* args = bytes_slices(waiter.words)
         buffer_init(&output)
         buffer_init(&scratch)
@@ -461,8 +524,10 @@ cdef class Blocking:
             if not writes or atomic_begin(self.store.keyspace) >= 0:
                 call.blocks = False
                 run_command(self.store, waiter.command, &call)
-                # A reader outlasts a value of another type.
-                proceeds = not call.blocks and (writes or not _begins_with(&output, b"-WRONGTYPE", 10))
+                if call.blocks:
+                    trial = TRIAL_BLOCKS
+                elif not writes and _begins_with(&output, b"-WRONGTYPE", 10):
+                    trial = TRIAL_WRONG_TYPE
                 if writes:
                     atomic_rollback(self.store.keyspace)
             self.store.unlock()
@@ -470,7 +535,7 @@ cdef class Blocking:
         buffer_free(&output)
         buffer_free(&scratch)
         buffer_free(&retry)
-        return proceeds
+        return trial
 
     cdef bint lags(self) noexcept:
         """Whether the log has changes that have not been looked at."""

@@ -160,6 +160,37 @@ def test_stream_readers_all_get_a_new_entry_and_consumers_one_each(both: Both) -
         client.compare_next()
 
 
+def test_an_entry_goes_to_the_first_consumer_of_each_group(both: Both) -> None:
+    both.run("xgroup create s g $ mkstream / xgroup create s h $ / xgroup create t g $ mkstream")
+    reads = [
+        "group g a block 0 streams t s > >",
+        "count 1 group h a block 0 streams s >",
+        "noack block 0 group g b streams s >",
+        "group g b group h b block 0 streams s >",
+        "group g c block 0 streams s >",
+    ]
+    consumers = [block(both, f"xreadgroup {read}") for read in reads]
+    for write, served in (("xadd s 1-1 f v", (0, 1)), ("xadd s 2-1 f v", (2, 3)), ("xadd s 3-1 f v", (4,))):
+        both.run(f"{write} / xpending s g / xpending s h")
+        for number in served:
+            consumers[number].compare_next(write)
+    assert blocked(both) == [0, 0]
+
+
+def test_a_reader_that_stays_blocked_does_not_hold_up_the_next(both: Both) -> None:
+    ahead = block(both, "xread block 0 streams s 9-0")
+    stuck = both.another().ours
+    stuck.send(request("xread", "block", 0, "streams", "other", "s", 0, 0))
+    eventually(lambda: sorted(blocked(both)) == [1, 2])
+    reader = both.another()
+    reader.send("xread", "block", 0, "streams", "s", 0)
+    eventually(lambda: sorted(blocked(both)) == [2, 3])
+    both.run("set other text / xadd s 1-1 f v")
+    reader.compare_next()
+    both.run("xadd s 9-1 f v")
+    ahead.compare_next()
+
+
 def test_stream_timeouts_and_deleted_streams(both: Both) -> None:
     both.run("xgroup create s g $ mkstream / xread block 1 streams s $ / xreadgroup group g a block 1 streams s >")
     both.run("multi / xread block 0 streams s $ / xreadgroup group g a block 0 streams s > / exec")
