@@ -20,6 +20,21 @@ cdef extern from *:
     """
     int EW_LEADING_ZEROS(uint64_t x) noexcept nogil
 
+cdef extern from *:
+    """
+    typedef struct { uint64_t low, high, store; int64_t items; } EwEstimate;
+    static __thread EwEstimate ew_estimates[256];
+    """
+    # Recent estimates, tagged with the checksum of the sketch's elements, so that no write has to invalidate one.
+    # They are per thread, because stores do not share a lock.
+    ctypedef struct EwEstimate:
+        uint64_t low
+        uint64_t high
+        uint64_t store
+        int64_t items
+    EwEstimate ew_estimates[256]
+
+
 # Part of the format: sketches of different stores must put an item in the same place.
 cdef uint64_t _hash(Slice item) noexcept nogil:
     return hash64(item, <uint64_t>0x9fb21c651e98df25)
@@ -242,12 +257,27 @@ cdef class Sketches:
     cdef int count(self, const Slice* names, size_t count, int64_t* items) noexcept nogil:
         cdef size_t i
         cdef int status = Status.OK
+        cdef EwEstimate* cached = NULL
+        cdef EwEstimate estimate
         items[0] = 0
+        if count == 1:
+            status = self.keys.begin_as(names[0], Kind.KIND_HYPERLOGLOG)
+            if status <= 0:
+                return status
+            estimate.low, estimate.high = self.keys.head.sum.low, self.keys.head.sum.high
+            estimate.store = hash64(names[0], self.keys.lsm.seed ^ self.keys.own_origin)
+            cached = &ew_estimates[estimate.store & 255]
+            if cached.low == estimate.low and cached.high == estimate.high and cached.store == estimate.store:
+                items[0] = cached.items
+                return Status.OK
         for i in range(count):
             if status >= 0:
                 status = self._collect(names[i])
         if status >= 0:
             items[0] = sketch_count(self.registers)
+            if cached != NULL:
+                estimate.items = items[0]
+                cached[0] = estimate
         self._forget()
         return status if status < 0 else Status.OK
 

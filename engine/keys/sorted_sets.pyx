@@ -11,8 +11,8 @@ from everwrite.crdt.scores cimport (
     store_sortable,
 )
 from everwrite.crdt.state cimport (
-    KIND_SORTED_SET, MAX_KEY, SPACE_ORDER, Element, Row, collection_key, element_live, head_count, rows_find,
-    rows_insert,
+    KIND_SORTED_SET, MAX_KEY, SPACE_ORDER, Element, Row, collection_key, element_live, head_count, head_find,
+    rows_find, rows_insert,
 )
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
@@ -23,6 +23,10 @@ from everwrite.keys.ranks cimport NEAR, rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_init, walk_next
 from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, put_bytes, slice_compare, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
+
+
+cdef enum:
+    COUNTED_BY_WALK = 16    # members of a range, in a sorted set that has its index of ranks already
 
 
 cdef struct Position:
@@ -431,18 +435,21 @@ cdef int op_sorted_set_count_range(Keyspace keys, Slice key, const MemberRange* 
         count[0] = head_count(&keys.head, KIND_SORTED_SET)
         return 1
     at.it = NULL
+    cdef uint64_t walked_max = COUNTED_BY_WALK if head_find(&keys.head, KIND_SORTED_SET).levels else <uint64_t>NEAR
     status = _seek_start(keys, key, wanted, &at)
-    while status == 1 and count[0] < NEAR:
+    while status == 1 and count[0] < walked_max:
         count[0] += 1
         status = _advance(keys, wanted, &at)
     if status == 1:
         # The rest of a long range is the difference of two ranks.
         status = op_sorted_set_rank(keys, key, at.member, &reached)
         backwards.reverse = True
-        if status == 1:
+        if _is_unbounded(wanted, True):
+            last = head_count(&keys.head, KIND_SORTED_SET) - 1
+        elif status == 1:
             status = _seek_start(keys, key, &backwards, &at)
-        if status == 1:
-            status = op_sorted_set_rank(keys, key, at.member, &last)
+            if status == 1:
+                status = op_sorted_set_rank(keys, key, at.member, &last)
         if status == 1 and last >= reached:
             count[0] += last - reached + 1
     members_close(keys, at.it)

@@ -1,11 +1,10 @@
-"""The rarely used commands on keys of any type: RANDOMKEY, SWAPDB and OBJECT."""
+"""The rarely used commands on keys of any type: SWAPDB and OBJECT."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access
@@ -15,10 +14,8 @@ from everwrite.server.redis.arguments import OK, CommandError, integer
 if TYPE_CHECKING:
     from everwrite.server.commands.store_calls import StoreCall
 
-__all__ = ["object_encoding", "object_freq", "object_refcount", "randomkey", "swapdb"]
+__all__ = ["object_encoding", "object_freq", "object_refcount", "swapdb"]
 
-RANDOM_CANDIDATES: Final = 64
-RANDOM_SEEKS_MAX: Final = 1000
 SWAPPED_KEYS_MAX: Final = 10_000
 # Redis's default thresholds for its compact encodings.
 EMBEDDED_BYTES_MAX: Final = 44
@@ -41,30 +38,6 @@ def _stored_keys(call: StoreCall, prefix: bytes, start: bytes, page: int) -> Ite
                 break
             start = key + b"\0"
             yield key
-
-
-def _branches(call: StoreCall, prefix: bytes) -> list[bytes]:
-    """The first stored key for each byte that follows `prefix` in some key."""
-    firsts: list[bytes] = []
-    following = 0
-    while following < 256 and (key := next(_stored_keys(call, prefix, prefix + bytes([following]), 1), None)):
-        firsts.append(key)
-        following = key[len(prefix)] + 1
-    return firsts
-
-
-def randomkey(call: StoreCall) -> object:
-    """RANDOMKEY. Keys are stored in order and without ranks, so it descends their trie until few are left."""
-    prefix, seeks = call.stored(b""), 0
-    while True:
-        keys = list(islice(_stored_keys(call, prefix, prefix, RANDOM_CANDIDATES + 1), RANDOM_CANDIDATES + 1))
-        if len(keys) <= RANDOM_CANDIDATES or seeks > RANDOM_SEEKS_MAX:
-            return call.key(random.choice(keys)) if keys else None
-        if keys[0] == prefix and random.randrange(RANDOM_CANDIDATES) == 0:
-            return call.key(prefix)
-        branches = _branches(call, prefix) or keys[1:]
-        seeks += len(branches) + 1
-        prefix = random.choice(branches)[: len(prefix) + 1]
 
 
 @contextmanager

@@ -34,6 +34,7 @@ cdef inline uint64_t keys_in(Keyspace keys, int database) noexcept nogil:
 cdef int copy_database(const Slice* args, size_t count) noexcept nogil
 
 cdef void run_dbsize(Store store, Call* call) noexcept nogil
+cdef void run_randomkey(Store store, Call* call) noexcept nogil
 cdef void run_scan(Store store, Call* call) noexcept nogil
 cdef void run_keys(Store store, Call* call) noexcept nogil
 cdef void run_flushdb(Store store, Call* call) noexcept nogil

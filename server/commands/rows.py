@@ -59,11 +59,12 @@ def keys_after(keyword: str, start: int, flags: str, limit: int = 0) -> KeySpec:
 class Native(NamedTuple):
     """A handler that a .pxd declares, in `everwrite.server.redis` unless `module` has dots.
 
-    `function` defaults to `run_<command>`.
+    `function` defaults to `run_<command>`. The handler can pass a call on to `fallback` with `run_python`.
     """
 
     module: str
     function: str = ""
+    fallback: Callable[[StoreCall], object] | None = None
 
 
 class Row:

@@ -75,7 +75,7 @@ cdef bint _refuse(Reply* reply, const char* text) noexcept nogil:
     return False
 
 
-cdef bint _id_argument(
+cdef bint id_argument(
     Reply* reply, Slice text, uint64_t missing_sequence, bint strict, StreamId* found
 ) noexcept nogil:
     return _parse_id(text, missing_sequence, strict, found) or _refuse(
@@ -138,7 +138,7 @@ cdef bint _parse_threshold(Call* call, size_t* at, Trim* trim) noexcept nogil:
         trim.approximate = call.args[at[0]].data[0] == c'~'
         at[0] += 1
     if trim.rule == TrimRule.TRIM_MIN_ID:
-        return _id_argument(call.reply, call.args[at[0]], 0, True, &trim.min_id)
+        return id_argument(call.reply, call.args[at[0]], 0, True, &trim.min_id)
     if not integer_argument(call.reply, call.args[at[0]], &length):
         return False
     trim.max_length = length
@@ -191,7 +191,7 @@ cdef int _parse_new_id(Reply* reply, Slice text, StreamId* entry) noexcept nogil
     if size > 2 and text.data[size - 1] == c'*' and text.data[size - 2] == c'-':
         if _parse_unsigned(slice_of(text.data, size - 2), &entry.ms):
             return IdMode.ID_GENERATE_SEQUENCE
-    return IdMode.ID_EXPLICIT if _id_argument(reply, text, 0, True, entry) else -1
+    return IdMode.ID_EXPLICIT if id_argument(reply, text, 0, True, entry) else -1
 
 
 cdef uint64_t _stream_length(Store store, Slice key) noexcept nogil:
@@ -265,7 +265,7 @@ cdef void run_xlen(Store store, Call* call) noexcept nogil:
     reply_count(call.reply, status, summary.length)
 
 
-cdef void _insert_header(Reply* reply, size_t at, char type_byte, int64_t count) noexcept nogil:
+cdef void insert_header(Reply* reply, size_t at, char type_byte, int64_t count) noexcept nogil:
     """Put the header of an aggregate in front of its elements, which begin at offset `at`."""
     cdef uint8_t header[24]
     cdef size_t end = reply.out.size
@@ -276,7 +276,7 @@ cdef void _insert_header(Reply* reply, size_t at, char type_byte, int64_t count)
     memcpy(reply.out.data + at, header, size)
 
 
-cdef int _reply_entry(Reply* reply, const EntryWalk* walk) noexcept nogil:
+cdef int reply_entry(Reply* reply, const EntryWalk* walk) noexcept nogil:
     cdef Reader r = reader_of(walk.body)
     cdef uint64_t left = get_varint(&r)
     reply_array(reply, 2)
@@ -300,22 +300,22 @@ cdef int64_t _reply_entry_range(
         status = entries_next(keys, &walk)
         if status <= 0:
             break
-        status = _reply_entry(reply, &walk)
+        status = reply_entry(reply, &walk)
         entries_take(&walk)
         sent += 1
     walk_free(&walk.walk, keys.lsm)
-    _insert_header(reply, start, c'*', sent)
+    insert_header(reply, start, c'*', sent)
     return status if status < 0 else sent
 
 
 cdef bint _parse_interval(Reply* reply, Slice start, Slice end, StreamId* low, StreamId* high) noexcept nogil:
     cdef bint after = start.size > 1 and start.data[0] == c'('
     cdef bint before = end.size > 1 and end.data[0] == c'('
-    if not _id_argument(reply, slice_of(start.data + after, start.size - after), 0, after, low):
+    if not id_argument(reply, slice_of(start.data + after, start.size - after), 0, after, low):
         return False
     if after and not id_increment(low):
         return _refuse(reply, b"ERR invalid start ID for the interval")
-    if not _id_argument(reply, slice_of(end.data + before, end.size - before), UINT64_MAX, before, high):
+    if not id_argument(reply, slice_of(end.data + before, end.size - before), UINT64_MAX, before, high):
         return False
     return not before or id_decrement(high) or _refuse(reply, b"ERR invalid end ID for the interval")
 
@@ -447,7 +447,7 @@ cdef bint _resolve_ids(Store store, Call* call, Read* read) noexcept nogil:
                 b"ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> "
                 b"option.",
             )
-        elif not _is_symbol(text, c'$') and not _id_argument(call.reply, text, 0, True, &read.after[i]):
+        elif not _is_symbol(text, c'$') and not id_argument(call.reply, text, 0, True, &read.after[i]):
             return False
     if status < 0:
         reply_status(call.reply, status)
@@ -507,7 +507,7 @@ cdef void run_xread(Store store, Call* call) noexcept nogil:
             return
         served += sent > 0
     if served:
-        _insert_header(call.reply, mark, c'%' if call.reply.protocol == 3 else c'*', served)
+        insert_header(call.reply, mark, c'%' if call.reply.protocol == 3 else c'*', served)
         return
     reply_null_array(call.reply)
     if read.block_ms >= 0 and call.retry != NULL:

@@ -1,4 +1,4 @@
-"""Handlers of the consumer group commands, and of XDEL, XSETID and XINFO."""
+"""Handlers of the consumer group commands, and of XDEL, XSETID and XINFO. See also stream_delivery.pyx."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from everwrite.api.stream_groups import ID_BYTES, Consumer, Entry, Group, Pendin
 from everwrite.bindings import stream_access
 from everwrite.bindings.stream_access import MAX_ID, MIN_ID
 from everwrite.server.commands.stream_commands import format_id, parse_id
+from everwrite.server.commands.stream_delivery import SEEN_INTERVAL_MS, SEEN_INTERVAL_SLOW_MS
 from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, shown, word
 from everwrite.server.redis.resp import NULL_ARRAY, Raw, encode
 
@@ -19,10 +20,6 @@ if TYPE_CHECKING:
 _INT64_MAX: Final = (1 << 63) - 1
 _UINT64_MAX: Final = (1 << 64) - 1
 _NO_SUCH_KEY: Final = "ERR no such key"
-# A poll that finds nothing refreshes the consumer's seen time only this often. Each refresh is a replicated write,
-# which also wakes the stream's blocked clients.
-_SEEN_INTERVAL_MS: Final = 50
-_SEEN_INTERVAL_SLOW_MS: Final = 5000
 _ENTRIES_PER_BLOCK: Final = 100
 # Each repetition of a key or an ID copies entries into the reply again.
 _REPEATS_MAX: Final = 8
@@ -88,7 +85,7 @@ def _note_consumer(call: StoreCall, group: Group, name: bytes, *, active: bool, 
     """Create the consumer or refresh its times, and save the group."""
     now = call.store.wall_ms()
     known = group.consumer(name)
-    interval = _SEEN_INTERVAL_SLOW_MS if blocking or stream_access.region_tag(call.store) else _SEEN_INTERVAL_MS
+    interval = SEEN_INTERVAL_SLOW_MS if blocking or stream_access.region_tag(call.store) else SEEN_INTERVAL_MS
     if known is None or active or group.changed or now - known.seen_ms >= interval:
         group.set_consumer(name, Consumer(now, now if active else -1 if known is None else known.active_ms))
     group.save()
@@ -215,7 +212,7 @@ def xgroup_delconsumer(call: StoreCall) -> object:
     return dropped
 
 
-# -- XREADGROUP and XACK --------------------------------------------------------------------------
+# -- XREADGROUP -----------------------------------------------------------------------------------
 
 
 class _Read(NamedTuple):
@@ -339,30 +336,16 @@ def xreadgroup(call: StoreCall) -> object:
     return Raw(b"%%%d\r\n" % len(served) + b"".join(encode(part, 3) for pair in served for part in pair))
 
 
-def xack(call: StoreCall) -> object:
-    """XACK key group id [id ...]."""
-    group = _stream(call, call.args[1]).group(call.args[2])
-    if group is None:
-        return 0
-    acknowledged = group.acknowledge({_id(text) for text in call.args[3:]})
-    group.save()
-    return acknowledged
-
-
 # -- XPENDING, XCLAIM and XAUTOCLAIM --------------------------------------------------------------
 
 
 def _pending_summary(group: Group) -> object:
-    owners: Counter[bytes] = Counter()
-    first = last = b""
-    for pending in group.pending():
-        owners[pending.consumer] += 1
-        first, last = first or pending.reference, pending.reference
+    owners, last = group.owners()
     if not owners:
         return [0, None, None, NULL_ARRAY]
     return [
         owners.total(),
-        format_id(first),
+        format_id(next(group.pending()).reference),
         format_id(last),
         [(name, b"%d" % owners[name]) for name in sorted(owners)],
     ]
@@ -572,7 +555,7 @@ def xinfo_groups(call: StoreCall) -> object:
         {
             "name": group.name,
             "consumers": len(group.consumers()),
-            "pending": sum(1 for _ in group.pending()),
+            "pending": group.owners()[0].total(),
             **_position(group),
         }
         for group in _inspected(call).groups()
@@ -582,7 +565,7 @@ def xinfo_groups(call: StoreCall) -> object:
 def xinfo_consumers(call: StoreCall) -> object:
     """XINFO CONSUMERS key group."""
     group = _named_group(call, _inspected(call))
-    owners = Counter(pending.consumer for pending in group.pending())
+    owners, _ = group.owners()
     now = call.store.wall_ms()
     return [
         {

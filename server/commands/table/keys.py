@@ -47,7 +47,7 @@ ROWS: tuple[Row, ...] = (
         differs="A cursor is valid at the node that returned it. A pattern has at most 1024 bytes."),
     Row("keys", 2, "readonly routed", "@keyspace @dangerous", "1.0.0", "List the keys that match a pattern",
         run=_KEYSPACE, differs="Not a snapshot above 10,000 keys or in a sharded region."),
-    Row("randomkey", 1, "readonly", "@keyspace", "1.0.0", "Get a random key", run=key_handlers.randomkey,
+    Row("randomkey", 1, "readonly", "@keyspace", "1.0.0", "Get a random key", run=_KEYSPACE,
         differs="Uniform only up to 64 keys; beyond that, keys with rare prefixes are more likely."),
     Row("flushdb", -1, "write routed atomic", "@keyspace @dangerous", "1.0.0", "Delete all keys of the database",
         run=_KEYSPACE, merge=merges.REMOVES_SEEN, differs=_FLUSH),

@@ -17,6 +17,13 @@ def test_small_sets_and_errors(both):
     """)
 
 
+def test_a_repeated_count_follows_every_change(both):
+    both.run("""
+        pfadd a x / pfcount a / pfcount a / pfadd a y / pfcount a / pfadd b z / pfcount b / pfmerge a b / pfcount a
+        rename b a / pfcount a / del a / pfcount a / pfadd a v w / pfcount a / set a text / pfcount a
+    """)
+
+
 def test_listed_differences(both):
     for start in range(0, 20_000, 5000):
         both.compare("pfadd", "k", *range(start, start + 5000))

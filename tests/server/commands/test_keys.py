@@ -162,6 +162,22 @@ def test_randomkey_reaches_all_keys_of_its_database_and_no_others(pair: list[Reg
     assert len(drawn) > 20
 
 
+@pytest.mark.parametrize("database", [0, 2])
+def test_randomkey_descends_to_every_key_of_a_large_database(pair: list[Region], database: int) -> None:
+    region = pair[0]
+    names = {b"", b"\xff", b"\xff\xff", b"user:", *(b"user:%x" % number for number in range(16, 80))}
+    region.run(f"select 1 / set other 1 / select 3 / set other 1 / select {database}")
+    region("mset", *(word for name in (*names, b"user:20gone") for word in (name, 1)))
+    region("del", "user:20gone")
+    drawn: set[bytes] = set()
+    for _ in range(200):
+        drawn.update(region.pipeline([["randomkey"]] * 500))
+        if drawn >= names:
+            break
+    region("select", 0)
+    assert drawn == names
+
+
 def test_the_types_of_the_engine_are_copied(pair: list[Region]) -> None:
     region = pair[0]
     store = region.store

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -209,6 +210,64 @@ def test_another_region_claims_what_was_not_acknowledged(regions: tuple[Serving,
         exchange(*stores)
         assert ask(eu, "xautoclaim s g heir 0 0")[1] == [[lost, [b"job", b"lost"]]]
         assert ask(eu, "xreadgroup group g heir streams s >") is None
+
+
+def test_an_acknowledgement_hides_a_concurrent_claim(regions: tuple[Serving, Serving]) -> None:
+    stores = [host.store for host in regions]
+    with regions[0].connect() as us, regions[1].connect() as eu:
+        for text in ("xgroup create s g $ mkstream", "xadd s 1-1 a b", "xadd s 2-1 a b", "xadd s 3-1 a b"):
+            ask(us, text)
+        ask(us, "xreadgroup group g worker streams s >")
+        exchange(*stores)
+        assert ask(us, "xack s g 1-1 3-1 3-1") == 2
+        assert ask(eu, "xclaim s g eager 0 1-1 3-1 justid") == [b"1-1", b"3-1"]
+        exchange(*stores)
+        for peer in (us, eu):
+            assert ask(peer, "xpending s g") == [1, b"2-1", b"2-1", [[b"worker", b"1"]]]
+            assert ask(peer, "xack s g 1-1 3-1") == 0
+        assert ask(eu, "xgroup delconsumer s g eager") == 0
+
+
+def test_acknowledgements_are_collected_once_every_member_has_them(regions: tuple[Serving, Serving]) -> None:
+    store = regions[0].store
+    with regions[0].connect() as us:
+        for text in ("xgroup create s g $ mkstream", "xgroup createconsumer s g c", "xadd s 1-1 a b", "xadd s 2-1 a b"):
+            ask(us, text)
+        ask(us, "xreadgroup group g c count 1 streams s >")
+        assert ask(us, "xack s g 1-1") == 1
+        assert len(stream_access.records(store, b"s", b"\x05", b"", 9)) == 1
+        store.raise_horizon(store.applied)
+        ask(us, "xreadgroup group g c count 1 streams s >")
+        assert stream_access.records(store, b"s", b"\x05", b"", 9) == []
+        assert ask(us, "xpending s g")[:3] == [1, b"2-1", b"2-1"]
+
+
+@pytest.mark.parametrize("seed", seeds(50, 3))
+def test_native_delivery_agrees_with_its_fallback(regions: tuple[Serving, Serving], seed: int) -> None:
+    """The groups get the same commands, but GROUP is not the first option for `slow`, so that Python runs it."""
+    draw = random.Random(seed)
+    with regions[0].connect() as us, regions[1].connect() as eu:
+        ask(us, "xgroup create s fast 0 mkstream")
+        ask(us, "xgroup create s slow 0")
+        exchange(*(host.store for host in regions))
+        for step in range(150):
+            peer, entry = draw.choice((us, eu)), draw.randrange(1, step // 4 + 2)
+            match draw.randrange(10):
+                case 0 | 1 | 2 | 3:
+                    ask(peer, f"xadd s {step // 4 + 1}-{draw.randrange(2)} n {step}")
+                case 4:
+                    ask(peer, draw.choice((f"xdel s {entry}-0", "xtrim s maxlen 6")))
+                case 5:
+                    exchange(*(host.store for host in regions))
+                case 6:
+                    assert ask(peer, f"xack s fast {entry}-0 {entry}-1") == ask(peer, f"xack s slow {entry}-1 {entry}")
+                case _:
+                    options = draw.choice(("count 1", "count 2", "count 0", "noack"))
+                    fast = ask(peer, f"xreadgroup group fast c {options} streams s >")
+                    assert fast == ask(peer, f"xreadgroup {options} group slow c streams s >")
+            fast, slow = ask(peer, "xinfo groups s")
+            assert fast[2:] == slow[2:]
+            assert ask(peer, "xpending s fast") == ask(peer, "xpending s slow")
 
 
 def test_streams_wait_until_every_node_can_decode_them(regions: tuple[Serving, Serving]) -> None:
