@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import redis
+from job_queues import LIBRARIES, cpu_us_per_job
 from loads import Sample, Target, compare, fill
 from processes import Server, cpu_seconds, environment, replicated_redis
 from servers import CLIENTS, DURABILITIES, VALUE_BYTES, run_benchmark
@@ -40,6 +41,7 @@ SHARDED_CPU_MAX = {1: 4.0, 16: 2.0}
 SCALE_CPU_MAX = 1.5
 SHIPPING_CPU_MAX = 1.3
 SESSION_CPU_MAX = 1.5
+JOB_CPU_MAX = 1.3
 IDLE_PERCENT_MAX = 1.5
 STALLED_GROWTH_MAX = 1.25
 FAILOVER_SECONDS_MAX = 1.5
@@ -90,12 +92,12 @@ class Bench:
 
     def redis(self) -> Target:
         """A primary and two replicas at `appendfsync always`."""
-        servers = self._stack.enter_context(replicated_redis(self._directory(), 2, *DURABILITIES["always"][0]))
+        servers = self._stack.enter_context(replicated_redis(self.directory(), 2, *DURABILITIES["always"][0]))
         return Target("redis", servers[:1], [server.pid for server in servers])
 
     def regions(self, sizes: Sequence[int], *options: str) -> list[Region]:
         """The connected regions of one cluster, with so many nodes each."""
-        directory = self._directory()
+        directory = self.directory()
         options = (*options, *self.arguments.everwrite_options)
         regions: list[Region] = []
         for number, size in enumerate(sizes):
@@ -116,7 +118,8 @@ class Bench:
         arguments = self.arguments
         return compare(targets, command, pipeline, arguments.keys, arguments.rounds, arguments.seconds)
 
-    def _directory(self) -> Path:
+    def directory(self) -> Path:
+        """A new, empty directory."""
         return Path(tempfile.mkdtemp(dir=self._root))
 
 
@@ -253,6 +256,22 @@ def sessions(bench: Bench) -> Iterator[Row]:
             yield cpu_row(f"CPU per {command} {where}, a session token against none", sample, base, SESSION_CPU_MAX)
 
 
+def jobs(bench: Bench) -> Iterator[Row]:
+    """CPU of three nodes per job of a queue library, with clients at the leader, against the three Redis servers."""
+    nodes = leader_first(bench.region(3))
+    targets = [bench.redis(), Target("3 nodes", [server_of(nodes[0])], pids(nodes))]
+    for library in bench.arguments.libraries:
+        command = LIBRARIES[library](bench.directory())
+        rounds = [
+            [cpu_us_per_job(command, target, bench.arguments.jobs) for target in targets]
+            for _ in range(bench.arguments.rounds)
+        ]
+        base, ours = (sorted(samples, key=sum)[len(samples) // 2] for samples in zip(*rounds, strict=True))
+        shares = [" + ".join(f"{each:.0f}" for each in sample) for sample in (ours, base)]
+        note = f"{shares[0]} us, Redis {shares[1]}"
+        yield Row(f"3 nodes, CPU of all per {library} job", "us", sum(ours), sum(base), at_most=JOB_CPU_MAX, note=note)
+
+
 def idle(bench: Bench) -> Iterator[Row]:
     """CPU of the busiest of three nodes without clients."""
     processes = pids(leader_first(bench.region(3)))
@@ -339,7 +358,7 @@ def catch_up(bench: Bench) -> Iterator[Row]:
 
 SECTIONS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     section.__name__.replace("_", "-"): section
-    for section in (throughput, sharded, scale, shipping, sessions, idle, stalled, failover, catch_up)
+    for section in (throughput, sharded, scale, shipping, sessions, jobs, idle, stalled, failover, catch_up)
 }
 
 
@@ -379,6 +398,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0, help="approximate length of one measurement")
     parser.add_argument("--keys", type=int, default=100_000, help="number of different keys")
+    parser.add_argument("--libraries", type=some_of([*LIBRARIES]), default=[*LIBRARIES], help=",".join(LIBRARIES))
+    parser.add_argument("--jobs", type=int, default=10_000, help="jobs in one round")
     parser.add_argument("--catch-up", type=int, default=100_000, help="writes that a node misses")
     parser.add_argument("--data", type=Path, default=None, help="directory for the data (default: temporary)")
     parser.add_argument("--everwrite-options", type=str.split, default=[], help="more options for everwrite serve")
