@@ -8,7 +8,7 @@ moves the same keys meanwhile, and the new one begins with all that the old one 
 A region that is drained writes nothing any more: what its clients write goes to another region, whatever the key.
 
 Each node keeps what it was told in its own entries of the log, so that it counts after a restart, and whoever missed it
-gets it that way.
+gets it that way, or sooner from move_sync.py.
 """
 
 from __future__ import annotations
@@ -65,6 +65,9 @@ class HomeTable:
         self._entries: dict[bytes, bytes] = {}
         self._names: list[str] = []
         self._buckets = Buckets({})
+        # False while the node may have missed a move. It is then the home only of the `forced` prefixes.
+        self.confirmed = True
+        self.forced: set[bytes] = set()
         # By prefix the number of its home; above HERE it isn't for this region to write such keys now.
         self.numbers: dict[bytes, int] = {}
         self.refresh()
@@ -90,6 +93,25 @@ class HomeTable:
         """The newest move of each prefix, and whether this region may write such keys now."""
         return [(self._moves[prefix], number == HERE) for prefix, number in sorted(self.numbers.items()) if prefix]
 
+    def known(self) -> list[Move]:
+        """The newest move of each prefix and drain of each region, without the configured homes."""
+        return [move for move in (*self._moves.values(), *self._drains.values()) if move.epoch]
+
+    def is_fenced(self) -> bool:
+        """Whether writes of some prefix wait for the table to be confirmed."""
+        return any(self._is_unconfirmed(move) for move in self._moves.values())
+
+    def obstacle(self, keys: Iterable[bytes]) -> str:
+        """Why this region, the home of some of these keys, may not write them yet."""
+        moves = list(self._moves.values())
+        places = Buckets({move.prefix: at for at, move in enumerate(moves, 1) if move.prefix in self.numbers})
+        if any(self._is_unconfirmed(moves[at - 1]) for key in keys if (at := places.level_of(key))):
+            return (
+                f"{self._region} has restarted, and too few regions have confirmed that it is still the home of the "
+                "key (`everwrite home move --force` overrides this)"
+            )
+        return f"{self._region} is becoming the home of the key, but still lacks writes from other regions"
+
     def drained(self) -> dict[str, str]:
         """The regions that are drained, each with the one that writes for it."""
         return {region: move.region for region, move in self._drains.items() if move.region}
@@ -107,7 +129,7 @@ class HomeTable:
     def awaited(self) -> list[Mapping[int, int]]:
         """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
         arriving = (self._moves[prefix] for prefix, number in self.numbers.items() if number == ARRIVING)
-        return [move.cut for move in arriving if move.cut is not None]
+        return [move.cut for move in arriving if move.cut is not None and not self._has_arrived(move)]
 
     def take(self, move: Move) -> None:
         """Go by a move that somebody has begun, and write that down, durably with the next commit.
@@ -122,17 +144,20 @@ class HomeTable:
         self._store.system_set(name, msgspec.msgpack.encode(move))
         self.refresh()
 
+    def learn(self, moves: Iterable[Move]) -> None:
+        """Keep those of these moves that are newer, in memory only. They apply from the next `refresh`."""
+        for move in moves:
+            if move.drained:
+                self._drains[move.drained] = max(self._drains.get(move.drained, move), move, key=_order)
+            elif self.newest(move.prefix).order < move.order:
+                self._moves[move.prefix] = move
+
     def refresh(self) -> bool:
         """Take in what others have written down, and what has been applied since; whether anything is different."""
         entries = dict([*self._store.system_items(_ENTRIES), *self._store.system_items(_DRAINS)])
         if entries != self._entries:
             self._entries = entries
-            for entry in entries.values():
-                move = msgspec.msgpack.decode(entry, type=Move)
-                if move.drained:
-                    self._drains[move.drained] = max(self._drains.get(move.drained, move), move, key=_order)
-                elif self.newest(move.prefix).order < move.order:
-                    self._moves[move.prefix] = move
+            self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())
         named = {prefix: move for prefix, move in self._moves.items() if move.region is not None}
         self._names = ["", self._region, self._region]
         stand_in = self.drained().get(self._region, "")
@@ -158,8 +183,13 @@ class HomeTable:
         region = move.region or stand_in
         if region and region != self._region:
             return self._names.index(region, ARRIVING + 1)
-        arrived = move.cut is not None and lack_of(self._store.applied, move.cut) is None
-        return HERE if arrived else ARRIVING
+        return HERE if self._has_arrived(move) and not self._is_unconfirmed(move) else ARRIVING
+
+    def _has_arrived(self, move: Move) -> bool:
+        return move.cut is not None and lack_of(self._store.applied, move.cut) is None
+
+    def _is_unconfirmed(self, move: Move) -> bool:
+        return not self.confirmed and move.region == self._region and move.prefix not in self.forced
 
 
 def _order(move: Move) -> tuple[int, int, bool]:

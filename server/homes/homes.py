@@ -103,30 +103,31 @@ class Homes:
         self._tunnelled = tunnelled
         # What carries requests out, by kind, at whichever nodes of this region answer for their keys.
         self.carriers: dict[int, Server] = {}
-        self._table = HomeTable(store, region, configured)
-        self.home_of = self._table.home_of
-        self.home_of_all = self._table.home_of_all
-        self.has_own = self._table.has_own
+        self.table = HomeTable(store, region, configured)
+        self.home_of = self.table.home_of
+        self.home_of_all = self.table.home_of_all
+        self.has_own = self.table.has_own
         # How many writes wait for a home to be another one, what tells them, and the pause until `run` looks again.
         self._waiting = 0
         self._moved = trio.Event()
         self._pause = trio.CancelScope()
         remote.servers.update({HOME: self._serve, MOVE_HOME: self._serve_move})
-        changed(self._table.routes())
+        changed(self.table.routes())
 
     async def run(self) -> None:
         """Follow moves, until cancelled."""
         while True:
-            self._refresh()
+            self.refresh()
             with trio.move_on_at(beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)) as self._pause:
-                await self._arrivals.reach(*self._table.awaited())
+                await self._arrivals.reach(*self.table.awaited())
 
-    def _refresh(self) -> None:
-        if self._table.refresh():
+    def refresh(self) -> None:
+        """Apply what has changed in the table or the log."""
+        if self.table.refresh():
             self._tell_changed()
 
     def _tell_changed(self) -> None:
-        self._changed(self._table.routes())
+        self._changed(self.table.routes())
         self._moved.set()
         self._moved = trio.Event()
 
@@ -200,11 +201,7 @@ class Homes:
                     if self.home_of_all(keys) == home:
                         raise
             elif not left:
-                raise Unavailable(
-                    f"{home} is becoming the home of the key, but still lacks writes from other regions; nothing "
-                    "was done: try again (required 1, alive 0)",
-                    required=1, alive=0,
-                )  # fmt: skip
+                raise _refused(f"{self.table.obstacle(keys)}; nothing was done: try again (required 1, alive 0)")
             else:
                 with trio.move_on_after(left):
                     await self._wait_for_move()
@@ -240,8 +237,10 @@ class Homes:
         """Carry out what a node of another region was asked for. Raises `Unavailable`: nothing was done."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
         if self.home_of_all(asked.keys) is not None:
-            self._refresh()
-        if asked.home != self._region or self.home_of_all(asked.keys) is not None:
+            self.refresh()
+        if (home := self.home_of_all(asked.keys)) == self._region:
+            raise _refused(self.table.obstacle(asked.keys))
+        if asked.home != self._region or home is not None:
             raise Unavailable(
                 f"{self._region} isn't the home of the key, or not yet: all nodes need the same buckets",
                 required=1, alive=0,
@@ -252,7 +251,7 @@ class Homes:
 
     def shown(self) -> list[dict[str, Any]]:
         """The home of each bucket that has one, as /v1/homes shows it."""
-        self._refresh()
+        self.refresh()
         return [
             {
                 "prefix": move.prefix.decode(errors="backslashreplace"),
@@ -261,13 +260,13 @@ class Homes:
                 "moving": move.cut is None,
                 "written_here": here,
             }
-            for move, here in self._table.moves()
+            for move, here in self.table.moves()
         ]
 
     def homed_prefixes(self) -> list[bytes]:
         """The key prefixes that have a home region."""
-        self._refresh()
-        return [move.prefix for move, _ in self._table.moves() if move.region]
+        self.refresh()
+        return [move.prefix for move, _ in self.table.moves() if move.region]
 
     async def move(self, prefix: bytes, region: str, *, force: bool = False) -> None:
         """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
@@ -276,11 +275,14 @@ class Homes:
         then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
         """
         known = sorted({self._region, *self._regions()})
-        self._refresh()
+        self.refresh()
         if region:
             self._check_region(region)
-        before = self._table.newest(prefix)
-        move = Move(prefix, take_timestamp(self._store), self._store.store_id, region)
+        # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
+        if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
+            raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
+        before = self.table.newest(prefix)
+        move = Move(prefix, max(take_timestamp(self._store), before.epoch + 1), self._store.store_id, region)
         cut: dict[int, int] = {}
         try:
             await self._tell_all(move, known, cut, force=force)
@@ -289,10 +291,10 @@ class Homes:
             # old home has written these keys. That isn't known when somebody else's move wasn't finished.
             if before.cut is not None:
                 with trio.CancelScope(shield=True):
-                    await self._tell_all(replace(move, region=before.region, cut={}), known, {}, force=True)
+                    await self._tell_all(replace(move, region=before.region, cut=before.cut), known, {}, force=True)
             raise
         await self._tell_all(replace(move, cut=cut), known, {}, force=True)
-        if self._table.newest(prefix).order[:2] != move.order[:2]:
+        if self.table.newest(prefix).order[:2] != move.order[:2]:
             raise _refused("the same home was moved concurrently")
 
     async def drain(self, region: str, to: str | None, *, force: bool = False) -> Move:
@@ -302,12 +304,12 @@ class Homes:
         which that is so. Raises `Unavailable`: then nothing is different.
         """
         self.check_drain(region, to)
-        before = self._table.drained().get(region)
+        before = self.table.drained().get(region)
         move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
         try:
             await self._tell_all(move, [region], {}, force=force)
-            self._refresh()
-            if to is not None and to in self._table.drained():
+            self.refresh()
+            if to is not None and to in self.table.drained():
                 raise _refused(f"{to} was drained concurrently")
         except EverwriteError:
             with trio.CancelScope(shield=True):
@@ -316,22 +318,22 @@ class Homes:
             raise
         # Whoever has asked for it sees it from now on, though the log has yet to bring it.
         with suppress(Unavailable):  # there is a newer one
-            self._table.take(move)
+            self.table.take(move)
         self._tell_changed()
         self._joined()
         return move
 
     def check_drain(self, region: str, to: str | None) -> None:
         """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
-        self._refresh()
+        self.refresh()
         if region not in (known := {self._region, *self._regions()}):
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
         if to is not None:
             self._check_region(to)
             here = sorted(
-                move.prefix.decode(errors="replace") for move, _ in self._table.moves() if move.region == region
+                move.prefix.decode(errors="replace") for move, _ in self.table.moves() if move.region == region
             )
-            if to == region or region in self._table.drained().values():
+            if to == region or region in self.table.drained().values():
                 raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")
             if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
                 raise _refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
@@ -340,24 +342,24 @@ class Homes:
 
     def drained(self) -> dict[str, str]:
         """The regions that are drained, each with the one that writes for it."""
-        self._refresh()
-        return self._table.drained()
+        self.refresh()
+        return self.table.drained()
 
     def drain_of(self, region: str) -> Move | None:
         """The move by which a region is drained, if it is."""
-        self._refresh()
-        return self._table.drain_of(region)
+        self.refresh()
+        return self.table.drain_of(region)
 
     def has_ended(self, drain: Move) -> bool:
         """See `HomeTable.has_ended`."""
-        self._refresh()
-        return self._table.has_ended(drain)
+        self.refresh()
+        return self.table.has_ended(drain)
 
     def _check_region(self, region: str) -> None:
         """Raise `Unavailable` when a region can't write for others."""
         if region not in (known := {self._region, *self._regions()}):
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
-        if region in self._table.drained():
+        if region in self.table.drained():
             raise _refused(f"region {region} is drained: it writes nothing until `everwrite region restore {region}`")
 
     async def _tell_all(self, move: Move, regions: Sequence[str], cut: dict[int, int], *, force: bool) -> None:
@@ -385,7 +387,10 @@ class Homes:
         """Go by a move, with all nodes of the region; how far they have come. Raises `Unavailable`."""
         asked = msgspec.msgpack.decode(payload, type=_Moving)
         # What runs later is refused: commands look at the home right before they write.
-        self._table.take(asked.move)
+        self.table.take(asked.move)
+        if asked.force and asked.move.cut is None:
+            self.table.forced.add(asked.move.prefix)
+        self.refresh()
         self._tell_changed()
         # A restart must not forget it.
         self._store.commit()

@@ -5,7 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from everwrite.server.failover.drains import Drains
+from everwrite.server.homes.broadcast import Broadcast
 from everwrite.server.homes.homes import Homes
+from everwrite.server.homes.move_sync import MoveSync
 from everwrite.server.homes.regional_databases import RegionalDatabases
 from everwrite.server.peers.request_kinds import CONFIG, POSITIONS, PROVE
 from everwrite.server.quorum.counter_rights import Rights
@@ -42,6 +44,12 @@ class Regions:
             interval=replicator.settings.anti_entropy_interval,
         )
         remote.servers.update({POSITIONS: multi_node.watermarks.serve, PROVE: self.convergence.serve})
+
+        def members(kind: int | None) -> dict[str, list[str]]:
+            return {
+                region: nodes for region, nodes in core.reachable(kind).items() if region not in membership.left_out
+            }
+
         self.homes = Homes(
             store,
             messaging.arrivals,
@@ -54,6 +62,13 @@ class Regions:
             changed=redis.frontend.set_homes,
             tunnelled=transport.is_tunnelled,
             joined=transport.local_write,
+        )
+        broadcast = Broadcast(remote, place=(config.region, config.node), regions=members, neighbours=core.other_nodes)
+        self.move_sync = MoveSync(
+            self.homes,
+            broadcast,
+            met=lambda: {region for region, _ in core.origin_names().values()},
+            stores="data" in config.roles,
         )
         self.rights = Rights(
             store,
@@ -78,9 +93,7 @@ class Regions:
             redis.frontend,
             remote,
             place=(config.region, config.node),
-            regions=lambda kind: {
-                region: nodes for region, nodes in core.reachable(kind).items() if region not in membership.left_out
-            },
+            regions=members,
             neighbours=core.other_nodes,
             homed=self.homes.homed_prefixes,
         )

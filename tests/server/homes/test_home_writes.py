@@ -124,7 +124,7 @@ def test_writes_that_wait_for_a_home_to_move_here_are_told_together() -> None:
         node.admit = lambda keys, level, *, writes: None  # type: ignore[attr-defined]
         homes = homes_of(node)
         looks, done = 0, 0
-        refresh = homes._table.refresh
+        refresh = homes.table.refresh
 
         def counted() -> bool:
             nonlocal looks
@@ -136,9 +136,9 @@ def test_writes_that_wait_for_a_home_to_move_here_are_told_together() -> None:
             done += 1
             return b""
 
-        homes._table.refresh = counted  # type: ignore[method-assign]
+        homes.table.refresh = counted  # type: ignore[method-assign]
         homes.carriers[SESSION] = carry_out
-        homes._table.take(Move(b"orders:", 7, 1, "r0"))
+        homes.table.take(Move(b"orders:", 7, 1, "r0"))
         world.nursery.start_soon(homes.run)
         async with trio.open_nursery() as nursery:
             for _ in range(300):
@@ -146,7 +146,7 @@ def test_writes_that_wait_for_a_home_to_move_here_are_told_together() -> None:
             await trio.sleep(2.0)
             # Somebody else has heard of the end of it, and the log tells.
             other = homes_of(world.nodes["r0-1"])
-            other._table.take(Move(b"orders:", 7, 1, "r0", {FAR: 5}))
+            other.table.take(Move(b"orders:", 7, 1, "r0", {FAR: 5}))
             for batch in world.nodes["r0-1"].store.changes(node.store.applied):
                 node.store.apply(batch)
             await trio.sleep(1.0)
