@@ -16,6 +16,7 @@ from __future__ import annotations
 import operator
 import os
 import re
+import time
 from collections.abc import (
     Callable,
     Collection,
@@ -30,6 +31,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
 
@@ -53,6 +55,7 @@ from everwrite.errors import (
 )
 from everwrite.fs.files import Files
 from everwrite.replica import read_repair
+from everwrite.replica.reclaimer import Reclaimer
 from everwrite.replica.store import Store
 from everwrite.util.resources import default_bytes
 
@@ -709,12 +712,20 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         self.compact_all(keep_log)
 
     def reclaim(self) -> bool:
-        """One step of the compaction thread: expired keys, then table files. Returns whether there is more to do."""
+        """One step of the compaction thread: expired keys, table files, disk space. Returns whether there is more."""
         more = False
         # Expired keys stay hidden until the disk has space; `close` may overtake this thread.
         with suppress(ReadOnlyError, ClosedError):
             more = expiry.tend(self)
-        return super().reclaim() or more
+        if super().reclaim() or more:
+            return True
+        with suppress(ClosedError):
+            self._reclaimer.step(self, time.monotonic())
+        return False
+
+    @cached_property
+    def _reclaimer(self) -> Reclaimer:
+        return Reclaimer()
 
 
 _MEMTABLE_BYTES = default_bytes(64 << 20, 16)

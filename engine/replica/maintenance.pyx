@@ -9,6 +9,7 @@ from functools import partial
 import msgpack
 
 from everwrite.crdt.clock cimport vector_dict
+from everwrite.crdt.collector cimport Collector
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, NO_SPACE_TO_COMPACT, NO_SPACE_TO_FLUSH
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_position
@@ -16,7 +17,6 @@ from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log_reader cimport log_has
 from everwrite.util.status cimport Status
 
-from everwrite.crdt.collector import Collector
 from everwrite.keys.error_state import RETRY_SECONDS
 from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
@@ -27,6 +27,8 @@ cdef enum MaintenanceTuning:
     PROBE_BYTES = 1 << 16        # of room in the log, before a disk no longer counts as full
     FROZEN_MAX = 2               # full memory tables that are frozen before writers wait for the flush
     UNCOMMITTED_BYTES_MIN = 256 << 20
+    COMMIT_WAIT_MS = 5000        # of a compaction for the writes that it has to flush
+    STALE_LOG_BYTES = 16 << 20   # of log beyond its retention, before a quiet store flushes to cut it
     UNCOMMITTED_FACTOR = 4       # so many times more while the flush waits for a commit
 
 
@@ -167,23 +169,26 @@ cdef class Maintenance:
             # Others go on meanwhile.
             self.keys.log.wal.sync_folder()
 
+    def _retained_from(self, uint64_t keep_bytes):
+        """The position from which the log is retained, by size and age."""
+        cdef uint64_t keep = self.keys.log.wal.end - keep_bytes if self.keys.log.wal.end > keep_bytes else 0
+        cdef int64_t now = self.keys.clock.now_ms()
+        if not self.log_keep_ms:
+            return keep
+        # What lies before a position was written before the newest timestamp known there was given.
+        old = [
+            at for at, vector in list(self.keys.log.index)
+            if vector and <int64_t>(max(vector.values()) >> 16) < now - self.log_keep_ms
+        ]
+        return max(keep, max(old, default=0))
+
     def _cut_segment(self, uint64_t keep_bytes):
         """Delete the oldest segment of the log if nobody needs it. Whether it was deleted."""
         cdef bint deleted = False
-        cdef uint64_t flushed = flushed_position(self.keys)
-        cdef uint64_t keep = self.keys.log.wal.end - keep_bytes if self.keys.log.wal.end > keep_bytes else 0
-        cdef int64_t now = self.keys.clock.now_ms()
+        cdef uint64_t keep = min(self._retained_from(keep_bytes), flushed_position(self.keys))
         with nogil:
             self.keys.lock()
         try:
-            if self.log_keep_ms:
-                # What lies before a position was written before the newest timestamp known there was given.
-                old = [
-                    at for at, vector in self.keys.log.index
-                    if vector and <int64_t>(max(vector.values()) >> 16) < now - self.log_keep_ms
-                ]
-                keep = max(keep, max(old, default=0))
-            keep = min(keep, flushed)
             if keep > self.keys.log.wal.start:
                 deleted = self.keys.log.wal.cut_one(keep)
                 self.keys.log.index = [
@@ -268,18 +273,59 @@ cdef class Maintenance:
         return bool(merged and merged[0])
 
     cdef object compact_all(self, bint keep_log):
-        cdef int status
         self.keys.errors.check_usable()
         if not keep_log:
-            # The log is cut by whole segments: begin one, so that all before it can go.
-            with nogil:
-                self.keys.lock()
-                status = self.keys.log.wal.begin_segment()
-                self.keys.unlock()
-            self.keys.errors.check(status)
+            self._begin_segment()
         self.freeze()
         self.flush_frozen(self.keys.commits_unknown)
-        collector = partial(Collector, placement=self.keys.placement)
-        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), collector)
+        self._merge_all()
         if not keep_log:
             self._cut_log(0)
+
+    def _begin_segment(self):
+        """The log is cut by whole segments: begin one, so that all before it can go."""
+        cdef int status
+        with nogil:
+            self.keys.lock()
+            status = self.keys.log.wal.begin_segment()
+            self.keys.unlock()
+        self.keys.errors.check(status)
+
+    def _merge_all(self):
+        collector = partial(Collector, placement=self.keys.placement)
+        self.keys.lsm.compact_all(partial(flushed_horizon, self.keys), collector)
+
+    # ---- returning disk space; as the methods of `Store` ----
+
+    def reclaim_space(self, bint truncate_log):
+        self.keys.errors.check_usable()
+        if truncate_log:
+            self._begin_segment()
+        if not self._flush_committed():
+            return False
+        self._merge_all()
+        self._cut_log(0 if truncate_log else self.log_keep_bytes)
+        return True
+
+    def trim_log(self, bint flush):
+        cdef uint64_t retained = self._retained_from(self.log_keep_bytes)
+        if flush and retained > flushed_position(self.keys) + MaintenanceTuning.STALE_LOG_BYTES:
+            self._flush_committed()
+        elif retained > self.keys.log.wal.start:
+            self._cut_log(self.log_keep_bytes)
+
+    def _flush_committed(self):
+        """Flush all that was written so far, once it is committed. False if that takes too long."""
+        # Another frozen table would only queue behind the one that waits.
+        if self.flush_waits:
+            return False
+        self.freeze()
+        cdef uint64_t position = self.frozen_at
+        deadline = time.monotonic() + MaintenanceTuning.COMMIT_WAIT_MS / 1000.0
+        while True:
+            self.flush_frozen()
+            if flushed_position(self.keys) >= position:
+                return True
+            if self.keys.errors.closed or time.monotonic() > deadline:
+                return False
+            pause(20000)

@@ -53,6 +53,7 @@ from everwrite.crdt.selection import select_changes
 from everwrite.errors import ClosedError, EverwriteError, LogCutError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
+from everwrite.replica.garbage import estimate_garbage
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.resync import resync_batches
@@ -319,6 +320,23 @@ cdef class Store:
     def compact_all(self, bint keep_log=False):
         """Merge all that is held into one table; cut the log to what recovery needs, unless `keep_log`."""
         self.maintenance.compact_all(keep_log)
+
+    def estimate_garbage(self):
+        """Estimate from a sample how many bytes of table files `reclaim_space` would free."""
+        self.errors.check_usable()
+        return estimate_garbage(self.keyspace)
+
+    def reclaim_space(self, *, bint truncate_log=False):
+        """As `compact_all`, for a running node: it first waits until the writes so far are committed.
+
+        The log is cut to its retention, or with `truncate_log` to what recovery needs. Returns False, with nothing
+        merged, if the writes stay uncommitted for 5 seconds. Raises StorageError.
+        """
+        return self.maintenance.reclaim_space(truncate_log)
+
+    def trim_log(self, *, bint flush):
+        """Cut the log to its retention. With `flush`, also flush the memtable if it alone keeps much of the log."""
+        self.maintenance.trim_log(flush)
 
     def commit_log(self):
         """Make all that was applied or written reach the log, as durably as this store was opened for.

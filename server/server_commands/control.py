@@ -14,6 +14,7 @@ from everwrite.server.redis.arguments import LATER, OK, CommandError, shown, wor
 from everwrite.server.redis.resp import Error, Verbatim, encode
 from everwrite.server.server_commands import command_info
 from everwrite.server.server_commands.client_commands import ClientCommands
+from everwrite.server.server_commands.compaction_commands import CompactionCommands
 from everwrite.server.server_commands.connection_commands import ConnectionCommands
 from everwrite.server.server_commands.diagnostics import Diagnostics
 from everwrite.server.server_commands.info import Totals, info_text
@@ -53,11 +54,11 @@ class Control:
         self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
         self._diagnostics: Diagnostics | None = None
         self._totals = Totals(host)
-        server = ServerCommands(host)
+        server, compaction = ServerCommands(host), CompactionCommands(host)
         self.info_fields["stats"].append(self._totals.fields)
         self.info_fields["memory"].append(self._script_memory)
         self.info_fields["keyspace"].append(KeyspaceInfo(host.store).fields)
-        self.info_fields["persistence"].append(server.persistence)
+        self.info_fields["persistence"] += [server.persistence, compaction.persistence]
         self._commands = {
             "info": self._info,
             "config|resetstat": self._reset_statistics,
@@ -65,6 +66,7 @@ class Control:
             **memory_commands(host),
             **self.parameters.handlers(),
             **server.handlers(),
+            **compaction.handlers(),
             **ClientCommands(host, self.client_fields).handlers(),
             **ConnectionCommands(host, self.resets).handlers(),
             **ReplicationCommands(host).handlers(),

@@ -66,20 +66,14 @@ class ServerCommands:
             "lastsave": lambda client, args: self._last_save(),
             "save": lambda client, args: self._start(client.id, LATER),
             "bgsave": self._save_in_background,
-            "bgrewriteaof": lambda client, args: self._start(
-                None, Simple("Background append only file rewriting started")
-            ),
         }
 
     def persistence(self) -> dict[str, object]:
         """Fields of INFO persistence."""
-        status = "err" if self._failed else "ok"
         return {
             "rdb_bgsave_in_progress": int(self._saving),
             "rdb_last_save_time": self._last_save(),
-            "rdb_last_bgsave_status": status,
-            "aof_rewrite_in_progress": 0,
-            "aof_last_bgrewrite_status": status,
+            "rdb_last_bgsave_status": "err" if self._failed else "ok",
         }
 
     def _last_save(self) -> int:

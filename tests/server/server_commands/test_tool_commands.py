@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -186,13 +187,29 @@ def test_saving_syncs_the_log(node: Region) -> None:
         figures = node.store.stats()
         return figures["log_durable"] == figures["log_end"]
 
+    running = "rdb_bgsave_in_progress", "aof_rewrite_in_progress"
     for command, reply in (("save", b"OK"), ("bgsave", b"Background saving started"), ("bgrewriteaof", b"Background")):
         node("set", "k", command)
         assert node(command).startswith(reply)
-        eventually(lambda: not info(node, "persistence")["rdb_bgsave_in_progress"])
+        eventually(lambda: not any(info(node, "persistence")[name] for name in running))
         assert durable()
     assert node("lastsave") == info(node, "persistence")["rdb_last_save_time"]
     assert b"durability" in node("waitaof", 1, 0, 0)
+
+
+def test_forced_compaction_returns_tables_and_log(node: Region) -> None:
+    node("set", "kept", "value")
+    node("set", "large", random.Random(1).randbytes(1 << 20))
+    assert node("ew.compact") == b"OK"
+    assert node.store.stats()["table_bytes"] > 1 << 20
+    node("del", "large")
+    assert node("ew.compact") == b"OK"
+    assert node.store.stats()["table_bytes"] < 1 << 16
+    assert node.store.stats()["log_bytes"] > 1 << 20
+    assert node("ew.compact", "truncate") == b"OK"
+    assert node.store.stats()["log_bytes"] < 1 << 16
+    assert node("get", "kept") == b"value"
+    assert b"syntax" in node("ew.compact", "everything")
 
 
 def test_waitaof_with_synced_writes(tmp_path: Path) -> None:

@@ -1,0 +1,100 @@
+"""Disk space returns after deletes, and a store without garbage is left alone."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from everwrite.api.database import Database
+from everwrite.replica.reclaimer import Reclaimer
+
+KEYS = [b"key:%d" % number for number in range(600)]
+VALUE_BYTES = 10_000
+ALL_BYTES = len(KEYS) * VALUE_BYTES
+
+
+@pytest.fixture
+def db(tmp_path: Path) -> Iterator[Database]:
+    with Database(tmp_path / "store", "os", background=False, log_keep_bytes=1 << 20, segment_bytes=1 << 20) as store:
+        yield store
+
+
+def values(seed: int = 0, size: int = VALUE_BYTES) -> dict[bytes, bytes]:
+    source = random.Random(seed)
+    return {key: source.randbytes(size) for key in KEYS}
+
+
+def settle(db: Database) -> None:
+    reclaimer = Reclaimer()
+    for check in range(3):
+        reclaimer.step(db, 1e6 * check)
+
+
+def delete(db: Database) -> None:
+    for key in KEYS:
+        del db[key]
+
+
+def shrink(db: Database) -> None:
+    db.put_many(dict.fromkeys(KEYS, b"small"))
+
+
+@pytest.mark.parametrize(("change", "flushed"), list(itertools.product([delete, shrink], [False, True])))
+def test_space_returns(db: Database, change: Callable[[Database], None], flushed: bool) -> None:
+    db.put_many(values())
+    db[b"kept"] = b"value"
+    db.compact(keep_log=True)
+    change(db)
+    if flushed:
+        # As after a restart: only the files tell of the garbage.
+        db.put_many({b"filler": b""})
+        flush(db)
+    assert db.estimate_garbage() > 0.9 * ALL_BYTES
+    settle(db)
+    assert db.stats()["table_bytes"] < ALL_BYTES / 20
+    assert db[b"kept"] == b"value"
+    assert len(db) == 1 + flushed + (len(KEYS) if change is shrink else 0)
+
+
+def flush(db: Database) -> None:
+    """Snapshots set memtables aside, and maintenance flushes them when there are many."""
+    before = db.stats()["flushes"]
+    for number in range(10):
+        db[b"filler"] = b"%d" % number
+        db.snapshot().close()
+    db.maintain()
+    assert db.stats()["flushes"] > before
+
+
+def test_overwrites_in_memory_and_few_deletes_start_no_compaction(db: Database) -> None:
+    db.put_many(values())
+    db.compact(keep_log=True)
+    assert db.estimate_garbage() == 0
+    db.put_many(values(seed=1))
+    for key in KEYS[:30]:
+        del db[key]
+    before = db.stats()["compactions"]
+    settle(db)
+    assert db.stats()["compactions"] == before
+
+
+def test_tombstones_count_once_they_are_stable(db: Database) -> None:
+    db.put_many(values(size=1))
+    delete(db)
+    db.compact(keep_log=True)
+    assert db.estimate_garbage() == 0
+    db.collect()
+    assert db.estimate_garbage() > 0.8 * db.stats()["table_bytes"] > 0
+
+
+def test_a_quiet_store_flushes_to_cut_its_log(db: Database) -> None:
+    for _ in range(20):
+        db[b"key"] = bytes(1 << 20)
+    del db[b"key"]
+    assert db.stats()["log_bytes"] > 20 << 20
+    settle(db)
+    assert 1 << 20 <= db.stats()["log_bytes"] < 4 << 20
