@@ -322,9 +322,13 @@ cdef class File:
 
     def close(self):
         """Close it; once more is fine."""
+        cdef int status
         if not self.closed:
             self.closed = True
-            check(self.files.close(self.handle))
+            # The last close of a deleted file frees its blocks, which is slow.
+            with nogil:
+                status = self.files.close(self.handle)
+            check(status)
 
     def __enter__(self):
         return self

@@ -24,6 +24,7 @@ from everwrite.util.waiting import Alarm, end_threads, pause
 
 cdef enum MaintenanceTuning:
     SYNC_INTERVAL_MS = 1000      # durability `interval`
+    SYNC_LATEST_MS = 5000        # any other: garbage collection waits until deletes and reports are durable
     PROBE_BYTES = 1 << 16        # of room in the log, before a disk no longer counts as full
     FROZEN_MAX = 2               # full memory tables that are frozen before writers wait for the flush
     UNCOMMITTED_BYTES_MIN = 256 << 20
@@ -41,6 +42,7 @@ cdef class Maintenance:
         self.durable_vector = {}
 
     cdef object start(self, store):
+        self.last_sync_ms = self.keys.clock.now_ms()
         self.wake = Alarm()
         self.thread = new_worker(store, "maintain", self.wake, 0.1)
         # Apart, so that a long compaction doesn't hold up the flush that writers may be waiting for.
@@ -165,9 +167,18 @@ cdef class Maintenance:
             self._cut_log(self.log_keep_bytes)
 
     def _cut_log(self, uint64_t keep_bytes):
-        while self._cut_segment(keep_bytes):
-            # Others go on meanwhile.
-            self.keys.log.wal.sync_folder()
+        """Delete the segments that neither recovery nor the retention needs."""
+        while True:
+            # One thread at a time: a deletion must be durable before the next, or a crash could leave a gap.
+            with self.keys.lsm.flush_lock:
+                keep = min(self._retained_from(keep_bytes), flushed_position(self.keys))
+                segments = self.keys.log.wal.segments()
+                if self.keys.lsm.closed or len(segments) < 2 or segments[0][1] > keep:
+                    return
+                with self.keys.log.wal.pin_oldest():
+                    if not self._cut_segment(keep):
+                        return
+                self.keys.log.wal.sync_folder()
 
     def _retained_from(self, uint64_t keep_bytes):
         """The position from which the log is retained, by size and age."""
@@ -182,18 +193,13 @@ cdef class Maintenance:
         ]
         return max(keep, max(old, default=0))
 
-    def _cut_segment(self, uint64_t keep_bytes):
-        """Delete the oldest segment of the log if nobody needs it. Whether it was deleted."""
-        cdef bint deleted = False
-        cdef uint64_t keep = min(self._retained_from(keep_bytes), flushed_position(self.keys))
+    def _cut_segment(self, uint64_t position):
+        """Delete the oldest segment of the log if it ends at or before `position`. Whether it was deleted."""
         with nogil:
             self.keys.lock()
         try:
-            if keep > self.keys.log.wal.start:
-                deleted = self.keys.log.wal.cut_one(keep)
-                self.keys.log.index = [
-                    (at, vector) for at, vector in self.keys.log.index if at >= self.keys.log.wal.start
-                ]
+            deleted = self.keys.log.wal.cut_one(position)
+            self.keys.log.index = [(at, vector) for at, vector in self.keys.log.index if at >= self.keys.log.wal.start]
         finally:
             self.keys.unlock()
         return deleted
@@ -247,8 +253,13 @@ cdef class Maintenance:
     cdef object sync_when_due(self):
         cdef int status
         cdef int64_t now = self.keys.clock.now_ms()
+        cdef int64_t period = MaintenanceTuning.SYNC_LATEST_MS
+        if self.sync_interval:
+            period = MaintenanceTuning.SYNC_INTERVAL_MS
+        elif self.thread is None or self.keys.log.wal.durable >= self.keys.log.wal.end:
+            self.last_sync_ms = now
         if (
-            not self.sync_interval or abs(now - self.last_sync_ms) < MaintenanceTuning.SYNC_INTERVAL_MS
+            abs(now - self.last_sync_ms) < period
             or self.keys.errors.failed or self.keys.errors.refused == Status.ERR_FAILED
         ):
             return
@@ -311,7 +322,7 @@ cdef class Maintenance:
         cdef uint64_t retained = self._retained_from(self.log_keep_bytes)
         if flush and retained > flushed_position(self.keys) + MaintenanceTuning.STALE_LOG_BYTES:
             self._flush_committed()
-        elif retained > self.keys.log.wal.start:
+        else:
             self._cut_log(self.log_keep_bytes)
 
     def _flush_committed(self):

@@ -310,7 +310,7 @@ cdef class Store:
         self.maintenance.maintain()
 
     def sync_when_due(self):
-        """Have on the device what was written, if that was last done a second ago (durability `interval`)."""
+        """Sync the log if that is due: every second with durability `interval`, else after 5 seconds unsynced."""
         self.maintenance.sync_when_due()
 
     def merge_tables(self):

@@ -5,6 +5,8 @@ from libc.string cimport memmove, memset
 
 cimport cython
 
+from contextlib import nullcontext, suppress
+
 from everwrite.fs.files cimport Files
 from everwrite.util.coding cimport slice_of
 from everwrite.util.status cimport Status, check
@@ -21,6 +23,8 @@ from everwrite.wal.appender cimport CACHED_BYTES, WalAppender
 from everwrite.wal.commit_queue cimport CommitQueue
 from everwrite.wal.format cimport WAL_PATH_BYTES, wal_path
 from everwrite.wal.segment cimport Segment, segment_discard
+
+from everwrite.errors import StorageError
 
 
 # As its base class.
@@ -133,6 +137,18 @@ cdef class WalWriter(WalAppender):
         """Delete the segments that end at or before `position`, oldest first; the last one stays."""
         while self.cut_one(position):
             self.sync_folder()
+
+    def pin_oldest(self):
+        """Return a context manager that keeps the oldest segment open, so that `cut_one` only removes its name.
+
+        The slow part of the deletion, freeing the blocks, then happens on exit, where the caller holds no lock.
+        """
+        cdef char path[WAL_PATH_BYTES]
+        # Without a descriptor the cut is merely slower; it reports any other fault itself.
+        with suppress(StorageError):
+            if wal_path(path, self._folder_path, self.start) >= 0:
+                return self._files.open_file(<bytes>path, "read")
+        return nullcontext()
 
     def cut_one(self, uint64_t position):
         """Delete the oldest segment if it ends at or before `position`; the last one stays. Whether it was deleted.

@@ -277,7 +277,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Literal["always", "interval", "os"],
         msgspec.Meta(
             description="When the log is synced: always, before each reply; interval, every second; os, when the "
-            "operating system decides."
+            "operating system decides, or after about 5 seconds."
         ),
     ] = "always"
     consistency: Annotated[

@@ -11,6 +11,7 @@ import pytest
 
 from everwrite.api.database import Database
 from everwrite.replica.reclaimer import Reclaimer
+from tests.support import eventually
 
 KEYS = [b"key:%d" % number for number in range(600)]
 VALUE_BYTES = 10_000
@@ -98,3 +99,12 @@ def test_a_quiet_store_flushes_to_cut_its_log(db: Database) -> None:
     assert db.stats()["log_bytes"] > 20 << 20
     settle(db)
     assert 1 << 20 <= db.stats()["log_bytes"] < 4 << 20
+
+
+@pytest.mark.slow
+def test_an_idle_store_without_fsync_makes_its_deletes_stable(tmp_path: Path) -> None:
+    with Database(tmp_path / "store", "os") as db:
+        db[b"key"] = b"value"
+        del db[b"key"]
+        deleted = db.applied_dict()
+        eventually(lambda: db.collect(wait=False).horizon == deleted)
