@@ -11,7 +11,7 @@ from everwrite.server.auth.rules import DEFAULT
 from everwrite.server.backup.key_writer import run_retried
 from everwrite.server.cluster_config.config_agent import newest_in
 from everwrite.server.conf.global_settings import Value, flat
-from everwrite.server.homes.home_table import HomeTable
+from everwrite.server.homes.home_table import HomeTable, name_of
 from everwrite.server.scripting.catalog import Catalog
 
 if TYPE_CHECKING:
@@ -40,7 +40,11 @@ def add_settings(image: Image, nodes: Nodes, target: Layout) -> list[str]:
     changes = {
         path: value
         for path, value in newest_in(image.stores[0]).settings.items()
-        if path.startswith(sections) and path != "features.rings" and path not in present
+        if path.startswith(sections)
+        and path != "features.rings"
+        and path not in present
+        # The home of a database may have moved since it was set: `add_homes` restores the current one.
+        and not (path.startswith("databases.") and not path.endswith(".scope"))
     }
     if changes:
         try:
@@ -57,7 +61,7 @@ def add_homes(image: Image, nodes: Nodes, target: Layout) -> list[str]:
     for move, _ in HomeTable(image.stores[0], "", {}).moves():
         if move.region in target.regions and (prefix := move.prefix.decode()) not in present:
             nodes.fetch("POST", "/v1/homes", json.dumps({"prefix": prefix, "region": move.region}).encode())
-            added.append(prefix)
+            added.append(name_of(move.prefix))
     return added
 
 

@@ -7,22 +7,25 @@ from typing import Any
 
 import click
 
+from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.cmdline.node_api import call_node, node_option
 from everwrite.server.cmdline.options import output_option, shown_time
 
 __all__ = ["home"]
 
+_database_option = click.option("--database", is_flag=True, help="PREFIX is the number of a Redis database.")
+
 
 @click.group()
 def home() -> None:
-    """Show and move the home regions of buckets."""
+    """Show and move the home regions of buckets and databases."""
 
 
 @home.command("list")
 @node_option
 @output_option
 def show(address: str, output: str) -> None:
-    """Show the buckets that have a home region."""
+    """Show the buckets and databases that have a home region."""
     _tell(call_node(address, "GET", "/v1/homes"), output)
 
 
@@ -31,28 +34,38 @@ def show(address: str, output: str) -> None:
 @click.argument("region")
 @node_option
 @output_option
+@_database_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
-def move(prefix: str, region: str, address: str, output: str, force: bool) -> None:
+def move(prefix: str, region: str, address: str, output: str, database: bool, force: bool) -> None:
     """Make REGION the home of the keys with PREFIX.
 
     No write is lost: writes wait, up to their deadline, until the new home has all writes of the old one. Every node of
     every region must acknowledge the move.
     """
-    _tell(_move(address, prefix, region, force=force), output)
+    _tell(_move(address, _keys(prefix, database=database), region, force=force), output)
 
 
 @home.command()
 @click.argument("prefix")
 @node_option
 @output_option
+@_database_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes.")
-def clear(prefix: str, address: str, output: str, force: bool) -> None:
+def clear(prefix: str, address: str, output: str, database: bool, force: bool) -> None:
     """Let every region write the keys with PREFIX."""
-    _tell(_move(address, prefix, None, force=force), output)
+    _tell(_move(address, _keys(prefix, database=database), None, force=force), output)
 
 
-def _move(address: str, prefix: str, region: str | None, *, force: bool) -> Any:
-    body = json.dumps({"prefix": prefix, "region": region, "force": force}).encode()
+def _keys(prefix: str, *, database: bool) -> dict[str, object]:
+    if not database:
+        return {"prefix": prefix}
+    if prefix not in map(str, range(1, DATABASES)):
+        raise click.UsageError(f"--database takes a number from 1 to {DATABASES - 1}, not {prefix!r}")
+    return {"database": int(prefix)}
+
+
+def _move(address: str, keys: dict[str, object], region: str | None, *, force: bool) -> Any:
+    body = json.dumps({**keys, "region": region, "force": force}).encode()
     return call_node(address, "POST", "/v1/homes", body)
 
 
@@ -66,5 +79,6 @@ def _tell(homes: Any, output: str) -> None:
     for each in homes:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
         since = "not finished: move it again" if each["moving"] else since
-        rows.append((each["prefix"], each["region"] or "any region", since))
+        name = f"database {each['database']}" if each.get("database") else each["prefix"]
+        rows.append((name, each["region"] or "any region", since))
     click.echo(columns(rows))

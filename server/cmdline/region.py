@@ -263,10 +263,14 @@ def _left_behind(regions: Any) -> list[str]:
                 lines.append(f"{name} is drained to {gone}, which is gone: `everwrite region restore {name}`")
             if each["region"] == gone:
                 lines += [
-                    f"{prefix} is written in {gone}, which is gone: `everwrite home move '{prefix}' REGION`"
-                    for prefix in each["homes"]
+                    f"{name} is written in {gone}, which is gone: `everwrite home move {_home_argument(name)} REGION`"
+                    for name in each["homes"]
                 ]
     return lines
+
+
+def _home_argument(name: str) -> str:
+    return f"--{name}" if name.startswith("database ") else f"'{name}'"
 
 
 def _user() -> str:

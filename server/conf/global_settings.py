@@ -81,7 +81,7 @@ def _text(given: object) -> Value:
 
 
 def _of_node(given: object) -> Value:
-    """Any text: the ring says what is wrong with it."""
+    """Any text: the ring, or `check`, says what is wrong with it."""
     if not isinstance(given, str) or not given:
         raise ValueError
     return given
@@ -141,6 +141,10 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("databases", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",
         "`regional`: each region has its own keys in this Redis database; changes only while it is empty",
+    ),
+    ("databases", "home"): _Kind(
+        "a region", _of_node, "none",
+        "the region that executes all writes of this Redis database; a change moves its home",
     ),
     ("regions", "weight"): _Kind(
         "a number, 0 or more", _share, "the name server's `--weight`, or 1", "the region's share of clients; 0: none"
@@ -291,7 +295,18 @@ def check(settings: Settings, before: Settings, *, regions: Collection[str], res
     topology = topology_in(new)
     if topology is not None and (unknown := sorted({*topology.regions} - {*regions})):
         raise ConfigError(f"replication.topology names {', '.join(unknown)}: there are {', '.join(sorted(regions))}")
+    for number in range(1, DATABASES):
+        if (home := new.get(f"databases.{number}.home")) is not None and home not in regions:
+            raise ConfigError(
+                f"databases.{number}.home = {str(home)[:100]}: there is no such region: there are "
+                f"{', '.join(sorted(regions))}"
+            )
     for number in regional_in(settings):
+        if f"databases.{number}.home" in settings:
+            raise ConfigError(
+                f"databases.{number}.scope = regional conflicts with databases.{number}.home: each region writes its "
+                "own instance of a regional database, but only one region writes a database with a home"
+            )
         for prefix in _buckets(settings):
             if prefix.startswith(database_prefix(number)):
                 raise ConfigError(

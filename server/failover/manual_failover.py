@@ -116,7 +116,7 @@ class Failing:
             states=health.states(),
             declared=failures(self._store),
             drained=self._homes.drained(),
-            homes={each["prefix"]: each["region"] for each in self._homes.shown() if each["region"]},
+            homes=self._homes.by_name(),
             lags=health.lags(now, region),
             behind=max(behind, default=(0.0, 0)),
             away=self._away(region, {each.node for each in told}, {node for each in told for node in each.away}),

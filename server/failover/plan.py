@@ -121,7 +121,8 @@ def _failing(region: str, _to: str | None, now: Situation) -> list[str]:
     ]
     for prefix, home in sorted(now.homes.items()):
         if home == region:
-            effects.append(f"keys that begin with {prefix} are still written only there: see `everwrite home move`")
+            keys = f"keys of {prefix}" if prefix.startswith("database ") else f"keys that begin with {prefix}"
+            effects.append(f"{keys} are still written only there: see `everwrite home move`")
     for name, other in sorted(now.drained.items()):
         if other == region:
             effects.append(f"writes of the drained region {name} are still forwarded there")

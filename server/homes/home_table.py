@@ -19,12 +19,12 @@ from typing import Final
 import msgspec
 
 from everwrite.crdt.buckets import Buckets
-from everwrite.crdt.database_keys import DATABASES, instances_prefix
+from everwrite.crdt.database_keys import DATABASES, database_of, database_prefix, instances_prefix
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.peers.replicated_store import ReplicatedStore
 
-__all__ = ["ARRIVING", "HERE", "HomeTable", "Move"]
+__all__ = ["ARRIVING", "HERE", "HomeTable", "Move", "database_with", "name_of"]
 
 _ENTRIES: Final = b"home/"
 _DRAINS: Final = b"drain/"
@@ -52,6 +52,18 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     def order(self) -> tuple[int, int, bool]:
         """The highest one counts."""
         return self.epoch, self.by, self.cut is not None
+
+
+def database_with(prefix: bytes) -> int | None:
+    """The number of the database whose keys are exactly those with this prefix, if there is one."""
+    number = database_of(prefix)
+    return number if 0 < number < DATABASES and prefix == database_prefix(number) else None
+
+
+def name_of(prefix: bytes) -> str:
+    """A prefix as messages name it: its text, or `database N`."""
+    number = database_with(prefix)
+    return prefix.decode(errors="backslashreplace") if number is None else f"database {number}"
 
 
 class HomeTable:
@@ -158,7 +170,12 @@ class HomeTable:
         if entries != self._entries:
             self._entries = entries
             self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())
-        named = {prefix: move for prefix, move in self._moves.items() if move.region is not None}
+        # A prefix falls back to the homes of other prefixes only once its last home's writes are here.
+        named = {
+            prefix: move
+            for prefix, move in self._moves.items()
+            if move.region is not None or not self._has_arrived(move)
+        }
         self._names = ["", self._region, self._region]
         stand_in = self.drained().get(self._region, "")
         self._names += sorted({stand_in, *(move.region or "" for move in named.values())} - {"", self._region})

@@ -21,10 +21,11 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.crdt.database_keys import database_of
+from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.conf.consistency import Level
-from everwrite.server.homes.home_table import HomeTable, Move
+from everwrite.server.homes.home_table import HomeTable, Move, database_with, name_of
 from everwrite.server.peers.request_kinds import HOME, MOVE_HOME
 from everwrite.server.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
 from everwrite.server.util.cadence import beat_after
@@ -103,6 +104,7 @@ class Homes:
         self._tunnelled = tunnelled
         # What carries requests out, by kind, at whichever nodes of this region answer for their keys.
         self.carriers: dict[int, Server] = {}
+        self.is_regional: Callable[[int], bool] = lambda _database: False
         self.table = HomeTable(store, region, configured)
         self.home_of = self.table.home_of
         self.home_of_all = self.table.home_of_all
@@ -255,6 +257,7 @@ class Homes:
         return [
             {
                 "prefix": move.prefix.decode(errors="backslashreplace"),
+                "database": database_with(move.prefix),
                 "region": move.region or None,
                 "moved_ms": move.epoch >> 16 or None,
                 "moving": move.cut is None,
@@ -262,6 +265,11 @@ class Homes:
             }
             for move, here in self.table.moves()
         ]
+
+    def by_name(self) -> dict[str, str]:
+        """The home of each bucket and database that has one, by its `name_of`."""
+        self.refresh()
+        return {name_of(move.prefix): move.region for move, _ in self.table.moves() if move.region}
 
     def homed_prefixes(self) -> list[bytes]:
         """The key prefixes that have a home region."""
@@ -273,7 +281,12 @@ class Homes:
 
         Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
         then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
+        Raises `ConfigError` for keys of a regional database.
         """
+        if region and self.is_regional(number := database_of(prefix)):
+            raise ConfigError(
+                f"database {number} is regional, so it cannot have a home: each region writes its own keys"
+            )
         known = sorted({self._region, *self._regions()})
         self.refresh()
         if region:
@@ -282,7 +295,9 @@ class Homes:
         if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
             raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
         before = self.table.newest(prefix)
-        move = Move(prefix, max(take_timestamp(self._store), before.epoch + 1), self._store.store_id, region)
+        epoch = max(take_timestamp(self._store), before.epoch + 1)
+        # In a database without a home, the homes of buckets apply again.
+        move = Move(prefix, epoch, self._store.store_id, region or (None if database_with(prefix) else ""))
         cut: dict[int, int] = {}
         try:
             await self._tell_all(move, known, cut, force=force)
@@ -330,9 +345,7 @@ class Homes:
             raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
         if to is not None:
             self._check_region(to)
-            here = sorted(
-                move.prefix.decode(errors="replace") for move, _ in self.table.moves() if move.region == region
-            )
+            here = sorted(name for name, home in self.by_name().items() if home == region)
             if to == region or region in self.table.drained().values():
                 raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")
             if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):

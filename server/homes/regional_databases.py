@@ -91,6 +91,10 @@ class RegionalDatabases:
             if client.database != ids[database_number(client.database)]:
                 self._frontend.close_client(client.id)
 
+    def is_regional(self, number: int) -> bool:
+        """Whether the database with this number is regional."""
+        return number in self._regional
+
     def info(self) -> dict[str, str]:
         """The field of INFO that lists the regional databases."""
         return {"regional_databases": ",".join(map(str, self._regional))}

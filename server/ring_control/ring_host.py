@@ -135,7 +135,7 @@ class LocalRegions:
         self.drain = drains.start
         self.draining = drains.status
         self._drained = homes.drained
-        self._homes = homes.shown
+        self._homes = homes.by_name
         self.prove = convergence.start
         self.proof = convergence.status
         self._store = store
@@ -145,7 +145,7 @@ class LocalRegions:
     def shown(self) -> list[dict[str, Any]]:
         """Every region with its nodes: `store` (12 hexadecimal digits, None: unknown) and `state`.
 
-        `drained_to`: the region that writes for it, if any; `homes`: the prefixes of the keys that are written there.
+        `drained_to`: the region that writes for it, if any; `homes`: the prefixes and databases that are written there.
         """
         expelled, stores = expelled_stores(self._store), self._stores()
         own = self._replicator.identity
@@ -165,7 +165,7 @@ class LocalRegions:
             {
                 "region": region,
                 "drained_to": drained.get(region),
-                "homes": [home["prefix"] for home in homes if home["region"] == region],
+                "homes": [name for name, home in homes.items() if home == region],
                 "nodes": nodes,
             }
             for region, nodes in regions.items()

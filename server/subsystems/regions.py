@@ -6,6 +6,7 @@ from functools import partial
 
 from everwrite.server.failover.drains import Drains
 from everwrite.server.homes.broadcast import Broadcast
+from everwrite.server.homes.database_homes import move_databases
 from everwrite.server.homes.homes import Homes
 from everwrite.server.homes.move_sync import MoveSync
 from everwrite.server.homes.regional_databases import RegionalDatabases
@@ -100,5 +101,8 @@ class Regions:
         databases.follow(self.configuration.document.settings)
         self.configuration.followers.append(databases.follow)
         self.configuration.before_change.append(databases.check)
+        self.homes.is_regional = databases.is_regional
+        # Last, because it acts: no later check may refuse the change.
+        self.configuration.before_change.append(partial(move_databases, self.homes))
         self.configuration.after_change.append(databases.confirm)
         redis.control.info_fields["everwrite"].append(databases.info)

@@ -9,6 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.server.conf.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.web.bodies import json_body, json_response
 from everwrite.server.web.specs import describe
@@ -29,25 +30,35 @@ class HomesHost(Protocol):
 
 
 class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
-    """A move; without a `region` the keys have no home afterwards."""
+    """A move of a `prefix` or a `database`; without a `region` the keys have no home afterwards."""
 
-    prefix: Annotated[str, msgspec.Meta(min_length=1, max_length=PREFIX_CHARACTERS_MAX)]
+    prefix: Annotated[str, msgspec.Meta(min_length=1, max_length=PREFIX_CHARACTERS_MAX)] | None = None
+    database: Annotated[int, msgspec.Meta(ge=1, lt=DATABASES)] | None = None
     region: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     force: bool = False
+
+    def __post_init__(self) -> None:
+        if (self.prefix is None) == (self.database is None):
+            raise ValueError("give either `prefix` or `database`")
+
+    @property
+    def stored_prefix(self) -> bytes:
+        """The prefix of the stored keys that move."""
+        return database_prefix(self.database or 0) + (self.prefix or "").encode()
 
 
 def home_routes(host: HomesHost) -> list[Route]:
     """The routes of /v1/homes."""
 
     async def show(_request: Request) -> Response:
-        """List the buckets that have a home region."""
+        """List the buckets and databases that have a home region."""
         return json_response(host.shown())
 
     @describe(body=HomeMove)
     async def move(request: Request) -> Response:
-        """Move the home region of a bucket."""
+        """Move the home region of a bucket or database."""
         body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
-        await host.move(body.prefix.encode(), body.region or "", force=body.force)
+        await host.move(body.stored_prefix, body.region or "", force=body.force)
         return json_response(host.shown())
 
     return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]

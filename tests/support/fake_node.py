@@ -12,6 +12,7 @@ from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
 from everwrite.server.failover.health import State
 from everwrite.server.failover.plan import Action, Situation, plan
+from everwrite.server.homes.home_table import database_with
 from everwrite.server.inspection.cluster_status import Vitals
 from everwrite.server.sessions.causal_sessions import Result
 from everwrite.server.web.adapter import HttpStatistics
@@ -174,6 +175,7 @@ class FakeHomes:
         return [
             {
                 "prefix": prefix,
+                "database": database_with(prefix.encode()),
                 "region": region,
                 "moved_ms": 1_700_000_000_123,
                 "moving": False,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 import redis
 
+from tests.cluster.configuration.test_configuration import post_to
 from tests.cluster.links import Links, running_links
 from tests.cluster.processes import HOST, Node, Region, http_get
 from tests.support import eventually
@@ -48,9 +50,20 @@ def move(node: Node, **body: object) -> None:
     urllib.request.urlopen(request).close()
 
 
-def home_at(node: Node, prefix: str) -> str:
+def home_at(node: Node, name: str | int) -> str | None:
+    """The home of a prefix, or of the database with a number."""
     homes = json.loads(http_get(node.http_port, "/v1/homes")[1])
-    return str(next(each["region"] for each in homes if each["prefix"] == prefix))
+    return next((each["region"] for each in homes if name in (each["prefix"], each["database"])), None)
+
+
+def configure(node: Node, changes: dict[str, str | None]) -> str:
+    """Change settings; the refusal if they are invalid. Retries while links come up."""
+
+    def attempt() -> list[str]:
+        status, answer = post_to(node.http_port, {"changes": changes})
+        return [""] if status == 200 else [json.dumps(answer)] if status == 400 else []
+
+    return eventually(attempt, seconds=60, what="the change is decided")[0]
 
 
 def reply_of(node: Node, *words: object, database: int = 0) -> Any:
@@ -79,3 +92,28 @@ def test_a_former_home_that_restarts_pops_nothing_again(nodes: list[Node]) -> No
     a.launch()
     assert reply_of(a, "LPOP", "jobs:q") is None
     assert home_at(a, "jobs:") == "b"
+
+
+def test_a_database_has_a_home_unless_it_is_regional(nodes: list[Node]) -> None:
+    a, b, c = nodes
+    assert reply_of(c, "INCR", "id", database=2) == 1
+    assert "there is no such region: there are a, b, c" in configure(a, {"databases.2.home": "d"})
+    assert configure(a, {"databases.2.home": "b", "databases.3.scope": "regional"}) == ""
+    assert [reply_of(node, "INCR", "id", database=2) for node in (a, b, c, a)] == [2, 3, 4, 5]
+    with a.client(db=2) as client:
+        with pytest.raises(redis.ResponseError, match="would write keys whose home is b"):
+            client.swapdb(2, 4)
+        assert client.flushdb()
+    assert reply_of(b, "DBSIZE", database=2) == 0
+
+    assert "conflicts with databases.2.home" in configure(a, {"databases.2.scope": "regional"})
+    assert "conflicts with databases.3.home" in configure(a, {"databases.3.home": "a"})
+    with pytest.raises(urllib.error.HTTPError) as refusal:
+        move(c, database=3, region="a")
+    with refusal.value as error:
+        assert (error.code, b"database 3 is regional" in error.read()) == (400, True)
+
+    move(c, database=2, region="c")
+    assert [home_at(node, 2) for node in nodes] == ["c"] * 3
+    assert configure(b, {"databases.2.home": None}) == ""
+    assert [home_at(node, 2) for node in nodes] == [None] * 3

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import Unavailable
 from everwrite.server.cmdline import cli, home
 from everwrite.server.homes.home_table import ARRIVING, HERE, HomeTable, Move
@@ -77,6 +78,19 @@ def test_a_prefix_may_go_back_to_the_home_of_a_shorter_one() -> None:
     assert [move.prefix for move, _ in table.moves()] == [b"orders:", b"orders:us:"]
 
 
+def test_a_database_overrides_its_buckets_until_its_last_writes_are_here() -> None:
+    store, prefix = open_store(1), database_prefix(2)
+    table = HomeTable(store, "eu", CONFIGURED)
+    table.take(Move(prefix, 7, 1, "ap", {}))
+    keys = prefix + b"orders:1", prefix + b"cart", database_prefix(3) + b"cart", b"cart"
+    assert [table.home_of(key) for key in keys] == ["ap", "ap", None, None]
+    table.take(Move(prefix, 8, 1, None, {FAR: 5}))
+    assert table.home_of(keys[0]) == "eu"
+    store.claim({FAR: 5})
+    table.refresh()
+    assert [table.home_of(prefix + key) for key in (b"orders:1", b"orders:us:1", b"cart")] == [None, "us", None]
+
+
 def test_a_region_that_is_drained_writes_nothing() -> None:
     one, other = open_store(1), open_store(2)
     table, beside = HomeTable(one, "us", CONFIGURED), HomeTable(other, "ap", CONFIGURED)
@@ -118,6 +132,8 @@ def test_http_moves_a_home() -> None:
     assert (status, refused["error"]["code"]) == (503, "too_few_replicas")
     for wrong in (b"", b"{}", b'{"prefix": ""}', b'{"prefix": "a", "region": ""}', b'{"prefix": "a", "home": "b"}'):
         assert call(node, "POST", "/v1/homes", wrong)[0] == 400
+    for wrong in (b'{"database": 0}', b'{"database": 16}', b'{"prefix": "a", "database": 1}'):
+        assert call(node, "POST", "/v1/homes", wrong)[0] == 400
 
 
 @pytest.mark.parametrize(
@@ -125,6 +141,7 @@ def test_http_moves_a_home() -> None:
     [
         (["list"], "orders:  apac  2023-11-14 22:13:20.123+00:00"),
         (["move", "orders:", "us-east"], "orders:  us-east  2023-11-14 22:13:20.123+00:00"),
+        (["move", "--database", "2", "us-east"], "database 2  us-east"),
         (["clear", "orders:", "--output=json"], '"region": null'),
     ],
 )
