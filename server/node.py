@@ -253,7 +253,7 @@ class Node:
             conflicts.resolvers, conflicts.journal, regions.rights, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
-            self.web.monitor, self.web.big_keys, self.web.address_lookup,
+            self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 

@@ -12,12 +12,12 @@ from everwrite.bindings.frozen import FrozenStore
 from everwrite.bindings.scan_method import ScanMethod
 from everwrite.crdt.version_vector import VersionVector
 
-__all__ = ["Snapshot"]
+__all__ = ["FrozenDatabase", "Snapshot"]
 
 T = TypeVar("T")
 
 
-class _FrozenDatabase(FrozenStore, Database):
+class FrozenDatabase(FrozenStore, Database):
     """All of a database's reading, on a frozen store."""
 
 
@@ -32,7 +32,7 @@ class Snapshot(Mapping[bytes, bytes]):
     """
 
     def __init__(self, database: Database) -> None:
-        self._frozen = _FrozenDatabase.of(database)
+        self._frozen = FrozenDatabase.of(database)
 
     def close(self) -> None:
         """Let go of the memory and files that it holds. Once more is fine."""

@@ -1,3 +1,5 @@
 from everwrite.replica.store import Store
 
-def count_expiring(store: Store, start: bytes, limit: int) -> tuple[list[tuple[int, int, float]], bytes | None]: ...
+def count_expiring(
+    store: Store, start: bytes, limit: int, prefix: bytes = b""
+) -> tuple[list[tuple[int, int, float]], bytes | None]: ...

@@ -1,7 +1,7 @@
 """Counting the keys that have a TTL, by Redis database."""
 
 from libc.stdint cimport int64_t, uint64_t
-from libc.string cimport memset
+from libc.string cimport memcmp, memset
 
 from everwrite.crdt.databases cimport DATABASES, reserved_range_of
 from everwrite.crdt.state cimport head_deadline
@@ -18,14 +18,14 @@ cdef struct Counted:
     double ttl_ms
 
 
-def count_expiring(Store store not None, bytes start not None, int64_t limit):
-    """Look at about `limit` stored keys from `start` on.
+def count_expiring(Store store not None, bytes start not None, int64_t limit, bytes prefix not None=b""):
+    """Look at about `limit` stored keys from `start` on, up to the first that does not begin with `prefix`.
 
     Returns for each database (keys, keys with a TTL, the sum of these TTLs in ms), and the key at which to go on, or
     None at the end. Raises StorageError.
     """
     cdef Counted counts[DATABASES]
-    cdef Slice first = bytes_slice(start)
+    cdef Slice first = bytes_slice(start), stem = bytes_slice(prefix)
     cdef Buffer resume
     cdef int status
     memset(counts, 0, sizeof(counts))
@@ -33,7 +33,7 @@ def count_expiring(Store store not None, bytes start not None, int64_t limit):
     try:
         with nogil:
             store.lock()
-            status = _count(store, first, limit, counts, &resume)
+            status = _count(store, first, stem, limit, counts, &resume)
             store.unlock()
         store._check(status)
         found = [(counts[i].keys, counts[i].expiring, counts[i].ttl_ms) for i in range(DATABASES)]
@@ -42,7 +42,7 @@ def count_expiring(Store store not None, bytes start not None, int64_t limit):
         buffer_free(&resume)
 
 
-cdef int _count(Store store, Slice start, int64_t limit, Counted* counts, Buffer* last) noexcept nogil:
+cdef int _count(Store store, Slice start, Slice prefix, int64_t limit, Counted* counts, Buffer* last) noexcept nogil:
     """1: it has stopped after the key `last`; 0: at the end; or an error."""
     cdef Keys* it
     cdef Slice key
@@ -57,6 +57,8 @@ cdef int _count(Store store, Slice start, int64_t limit, Counted* counts, Buffer
     it.looks_max = limit
     while status == 1 and it.looked < limit:
         status = key_scan_next(store.keyspace, it, &key, &kind)
+        if status > 0 and prefix.size and (key.size < prefix.size or memcmp(key.data, prefix.data, prefix.size) != 0):
+            status = 0
         reserved = reserved_range_of(key) if status == 1 else 0
         if reserved:
             counted = &counts[max(reserved, 0)]

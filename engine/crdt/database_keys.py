@@ -8,6 +8,7 @@ from typing import Final
 __all__ = [
     "DATABASES",
     "DATABASE_ID_MAX",
+    "GENERATIONS",
     "database_number",
     "database_of",
     "database_pin",
@@ -16,10 +17,13 @@ __all__ = [
     "instances_prefix",
     "is_instance",
     "reserved_range_end",
+    "without_generation",
 ]
 
 DATABASES: Final = 16
 DATABASE_ID_MAX: Final = (1 << 31) - 1
+GENERATIONS: Final = 128
+_GENERATION_SHIFT: Final = 24
 _MARK: Final = b"\0ew.db\0"
 _RECORD_MARK: Final = b"\0ew.once\0"
 _REGION_TAGS: Final = (1 << 20) - 1
@@ -37,12 +41,19 @@ def is_instance(database: int) -> bool:
     return database >= DATABASES
 
 
-def instance_id(number: int, region: str) -> int:
-    """The id of a region's instance of a regional database, in generation 0. Raises ValueError unless 1 to 15."""
+def instance_id(number: int, region: str, generation: int = 0) -> int:
+    """The id of a region's instance of a regional database. Raises ValueError for arguments out of range."""
+    if not 0 <= generation < GENERATIONS:
+        raise ValueError(f"an instance has a generation from 0 to {GENERATIONS - 1}, not {generation}")
     if not 0 < number < DATABASES:
         raise ValueError(f"a regional database has a number from 1 to {DATABASES - 1}, not {number}")
     tag = int.from_bytes(hashlib.sha256(region.encode()).digest()[:8], "big") % _REGION_TAGS + 1
-    return tag * DATABASES + number
+    return generation << _GENERATION_SHIFT | tag * DATABASES + number
+
+
+def without_generation(database: int) -> int:
+    """The id of the same instance in generation 0."""
+    return database & (1 << _GENERATION_SHIFT) - 1
 
 
 def instances_prefix(number: int) -> bytes:

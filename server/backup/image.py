@@ -14,7 +14,6 @@ from everwrite.crdt.database_keys import (
     DATABASES,
     database_of,
     database_prefix,
-    instance_id,
     instances_prefix,
     reserved_range_end,
 )
@@ -29,6 +28,7 @@ from everwrite.server.backup.capture import Progress
 from everwrite.server.backup.repository import Entry, Repository, Source, covering
 from everwrite.server.cluster_config.config_agent import newest_in
 from everwrite.server.conf.global_settings import regional_in
+from everwrite.server.conf.instance_settings import instance_in
 from everwrite.server.placement.ring import bitmap_of
 
 __all__ = ["Image", "rebuilt", "verify"]
@@ -42,7 +42,8 @@ class Image:
 
     def __init__(self, entry: Entry, at_ms: int, stores: list[Database]) -> None:
         self.backup, self.at_ms, self.stores = entry.backup, at_ms, stores
-        self.regional = regional_in(newest_in(stores[0]).settings)
+        self._settings = newest_in(stores[0]).settings
+        self.regional = regional_in(self._settings)
         self._owners = {
             partition: store
             for source, store in zip(self.backup.sources, stores, strict=True)
@@ -54,8 +55,8 @@ class Image:
         return self._owners[self.stores[0].placement.partition_of(key, self.backup.bits)]
 
     def database_id(self, number: int, region: str) -> int:
-        """The id of the database that clients in `region` selected with `number`."""
-        return instance_id(number, region) if number in self.regional else number
+        """The id of the database `number` of `region`, also if another region had taken it over."""
+        return instance_in(self._settings, number, region).id if number in self.regional else number
 
     def instances(self, number: int) -> set[int]:
         """The ids of a database's regional instances that have keys."""

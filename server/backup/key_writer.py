@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from everwrite.bindings import access, contents
+from everwrite.bindings import access
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import (
     AuthenticationError,
@@ -22,7 +22,7 @@ from everwrite.errors import (
     Unavailable,
     shown_key,
 )
-from everwrite.server.commands.loading import payloads_of
+from everwrite.server.commands.loading import commands_for
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -121,19 +121,12 @@ class KeyWriter:
             if expiry_ms is not None and expiry_ms <= time.time() * 1000:
                 self.counts.expired += 1
                 continue
-            # A plain value that is newer than its siblings makes the key a string.
-            has_siblings = kind == "string" and contents.held_content(store, stored, "multi")
-            if kind == "string" and not has_siblings:
-                value = store[stored]
-                options = ("PXAT", expiry_ms) if expiry_ms else ()
-                batch.append(("SET", key, value, *options, "NX") if keep else ("SET", key, value, *options))
-            else:
-                value, *more = payloads_of(store, stored, "multi" if has_siblings else kind)
-                if more:
-                    self._write_large(self._client_of(database), key, [value, *more], keep=keep)
-                    continue
-                batch.append(("EW.LOAD", key, "NX" if keep else "REPLACE", value))
-            size += len(key) + len(value)
+            commands = commands_for(store, stored, key, kind, keep=keep)
+            if len(commands) > 1:
+                self._write_large(self._client_of(database), key, commands, keep=keep)
+                continue
+            batch += commands
+            size += sum(map(len, commands[0]))
             if len(batch) >= BATCH_COMMANDS or size >= BATCH_BYTES:
                 self._flush(database, batch)
                 batch, size = [], 0
@@ -147,14 +140,14 @@ class KeyWriter:
             counts.restored += len(batch) - kept
         self._progress("restoring keys", counts.restored + counts.kept + counts.expired, self._total)
 
-    def _write_large(self, client: Client, key: bytes, payloads: list[bytes], *, keep: bool) -> None:
+    def _write_large(self, client: Client, key: bytes, commands: Sequence[Words], *, keep: bool) -> None:
         # Not NX: its retry could not tell the first piece from a key that was there.
         if keep and run_retried(client, [("EXISTS", key)])[0]:
             self.counts.kept += 1
             return
         try:
-            for index, payload in enumerate(payloads):
-                run_retried(client, [("EW.LOAD", key, "APPEND" if index else "REPLACE", payload)])
+            for command in commands:
+                run_retried(client, [command])
         except BaseException as error:
             # The next attempt must not keep half a collection.
             try:
@@ -212,7 +205,8 @@ def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
                 raise failure
             if not _is_transient(failure) or time.monotonic() > deadline:
                 shown = shown_key(subject) if isinstance(subject, bytes) else subject
-                raise BackupError(f"{name!s} {shown} failed: {failure}") from failure
+                command = name.decode() if isinstance(name, bytes) else name
+                raise BackupError(f"{command} {shown} failed: {failure}") from failure
         time.sleep(0.2)
 
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from everwrite.crdt.database_keys import DATABASES, database_number, instance_id
+from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, without_generation
 from everwrite.errors import BackupError, shown_key
 from everwrite.server.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
 from everwrite.server.backup.flushes import merge_flushes
@@ -16,6 +16,7 @@ from everwrite.server.backup.image import Image, rebuilt
 from everwrite.server.backup.key_writer import Counts, Existing, KeyWriter, Scope
 from everwrite.server.commands.flush_history import Flush
 from everwrite.server.conf.global_settings import regional_in
+from everwrite.server.conf.instance_settings import instances_in
 
 if TYPE_CHECKING:
     from everwrite.client.blocking import Client
@@ -77,9 +78,9 @@ def flushes_within(flushes: Sequence[Flush], scope: Scope) -> list[Flush]:
     numbers = {number: number for number in scope.databases}
     numbers |= {instance_id(number, scope.region): number for number in scope.databases if number}
     return [
-        each if each.database is None else Flush(each.at_ms, numbers[each.database])
+        each if each.database is None else Flush(each.at_ms, numbers[without_generation(each.database)])
         for each in flushes
-        if each.database is None or each.database in numbers
+        if each.database is None or without_generation(each.database) in numbers
     ]
 
 
@@ -144,6 +145,12 @@ class Restore:
         progress: Progress,
     ) -> Result:
         """Restore into the cluster of `nodes`, whose clients by database `client_of` gives. Raises `EverwriteError`."""
+        for each in instances_in(settings_of(nodes)):
+            if each.holder == target.region and each.alias in self.scope.databases:
+                raise BackupError(
+                    f"{each.holder} serves {each} as database {each.alias}, so nothing was restored: hand it back "
+                    "first, or choose other databases with --database"
+                )
         writer = KeyWriter(client_of, self.scope, progress)
         # Also tries the connection before the download.
         if (found := writer.first_existing()) is not None and self.existing == "refuse":
@@ -183,15 +190,15 @@ class Restore:
     def _other_regions(self, image: Image) -> dict[int, list[str]]:
         found = {}
         for number in sorted({*image.regional} & {*self.scope.databases}):
-            ids = image.instances(number) - {instance_id(number, self.scope.region)}
-            if regions := [region for region in image.backup.regions if instance_id(number, region) in ids]:
+            ids = image.instances(number) - {image.database_id(number, self.scope.region)}
+            if regions := [region for region in image.backup.regions if image.database_id(number, region) in ids]:
                 found[number] = regions
         return found
 
     def _check_scopes(self, image: Image, nodes: Nodes, *, adds_settings: bool) -> None:
         """Raise `BackupError` if one region's keys would be shared with all regions."""
         for number in sorted({*image.regional} & {*self.scope.databases}):
-            if instance_id(number, self.scope.region) not in image.instances(number):
+            if image.database_id(number, self.scope.region) not in image.instances(number):
                 continue
             settings, path = settings_of(nodes), f"databases.{number}.scope"
             if number not in regional_in(settings) and (path in settings or not adds_settings):

@@ -37,6 +37,7 @@ from everwrite.server.conf.global_settings import (
     switched_on,
     topology_in,
 )
+from everwrite.server.conf.instance_settings import with_instances_of
 from everwrite.server.conf.policies import Policies, Policy
 from everwrite.server.conf.ring_settings import ordered, with_rings_of
 from everwrite.server.peers.request_kinds import CONFIG
@@ -167,6 +168,10 @@ class ConfigAgent:
     def document(self) -> Document:
         """What this node goes by."""
         return self._council.document
+
+    def learn(self, document: Document) -> None:
+        """Adopt a document that another node goes by, if it is newer."""
+        self._council.learn(document)
 
     def statistics(self) -> dict[str, int]:
         """Which version holds, and whether this node reaches who decides on the next one."""
@@ -397,7 +402,7 @@ class ConfigAgent:
                 raise ConfigError(f"there is no version {wish.version}: the retained versions are {kept}")
             # Who takes back a setting doesn't want a node back that was replaced since.
             settings = with_rings_of(found.settings, before.settings)
-        settings = ordered(settings, wish.changes, before.settings, *self.rings())
+        settings = ordered(with_instances_of(settings, before.settings), wish.changes, before.settings, *self.rings())
         regions = {self._region, *self._regions()}
         check(settings, before.settings, regions=regions, resolvers=self.resolvers())
         return settings

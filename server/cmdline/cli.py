@@ -27,6 +27,7 @@ from everwrite.server.cmdline.backup import backup, backups, restore
 from everwrite.server.cmdline.cluster import cluster
 from everwrite.server.cmdline.config import config
 from everwrite.server.cmdline.conflicts import bucket, conflicts, why
+from everwrite.server.cmdline.database import database
 from everwrite.server.cmdline.dns import dns
 from everwrite.server.cmdline.health import health
 from everwrite.server.cmdline.home import home
@@ -144,6 +145,7 @@ cli.add_command(region)
 cli.add_command(dns)
 cli.add_command(export)
 cli.add_command(health)
+cli.add_command(database)
 cli.add_command(home)
 cli.add_command(import_)
 cli.add_command(repair)

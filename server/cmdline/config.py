@@ -114,6 +114,7 @@ def rollback(version: int, with_nodes: bool, dry_run: bool, expect: int | None, 
 
 
 def _preview_rollback(address: str, version: int, expect: int | None, output: str, *, with_nodes: bool) -> None:
+    from everwrite.server.conf.instance_settings import with_instances_of
     from everwrite.server.conf.ring_settings import with_rings_of
 
     kept = {each["version"]: each["settings"] for each in call_node(address, "GET", "/v1/config/history")}
@@ -122,6 +123,7 @@ def _preview_rollback(address: str, version: int, expect: int | None, output: st
     if expect not in (None, max(kept)):
         raise ConfigError(f"the current version is {max(kept)}, not {expect}")
     before, after = (_flat(kept[each] | {"rings": {}}) for each in (max(kept), version))
+    after = with_instances_of(after, before)
     _tell_differences(before, after if with_nodes else with_rings_of(after, before), output)
     if output != "json":
         click.echo(DRY_RUN_NOTE)

@@ -114,8 +114,8 @@ def _fetch(
 
     with _reaching(address, node):
         status, content = request(node, method, path, body, TIMEOUT_SECONDS, client)
-    if status in (200, 204):
-        return content if status == 200 else None
+    if status in (200, 202, 204):
+        return None if status == 204 else content
     raise _refusal(address, node, status, content)
 
 

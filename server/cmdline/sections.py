@@ -11,7 +11,7 @@ __all__ = ["SECTIONS", "SectionedGroup"]
 SECTIONS: Final = {
     "Run": "lab serve cluster certs version",
     "Monitor": "status health tail",
-    "Operate": "config user ring region home repair",
+    "Operate": "config user ring region database home repair",
     "Move and protect data": "import export backup backups restore kafka-sink",
     "Conflicts": "why conflicts bucket resolver",
     "Route clients": "dns anycast share",

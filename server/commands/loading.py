@@ -17,12 +17,14 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.commands.store_calls import StoreCall
 
-__all__ = ["load", "payloads_of"]
+__all__ = ["Words", "commands_for", "load", "payloads_of"]
 
 # One payload is written under the store's lock.
 PAYLOAD_ELEMENTS: Final = 2000
 PAYLOAD_BYTES: Final = 1 << 20
 STREAM_SUMMARY: Final = b"\0"
+
+Words = tuple[bytes, ...]
 
 
 class _Payload(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -35,6 +37,20 @@ class _Payload(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(_Payload)
+
+
+def commands_for(store: Database, stored: bytes, key: bytes, kind: str, *, keep: bool = False) -> list[Words]:
+    """The idempotent commands that write the value and TTL of a `stored` key under the name `key`.
+
+    With `keep`, a single command leaves an existing key alone and replies nil. Several always replace it.
+    """
+    # A plain value that is newer than its siblings makes the key a string.
+    if kind == "string" and not contents.held_content(store, stored, "multi"):
+        expiry = (b"PXAT", b"%d" % at_ms) if (at_ms := access.deadline(store, stored)) else ()
+        return [(b"SET", key, store[stored], *expiry, *[b"NX"] * keep)]
+    first, *more = payloads_of(store, stored, "multi" if kind == "string" else kind)
+    mode = b"NX" if keep and not more else b"REPLACE"
+    return [(b"EW.LOAD", key, mode, first), *((b"EW.LOAD", key, b"APPEND", each) for each in more)]
 
 
 def payloads_of(store: Database, key: bytes, kind: str) -> list[bytes]:

@@ -146,6 +146,11 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "a region", _of_node, "none",
         "the region that executes all writes of this Redis database; a change moves its home",
     ),
+    ("instances", "generation"): _Kind("a number", _share, "read-only", "generation of the keys that clients use"),
+    ("instances", "holder"): _Kind("a region", _of_node, "read-only", "the region that has taken the instance over"),
+    ("instances", "alias"): _Kind("a number", _share, "read-only", "its database number in that region"),
+    ("instances", "latest"): _Kind("a number", _share, "read-only", "generation that it was last copied to"),
+    ("instances", "moving"): _Kind("on or off", _switch, "read-only", "whether it is being copied"),
     ("regions", "weight"): _Kind(
         "a number, 0 or more", _share, "the name server's `--weight`, or 1", "the region's share of clients; 0: none"
     ),
@@ -171,6 +176,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
 NAMED: Final = {
     "buckets": "PREFIX",
     "databases": "NUMBER",
+    "instances": "NUMBER/REGION",
     "regions": "REGION",
     "nodes": "REGION/NODE",
     "rings": "REGION",

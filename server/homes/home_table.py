@@ -74,6 +74,8 @@ class HomeTable:
         self._region = region
         self._moves = {prefix: Move(prefix, 0, 0, name, {}) for prefix, name in configured.items()}
         self._drains: dict[str, Move] = {}
+        # Homes that follow from the configuration of regional databases. They are neither stored nor listed.
+        self.assigned: dict[bytes, Move] = {}
         self._entries: dict[bytes, bytes] = {}
         self._names: list[str] = []
         self._buckets = Buckets({})
@@ -103,7 +105,8 @@ class HomeTable:
 
     def moves(self) -> list[tuple[Move, bool]]:
         """The newest move of each prefix, and whether this region may write such keys now."""
-        return [(self._moves[prefix], number == HERE) for prefix, number in sorted(self.numbers.items()) if prefix]
+        listed = sorted(self.numbers.keys() - self.assigned.keys() - {b""})
+        return [(self._moves[prefix], self.numbers[prefix] == HERE) for prefix in listed]
 
     def known(self) -> list[Move]:
         """The newest move of each prefix and drain of each region, without the configured homes."""
@@ -115,7 +118,9 @@ class HomeTable:
 
     def obstacle(self, keys: Iterable[bytes]) -> str:
         """Why this region, the home of some of these keys, may not write them yet."""
-        moves = list(self._moves.values())
+        keys, moves = list(keys), list(self._moves.values())
+        if any(key.startswith(tuple(self.assigned)) for key in keys):
+            return "the database is being moved or changing its scope, or this node has just started"
         places = Buckets({move.prefix: at for at, move in enumerate(moves, 1) if move.prefix in self.numbers})
         if any(self._is_unconfirmed(moves[at - 1]) for key in keys if (at := places.level_of(key))):
             return (
@@ -140,7 +145,8 @@ class HomeTable:
 
     def awaited(self) -> list[Mapping[int, int]]:
         """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
-        arriving = (self._moves[prefix] for prefix, number in self.numbers.items() if number == ARRIVING)
+        moves = self._moves | self.assigned
+        arriving = (moves[prefix] for prefix, number in self.numbers.items() if number == ARRIVING)
         return [move.cut for move in arriving if move.cut is not None and not self._has_arrived(move)]
 
     def take(self, move: Move) -> None:
@@ -175,7 +181,7 @@ class HomeTable:
             prefix: move
             for prefix, move in self._moves.items()
             if move.region is not None or not self._has_arrived(move)
-        }
+        } | self.assigned
         self._names = ["", self._region, self._region]
         stand_in = self.drained().get(self._region, "")
         self._names += sorted({stand_in, *(move.region or "" for move in named.values())} - {"", self._region})
@@ -206,7 +212,8 @@ class HomeTable:
         return move.cut is not None and lack_of(self._store.applied, move.cut) is None
 
     def _is_unconfirmed(self, move: Move) -> bool:
-        return not self.confirmed and move.region == self._region and move.prefix not in self.forced
+        exempt = move.prefix in self.forced or move.prefix in self.assigned
+        return not self.confirmed and move.region == self._region and not exempt
 
 
 def _order(move: Move) -> tuple[int, int, bool]:

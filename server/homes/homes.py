@@ -271,6 +271,11 @@ class Homes:
         self.refresh()
         return {name_of(move.prefix): move.region for move, _ in self.table.moves() if move.region}
 
+    def assign(self, moves: Sequence[Move]) -> None:
+        """Replace `HomeTable.assigned`. A move without a cut makes the writes of its keys wait."""
+        self.table.assigned = {move.prefix: move for move in moves}
+        self.refresh()
+
     def homed_prefixes(self) -> list[bytes]:
         """The key prefixes that have a home region."""
         self.refresh()
@@ -350,6 +355,8 @@ class Homes:
                 raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")
             if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
                 raise _refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
+            if any(move.region == region and move.cut is not None for move in self.table.assigned.values()):
+                raise _refused(f"{region} serves a database of another region: see `everwrite database list`")
             if here:
                 raise _refused(f"{region} is the home of {', '.join(here)}: move that first with `everwrite home move`")
 

@@ -1,11 +1,16 @@
 """Regional databases on one node: which instance each database number selects, and changes of a database's scope.
 
 Each region writes only its own instance, so the instances replicate like any other keys and never conflict. A change
-of scope moves no keys. It is therefore allowed only after every node has confirmed that the database is empty.
+of scope moves no keys. It is therefore allowed only after every node has stopped writing the database, and has
+confirmed that it is empty.
+
+Home regions do the fencing: an instance that was taken over has its holder as its home, and keys that nobody may write
+have a home whose move is unfinished.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -14,49 +19,68 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.bindings import access
-from everwrite.crdt.database_keys import DATABASES, database_number, database_prefix, instance_id, instances_prefix
-from everwrite.errors import ConfigError, Unavailable
+from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import database_prefix, instance_id, instances_prefix, is_instance
+from everwrite.errors import ConfigError, PeerError, Unavailable
 from everwrite.server.conf.global_settings import Settings, regional_in
-from everwrite.server.peers.request_kinds import DATABASE_SCOPE
+from everwrite.server.conf.instance_settings import database_ids, instances_in
+from everwrite.server.homes.home_table import Move
+from everwrite.server.peers.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.quorum.rpc import InTurn, Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
+    from everwrite.server.homes.homes import Homes
+    from everwrite.server.peers.messages import Hello
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.frontend import Frontend
 
-__all__ = ["RegionalDatabases"]
+__all__ = ["Findings", "RegionalDatabases", "check_peer"]
 
 SURVEY_SECONDS: Final = 3.0
+# Of the time for a survey, the part that a node gives itself and its neighbours.
+RELAYED_PART: Final = 0.8
+# Longer than a survey and a change of the configuration together.
+FENCE_SECONDS: Final = 15.0
 
 
 class _Survey(msgspec.Struct, array_like=True, frozen=True):
-    """To a node of each region, which passes it on: may the `changed` databases get their scope in `regional`?
+    """To a node of each region, which passes it on. A node answers once it has applied the configuration `version`.
 
-    With `decided`, the change was made, and each node answers once it has applied it.
+    The `changed` databases are to get their scope in `regional`; with `refused`, they keep the old one after all.
+    `watched`: the database ids whose use the nodes report.
     """
 
-    changed: list[int]
-    regional: list[int]
-    decided: bool = False
+    changed: list[int] = []
+    regional: list[int] = []
+    refused: bool = False
+    version: int = 0
+    watched: list[int] = []
     passed_on: bool = False
 
 
-class _Findings(msgspec.Struct, array_like=True, frozen=True):
-    """The reasons against a change, and the nodes or regions that did not answer."""
+class Findings(msgspec.Struct, array_like=True, frozen=True):
+    """The answers to a survey. Nodes are named REGION/NODE.
+
+    `silent`: the nodes and regions that did not answer. `applied`: how far the others had applied each log.
+    `selected` and `stored`: the nodes at which a watched database id has clients, and keys.
+    """
 
     objections: list[str] = []
     silent: list[str] = []
+    applied: dict[int, int] = {}
+    selected: list[tuple[int, str]] = []
+    stored: list[tuple[int, str]] = []
 
 
-_FINDINGS: Final = msgspec.msgpack.Decoder(_Findings)
+_FINDINGS: Final = msgspec.msgpack.Decoder(Findings)
 
 
 class RegionalDatabases:
-    """Applies the setting `databases.N.scope` to a node's frontend, and checks changes of it.
+    """Applies the settings `databases.N.scope` and `instances` to a node, and checks changes of scope.
 
     `regions(kind)` gives the other regions with their reachable nodes, with a `kind` only those that answer it.
-    `neighbours()` gives the other nodes of this region, and `homed()` the key prefixes that have a home region.
+    `neighbours()` gives the other nodes of this region, and `version()` that of the configuration.
     """
 
     def __init__(
@@ -64,49 +88,97 @@ class RegionalDatabases:
         store: Database,
         frontend: Frontend,
         remote: Remote,
+        homes: Homes,
         *,
         place: tuple[str, str],
         regions: Callable[[int | None], Mapping[str, Sequence[str]]],
         neighbours: Callable[[], Sequence[str]],
-        homed: Callable[[], Collection[bytes]],
+        version: Callable[[], int],
     ) -> None:
-        self._store, self._frontend, self._remote = store, frontend, remote
+        self._store, self._frontend, self._remote, self._homes = store, frontend, remote, homes
         self._region, self._node = place
-        self._regions, self._neighbours, self._homed = regions, neighbours, homed
-        self._regional: list[int] = []
+        self._regions, self._neighbours, self._version = regions, neighbours, version
+        self._settings: Settings = {}
+        self._paused = False
+        # By key prefix, until when a change of scope keeps this node from writing it.
+        self._fences: dict[bytes, float] = {}
         self._changed = trio.Event()
         remote.servers[DATABASE_SCOPE] = self._serve
 
+    async def run(self) -> None:
+        """Lift the fences of scope changes when their time is over, until cancelled."""
+        while True:
+            with trio.move_on_at(min(self._fences.values(), default=math.inf)):
+                await self._changed.wait()
+            self._lift([prefix for prefix, until in self._fences.items() if until <= trio.current_time()])
+
     def follow(self, settings: Settings) -> None:
-        """Apply the settings. Clients that have selected a database whose scope changes are disconnected."""
-        if (regional := regional_in(settings)) == self._regional:
-            return
-        self._regional = regional
-        self._changed.set()
-        self._changed = trio.Event()
-        ids = [instance_id(number, self._region) if number in regional else number for number in range(DATABASES)]
-        self._frontend.databases = ids
-        # Their watched keys, queued commands and blocking commands belong to the former scope.
-        for client in self._frontend.clients():
-            if client.database != ids[database_number(client.database)]:
-                self._frontend.close_client(client.id)
+        """Apply the settings. Clients are disconnected if their database number selects other keys from now on."""
+        before, ids = self._settings, database_ids(settings, self._region)
+        self._settings = settings
+        if ids != self._frontend.databases:
+            self._frontend.databases = ids
+            # Their watched keys, queued commands and blocking commands belong to the former keys.
+            for client in self._frontend.clients():
+                if client.database not in ids:
+                    self._frontend.close_client(client.id)
+        # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
+        for prefix in _abandoned_prefixes(_survey_of(settings, before)):
+            self._fences.pop(prefix, None)
+        self._assign_homes()
+
+    def pause(self, paused: bool) -> None:
+        """Make writes to the instances that this region serves wait, or let them go on."""
+        self._paused = paused
+        self._assign_homes()
 
     def is_regional(self, number: int) -> bool:
         """Whether the database with this number is regional."""
-        return number in self._regional
+        return number in regional_in(self._settings)
 
     def info(self) -> dict[str, str]:
-        """The field of INFO that lists the regional databases."""
-        return {"regional_databases": ",".join(map(str, self._regional))}
+        """The fields of INFO: the regional databases, and this node's keys of all their instances and generations."""
+        regional, sizes = regional_in(self._settings), access.database_key_counts(self._store)
+        return {
+            "regional_databases": ",".join(map(str, regional)),
+            "regional_stored_keys": ",".join(f"db{number}={sizes[number]}" for number in regional),
+        }
+
+    def _assign_homes(self) -> None:
+        homes = {
+            database_prefix(each.id): (each.writer, each.moving)
+            for each in instances_in(self._settings)
+            if each.holder or each.moving
+        }
+        if self._paused:
+            homes = {
+                database_prefix(each): (self._region, True) for each in self._frontend.databases if is_instance(each)
+            } | {prefix: home for prefix, home in homes.items() if home[0] != self._region}
+        homes |= dict.fromkeys(self._fences, (self._region, True))
+        self._homes.assign(
+            [Move(prefix, 0, 0, home, None if fenced else {}) for prefix, (home, fenced) in homes.items()]
+        )
+        self._changed.set()
+        self._changed = trio.Event()
+
+    def _lift(self, prefixes: Collection[bytes]) -> None:
+        if [prefix for prefix in prefixes if self._fences.pop(prefix, None) is not None]:
+            self._assign_homes()
+
+    # -- changes of scope -------------------------------------------------------------------------
 
     async def check(self, before: Settings, after: Settings) -> None:
         """Raise `ConfigError` if a database may not change its scope, or `Unavailable` if a node does not answer."""
         if not (survey := _survey_of(before, after)).changed:
             return
         path = ", ".join(f"databases.{number}.scope" for number in survey.changed)
+        if obstacle := next(self._obstacles(survey), None):
+            raise ConfigError(f"{path} was not changed: {obstacle}")
         findings = await self._ask_all(survey)
-        if objections := [*self._obstacles(), *findings.objections]:
-            raise ConfigError(f"{path} was not changed: {objections[0]}")
+        if findings.objections or findings.silent:
+            await self._ask_all(replace(survey, refused=True))
+        if findings.objections:
+            raise ConfigError(f"{path} was not changed: {findings.objections[0]}")
         if findings.silent:
             raise Unavailable(
                 f"{path} was not changed: every node must confirm that the database is empty, but "
@@ -116,11 +188,14 @@ class RegionalDatabases:
             )  # fmt: skip
 
     async def confirm(self, before: Settings, after: Settings) -> None:
-        """Wait a bounded time until all nodes have applied a change, so that clients can be started at once."""
-        if (survey := _survey_of(before, after)).changed:
-            await self._ask_all(replace(survey, decided=True))
+        """Wait a bounded time until all nodes have applied a change of scope, so that clients can start at once."""
+        if _survey_of(before, after).changed:
+            await self.survey()
 
-    def _obstacles(self) -> Iterator[str]:
+    def _obstacles(self, survey: _Survey) -> Iterator[str]:
+        for each in instances_in(self._settings):
+            if (each.holder or each.moving) and {each.number, each.alias} & {*survey.changed}:
+                yield f"{each} is taken over: run `everwrite database hand-back {each.number} {each.region}` first"
         current, tags = self._regions(DATABASE_SCOPE), {instance_id(1, self._region): self._region}
         for region, nodes in self._regions(None).items():
             for node in sorted({*nodes} - {*current.get(region, ())}):
@@ -128,15 +203,37 @@ class RegionalDatabases:
             if (other := tags.setdefault(instance_id(1, region), region)) != region:
                 yield f"the names of the regions {other} and {region} have the same hash, so they would share keys"
 
-    async def _ask_all(self, survey: _Survey) -> _Findings:
+    def _objections(self, survey: _Survey) -> Iterator[str]:
+        for number, prefix in zip(survey.changed, _abandoned_prefixes(survey), strict=True):
+            to_regional = number in survey.regional
+            if self._has_keys(prefix):
+                # The key is not named: a user may change settings without the right to read it.
+                more = "" if to_regional else " in every region, discard what `everwrite database list` shows as sealed"
+                yield (
+                    f"database {number} is not empty at {self._region}/{self._node}: stop its clients, run FLUSHDB"
+                    f"{more}, and try again"
+                )
+            if to_regional and any(each.startswith(prefix) for each in self._homes.homed_prefixes()):
+                yield f"keys of database {number} have a home region of their own: remove it first"
+
+    def _has_keys(self, prefix: bytes) -> bool:
+        return any(key.startswith(prefix) for key, _ in access.keys(self._store, prefix, 1))
+
+    # -- surveys ----------------------------------------------------------------------------------
+
+    async def survey(self, *watched: int) -> Findings:
+        """Ask every node, once it has applied this node's configuration, how it uses these database ids."""
+        return await self._ask_all(_Survey(version=self._version(), watched=[*watched]))
+
+    async def _ask_all(self, survey: _Survey) -> Findings:
         request = Request(
             self._remote.ask, DATABASE_SCOPE, msgspec.msgpack.encode(survey), _FINDINGS.decode, SURVEY_SECONDS
         )
-        found: dict[str, _Findings] = {}
+        found: dict[str, Findings] = {}
 
         async def ask(region: str, nodes: Sequence[str]) -> None:
             first = (await call_peers(request, InTurn(lambda: nodes))).first
-            found[region] = _Findings(silent=[f"region {region}"]) if first is None else first
+            found[region] = Findings(silent=[region]) if first is None else first
 
         async with trio.open_nursery() as nursery:
             for region, nodes in {**self._regions(DATABASE_SCOPE), self._region: [self._node]}.items():
@@ -144,29 +241,46 @@ class RegionalDatabases:
         return _combined([findings for _, findings in sorted(found.items())])
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
-        survey = msgspec.msgpack.decode(payload, type=_Survey)
-        with trio.move_on_after(seconds / 3):
-            while survey.decided and self._regional != survey.regional:
-                await self._changed.wait()
-        own = _Findings([] if survey.decided else list(self._objections(survey)))
+        survey, seconds = msgspec.msgpack.decode(payload, type=_Survey), seconds * RELAYED_PART
         passed_on = msgspec.msgpack.encode(replace(survey, passed_on=True))
-        request = Request(self._remote.ask, DATABASE_SCOPE, passed_on, _FINDINGS.decode, seconds / 2)
+        request = Request(self._remote.ask, DATABASE_SCOPE, passed_on, _FINDINGS.decode, seconds)
+        deadline = trio.current_time() + seconds
         replies = await call_peers(request, everybody(() if survey.passed_on else self._neighbours()))
-        silent = _Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
-        return msgspec.msgpack.encode(_combined([own, silent, *replies.answers.values()]))
+        with trio.move_on_at(deadline):
+            while self._version() < survey.version:
+                await self._changed.wait()
+        silent = Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
+        return msgspec.msgpack.encode(_combined([self._findings(survey), silent, *replies.answers.values()]))
 
-    def _objections(self, survey: _Survey) -> Iterator[str]:
-        for number in survey.changed:
-            to_regional = number in survey.regional
-            prefix = database_prefix(number) if to_regional else instances_prefix(number)
-            if any(key.startswith(prefix) for key, _ in access.keys(self._store, prefix, 1)):
-                # The key is not named: a user may change settings without the right to read it.
-                yield (
-                    f"database {number} is not empty at {self._region}/{self._node}: stop its clients, run FLUSHDB"
-                    f"{'' if to_regional else ' in every region'}, and try again"
-                )
-            if to_regional and any(each.startswith(prefix) for each in self._homed()):
-                yield f"keys of database {number} have a home region of their own: remove it first"
+    def _findings(self, survey: _Survey) -> Findings:
+        name = f"{self._region}/{self._node}"
+        if self._version() < survey.version:
+            return Findings(silent=[name])
+        if survey.refused:
+            self._lift(_abandoned_prefixes(survey))
+            return Findings()
+        if objections := list(self._objections(survey)):
+            return Findings(objections)
+        if survey.changed:
+            # A key that was written from now on would be hidden by the change.
+            self._fences |= dict.fromkeys(_abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
+            self._assign_homes()
+        selected = {client.database for client in self._frontend.clients()} if survey.watched else set()
+        return Findings(
+            applied=dict(self._store.applied),
+            selected=[(each, name) for each in survey.watched if each in selected],
+            stored=[(each, name) for each in survey.watched if self._has_keys(database_prefix(each))],
+        )
+
+
+def check_peer(hello: Hello, settings: Settings) -> None:
+    """Raise `PeerError` for a node that would serve the regional databases as global ones."""
+    if not answers(hello, DATABASE_SCOPE) and (regional := regional_in(settings)):
+        raise PeerError(
+            f"peer {hello.region}/{hello.node} runs a release without regional databases, and database {regional[0]} "
+            "is regional: upgrade the peer",
+            cause="release_too_old",
+        )
 
 
 def _survey_of(before: Settings, after: Settings) -> _Survey:
@@ -174,7 +288,16 @@ def _survey_of(before: Settings, after: Settings) -> _Survey:
     return _Survey(sorted({*regional} ^ {*regional_in(before)}), regional)
 
 
-def _combined(parts: Sequence[_Findings]) -> _Findings:
-    return _Findings(
-        [each for part in parts for each in part.objections], [each for part in parts for each in part.silent]
+def _abandoned_prefixes(survey: _Survey) -> list[bytes]:
+    """The prefix that the keys of each changed database have before the change."""
+    return [database_prefix(each) if each in survey.regional else instances_prefix(each) for each in survey.changed]
+
+
+def _combined(parts: Sequence[Findings]) -> Findings:
+    return Findings(
+        [each for part in parts for each in part.objections],
+        [each for part in parts for each in part.silent],
+        dict(merge({}, *(part.applied for part in parts))),
+        [each for part in parts for each in part.selected],
+        [each for part in parts for each in part.stored],
     )

@@ -26,6 +26,7 @@ __all__ = [
     "HOME_BROADCAST",
     "HTTP",
     "INSPECT",
+    "INSTANCES",
     "KINDS",
     "LISTING",
     "MOVE_HOME",
@@ -59,6 +60,7 @@ MOVE_HOME: Final = 13
 RIGHTS: Final = 14
 HEALTH: Final = 15
 HOME_BROADCAST: Final = 16
+INSTANCES: Final = 18
 LISTING: Final = 19
 CONFIG: Final = 20
 HAND_OVER: Final = 21
@@ -73,11 +75,22 @@ WITH_STATES: Final = frozenset((HTTP, SESSION, REGION, HOLD, SERIAL, ACCEPTOR, F
 # Nodes of other regions may send these alone.
 ACROSS: Final = frozenset(
     (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT,
-     DATABASE_SCOPE, HOME_BROADCAST)
+     DATABASE_SCOPE, HOME_BROADCAST, INSTANCES)
 )  # fmt: skip
 # What releases answer that don't tell; one that they don't know ends the connection there.
 _UNTOLD: Final = frozenset(range(HEALTH + 1))
-KINDS: Final = _UNTOLD | {CONFIG, HAND_OVER, INSPECT, BACKUP, FEED, LISTING, REPLIES, DATABASE_SCOPE, HOME_BROADCAST}
+KINDS: Final = _UNTOLD | {
+    CONFIG,
+    HAND_OVER,
+    INSPECT,
+    BACKUP,
+    FEED,
+    LISTING,
+    REPLIES,
+    DATABASE_SCOPE,
+    HOME_BROADCAST,
+    INSTANCES,
+}
 # What a `Hello` tells of them.
 ANSWERED: Final = bitmap_of(KINDS, 32)
 

@@ -123,8 +123,9 @@ class Notifications:
 
     def _messages(self, kind: int, event: str, stored: bytes) -> Iterator[Publication]:
         database, key = split_database(stored)
-        number = database_number(database)
-        if number and is_instance(own := self._databases()[number]):
+        ids = self._databases() if database else [0]
+        number = ids.index(database) if database in ids else database_number(database)
+        if is_instance(own := ids[number]):
             if database not in (number, own):
                 return  # a standby copy
             kind = REGIONAL

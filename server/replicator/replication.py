@@ -177,6 +177,7 @@ class Replicator:
         )  # fmt: skip
         self._part_handlers: list[Handler] = [part.handle for part in parts]
         self.pubsub: PubSubRouter | None = None
+        self.hello_checks: list[Callable[[Hello], None]] = []  # of other modules: they raise `PeerError`
         self.handlers: list[Handler] = []  # of other modules: they see batches, and what no part takes
         self._writers: tuple[Writer, ...] = (
             self.region,
@@ -551,6 +552,8 @@ class Replicator:
         assert session.identity is not None
         members = self.membership.configured_members()
         check_greeting(hello, session, self._own_log, self.identity, members, self.settings.max_clock_drift_ms)
+        for check in self.hello_checks:
+            check(hello)
         if self._placement.check(hello, dialled=isinstance(link, Receiver)):
             for other in [each for each in self._links.values() if each is not link]:
                 self._part(now, other, "placement_changed", "this node has adopted another placement rule")

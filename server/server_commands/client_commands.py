@@ -57,6 +57,7 @@ class ClientCommands:
         input_bytes, output_bytes = client.buffer_bytes
         blocked = client.blocked or (client.deferred and client.last_command == "wait")
         flags = "x" * (client.queued >= 0) + "b" * blocked
+        ids = self._host.frontend.databases
         # In Redis's order, on which some parsers rely.
         fields: dict[str, object] = {
             "id": client.id,
@@ -67,7 +68,7 @@ class ClientCommands:
             "age": int(time.time() - client.created),
             "idle": int(client.idle_seconds),
             "flags": "",
-            "db": database_number(client.database),
+            "db": ids.index(client.database) if client.database in ids else database_number(client.database),
             "sub": 0,
             "psub": 0,
             "ssub": 0,

@@ -69,6 +69,7 @@ class Failover:
             ReplicaCheck(coordination, membership, Level.parse(config.consistency)),
             lambda: sync.reasons(trio.current_time()),
             self.health.disk_failures,
+            regions.standby.startup.ready_reasons,
         )
         self.auto_join: AutoJoin | None = None
         if config.auto_join:

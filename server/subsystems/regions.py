@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from everwrite.server.failover.drains import Drains
@@ -9,11 +10,16 @@ from everwrite.server.homes.broadcast import Broadcast
 from everwrite.server.homes.database_homes import move_databases
 from everwrite.server.homes.homes import Homes
 from everwrite.server.homes.move_sync import MoveSync
-from everwrite.server.homes.regional_databases import RegionalDatabases
-from everwrite.server.peers.request_kinds import CONFIG, POSITIONS, PROVE
+from everwrite.server.homes.regional_databases import RegionalDatabases, check_peer
+from everwrite.server.peers.request_kinds import CONFIG, INSTANCES, POSITIONS, PROVE
 from everwrite.server.quorum.counter_rights import Rights
 from everwrite.server.ring_control.convergence import Convergence
 from everwrite.server.ring_control.ring_host import LocalComparing, LocalRegions
+from everwrite.server.standby.key_jobs import KeyJobs
+from everwrite.server.standby.seals import Seals
+from everwrite.server.standby.service import Standby
+from everwrite.server.standby.startup import Startup
+from everwrite.server.standby.transfers import Transfers
 from everwrite.server.subsystems.core import Core
 from everwrite.server.subsystems.messaging import Messaging
 from everwrite.server.subsystems.multi_node import MultiNode
@@ -89,20 +95,46 @@ class Regions:
         routing.serial.has_home = self.homes.has_own
         neighbours = coordination.living_neighbours
         self.configuration = self.control.configuration(config, partial(core.reachable, CONFIG), neighbours, remote)
+        self.databases, self.standby = self._regional_databases(core, redis, messaging, routing, members)
+
+    def _regional_databases(
+        self,
+        core: Core,
+        redis: RedisServer,
+        messaging: Messaging,
+        routing: Routing,
+        members: Callable[[int | None], dict[str, list[str]]],
+    ) -> tuple[RegionalDatabases, Standby]:
+        store, membership, region = core.store, core.membership, core.config.region
+        configuration, remote, neighbours = self.configuration, routing.remote, routing.coordination.living_neighbours
+        regions = partial(members, INSTANCES)
         databases = RegionalDatabases(
             store,
             redis.frontend,
             remote,
-            place=(config.region, config.node),
+            self.homes,
+            place=(region, core.config.node),
             regions=members,
             neighbours=core.other_nodes,
-            homed=self.homes.homed_prefixes,
+            version=lambda: configuration.document.version,
         )
-        databases.follow(self.configuration.document.settings)
-        self.configuration.followers.append(databases.follow)
-        self.configuration.before_change.append(databases.check)
+        databases.follow(configuration.document.settings)
+        configuration.followers.append(databases.follow)
+        configuration.before_change.append(databases.check)
         self.homes.is_regional = databases.is_regional
         # Last, because it acts: no later check may refuse the change.
-        self.configuration.before_change.append(partial(move_databases, self.homes))
-        self.configuration.after_change.append(databases.confirm)
+        configuration.before_change.append(partial(move_databases, self.homes))
+        configuration.after_change.append(databases.confirm)
+        core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
         redis.control.info_fields["everwrite"].append(databases.info)
+        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals)
+        seals = Seals(store, messaging.transport.local_write)
+        transfers = Transfers(
+            configuration, databases, jobs, seals, region=region, regions=regions,
+            expelled=lambda: membership.left_out, drained=self.homes.drained, now_ms=store.now_ms,
+        )  # fmt: skip
+        startup = Startup(configuration, databases, remote.ask, regions=regions, neighbours=neighbours)
+        return databases, Standby(
+            configuration, remote, transfers, jobs, seals, startup, region=region, regions=regions,
+            expelled=lambda: membership.left_out, neighbours=neighbours, stores=lambda: membership.stores,
+        )  # fmt: skip

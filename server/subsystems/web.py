@@ -70,6 +70,7 @@ class Web:
         self.coordination, self.remote = routing.coordination, routing.remote
         self.ring, self.repairs = routing.ring, routing.repairs
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
+        self.standby = regions.standby
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.sessions, self.lab = events.feed, failover.health, sessions, lab
 

@@ -31,6 +31,7 @@ from everwrite.server.web.conflict_routes import JournalHost, conflict_routes
 from everwrite.server.web.connection import FAILURE
 from everwrite.server.web.dashboard_routes import dashboard_routes
 from everwrite.server.web.data_routes import DataHost, data_routes
+from everwrite.server.web.database_routes import StandbyHost, database_routes
 from everwrite.server.web.error_responses import ApiError, response_to
 from everwrite.server.web.execution import Buckets
 from everwrite.server.web.feed_routes import feed_routes
@@ -89,6 +90,8 @@ class HttpNode(metrics.MeasuredNode, DataHost, ClusterNode, BackupNode, Protocol
     @property
     def configuration(self) -> ConfigurationHost: ...
     @property
+    def standby(self) -> StandbyHost: ...
+    @property
     def journal(self) -> HttpJournal: ...
     @property
     def state(self) -> str: ...
@@ -129,6 +132,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *ring_routes(node.ring),
         *region_routes(node.regions, node.health),
         *home_routes(node.homes),
+        *database_routes(node.standby),
         *conflict_routes(node.policies, node.journal, node.configuration),
         *config_routes(node.configuration),
         *backup_routes(node),

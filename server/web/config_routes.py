@@ -14,6 +14,7 @@ from everwrite.errors import VersionError
 from everwrite.server.cluster_config.config_agent import Wish
 from everwrite.server.conf.global_config import Document
 from everwrite.server.conf.global_settings import Value, flat, nested, taken
+from everwrite.server.conf.instance_settings import SECTION
 from everwrite.server.web.bodies import error_response, json_body, json_response
 from everwrite.server.web.specs import describe
 
@@ -82,6 +83,8 @@ def config_routes(host: ConfigurationHost) -> list[Route]:
         body = await json_body(request, ConfigChange, '{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
         if body.settings is not None and body.version is not None:
             raise HTTPException(400, "settings and version are mutually exclusive: each is a complete configuration")
+        if path := next((path for path in body.changes if path.startswith(SECTION)), None):
+            raise HTTPException(400, f"{path[:100]} is read-only: `everwrite database` changes it")
         settings = None if body.settings is None else flat(body.settings)
         changes = {path: None if value is None else taken(path, value) for path, value in body.changes.items()}
         return await _answer(Wish(changes, settings, body.version, "", body.expect))

@@ -66,7 +66,10 @@ _LAST_EVENT_ID: Final = Parameter("Last-Event-ID", "Replaces `cursor`; a reconne
 def feed_routes(
     subscriptions: Callable[[], Subscriptions], draining: Callable[[], bool], databases: Callable[[], list[int]]
 ) -> list[Route]:
-    """The route of the change feed. Its streams end once `draining()` is true. `databases()`: the ids by number."""
+    """The route of the change feed. `databases()` gives the ids by number.
+
+    A stream ends once `draining()` is true, or its database number selects other keys.
+    """
 
     @describe(query=_QUERY, headers=[_LAST_EVENT_ID], response=str, media_type=_MEDIA_TYPES["sse"])
     async def changes(request: Request) -> Response:
@@ -80,7 +83,11 @@ def feed_routes(
             first = await subscriptions().fetch(subscription, cursor, 0.0)
         except tuple(_ERRORS) as error:
             return error_response(*_ERRORS[type(error)], str(error))
-        return _Stream(subscriptions(), subscription, first, form, query.get("follow", True), draining)
+
+        def has_ended() -> bool:
+            return draining() or selection.database not in databases()
+
+        return _Stream(subscriptions(), subscription, first, form, query.get("follow", True), has_ended)
 
     return [Route("/v1/changes", changes)]
 

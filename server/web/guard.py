@@ -73,15 +73,16 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
         ("GET", f"/v1/{path}"): STATUS
         for path in (
             "status", "health", "listeners", "share", "regions", "regions/drain", "regions/converged",
-            "homes", "buckets", "ring", "repair", "weights",
+            "homes", "buckets", "ring", "repair", "weights", "databases",
         )
     },
-    **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history")},
+    **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history", "databases/unreplicated")},
     **{
         ("POST", f"/v1/{path}"): ADMIN
         for path in (
             "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "regions/expel",
             "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
+            "databases/take-over", "databases/hand-back", "databases/discard",
         )
     },
 }  # fmt: skip

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
-from everwrite.errors import Unavailable
+from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.commands.windowed import run_windowed
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
@@ -15,6 +15,7 @@ from everwrite.server.failover.plan import Action, Situation, plan
 from everwrite.server.homes.home_table import database_with
 from everwrite.server.inspection.cluster_status import Vitals
 from everwrite.server.sessions.causal_sessions import Result
+from everwrite.server.standby.messages import Order, Show
 from everwrite.server.web.adapter import HttpStatistics
 from tests.support.config import alone
 from tests.support.fake_ring import FakeRing
@@ -158,6 +159,17 @@ class FakeHttp:
 
     def statistics(self) -> HttpStatistics:
         return HttpStatistics(connections=2, connections_refused=1, responses={200: 5, 404: 1})
+
+
+class FakeStandby:
+    """That of a cluster without regional databases."""
+
+    region = "us-east"
+
+    async def order(self, order: Order) -> bytes:
+        if not isinstance(order, Show):
+            raise ConfigError(f"database {order.number} is not regional")
+        return b"[]"
 
 
 class FakeHomes:
@@ -381,6 +393,7 @@ class FakeNode:
         self.sessions = FakeSessions()
         self.forwarded = {"us-east-1": 4}
         self.homes = FakeHomes()
+        self.standby = FakeStandby()
         self.legacy = FakeLegacy()
         self.configuration = alone(open_store(1), resolvers=("shop.carts:merge",))
         self.policies = Policies(open_store(1), {}, ("shop.carts:merge",), self.configuration.policies)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -32,7 +33,9 @@ def make_regional(http_port: int, number: int = 1) -> None:
 
 def stored_keys(connection: redis.Redis, number: int = 1) -> int:
     """The keys of all instances at a node."""
-    return int(connection.info("keyspace").get(f"db{number}", {"keys": 0})["keys"])
+    info = connection.info("everything")
+    own = info.get(f"db{number}", {"keys": 0})["keys"]
+    return int((info["regional_stored_keys"] or {}).get(f"db{number}", own))
 
 
 @pytest.fixture
@@ -46,7 +49,10 @@ def connect(lab: Lab) -> Iterator[Connect]:
 
         clients = [open_client(region) for region in REGIONS]
         eventually(
-            lambda: all(each.flushall() for each in clients) and not any(each.info("keyspace") for each in clients)
+            lambda: (
+                all(each.flushall() for each in clients)
+                and not any(each.info("keyspace") or stored_keys(each) for each in clients)
+            )
         )
         yield open_client
 
@@ -68,6 +74,7 @@ def test_each_region_has_its_own_keys_also_in_a_partition(lab: Lab, connect: Con
         each = connect(region)
         assert each.mget("id", "lock") == [b"2", region.encode()]
         assert (each.dbsize(), sorted(each.keys()), sorted(each.scan_iter(count=1))) == (2, *[[b"id", b"lock"]] * 2)
+        assert each.info("keyspace")["db1"]["keys"] == 2
         assert each.randomkey() in (b"id", b"lock")
         assert (each.client_info()["db"], each.info("everything")["regional_databases"]) == (1, 1)
         shared = connect(region, 0)
@@ -271,3 +278,26 @@ def test_every_node_of_a_region_uses_the_same_instance(tmp_path, options: tuple[
             )
         assert clients[-1].flushall()
         assert clients[0].dbsize() == 0
+
+
+def test_no_acknowledged_write_is_hidden_by_a_change_of_scope(lab: Lab, connect: Connect) -> None:
+    writer, port = connect("apac", 4), lab.port("us-east", "http")
+
+    def write_and_delete(stop: threading.Event) -> None:
+        # The database is empty half of the time. A change while it is not would keep the delete from the key.
+        while not stop.is_set():
+            try:
+                writer.set("key", 1)
+            except (redis.ConnectionError, redis.ResponseError):
+                continue
+            assert writer.delete("key") == 1
+            stop.wait(0.005)
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write_and_delete, stop := threading.Event())
+        try:
+            for scope in ("regional", "global") * 3:
+                eventually(lambda scope=scope: writing.done() or set_scope(port, 4, scope)[0] == 200)
+        finally:
+            stop.set()
+        writing.result()

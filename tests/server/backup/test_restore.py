@@ -292,7 +292,7 @@ def test_an_interrupted_restore_leaves_no_partial_key(ew, server, monkeypatch):
     run = key_writer.run_retried
 
     def interrupted(client, commands):
-        if "APPEND" in commands[0]:
+        if b"APPEND" in commands[0]:
             raise KeyboardInterrupt
         return run(client, commands)
 
@@ -310,7 +310,8 @@ def test_a_refused_piece_of_a_large_key_is_reported_with_its_cause(ew, server, m
     ew.backup(server)
     server.redis.flushall()
     monkeypatch.setattr(loading, "PAYLOAD_ELEMENTS", 2)
-    monkeypatch.setattr(key_writer, "payloads_of", lambda *args: [*loading.payloads_of(*args), b"junk"])
+    payloads_of = loading.payloads_of
+    monkeypatch.setattr(loading, "payloads_of", lambda *args: [*payloads_of(*args), b"junk"])
     err = ew.refusal(1, "restore", "repo", "--node", server.address)
     assert ("the payload is malformed" in err, "delete it" in err, server.redis.dbsize()) == (True, False, 0)
 

@@ -1,0 +1,90 @@
+"""What a key holds of the writes that a version vector does not cover."""
+
+from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_load
+from everwrite.crdt.state cimport KIND_STRING, Element, Row, element_decode, row_live
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.elements cimport put_written
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.strings cimport op_get
+from everwrite.replica.store cimport Store
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_of
+from everwrite.util.status cimport Status, fault_corrupt
+
+from everwrite.bindings.contents import decoded_content
+
+
+def written_after(Store store not None, bytes key not None, positions):
+    """The (name, value) of each live element of a key that has a write beyond `positions`, a version vector.
+
+    A string is one element with an empty name. Raises ClosedError or StorageError.
+    """
+    cdef Slice name = bytes_slice(key)
+    cdef Vector covered
+    cdef Buffer content
+    cdef int kind, status = Status.OK
+    vector_init(&covered)
+    buffer_init(&content)
+    try:
+        vector_load(&covered, dict(positions))
+        with nogil:
+            store.lock()
+            kind = store.keyspace.begin(name)
+            if kind == KIND_STRING:
+                status = _late_string(store.keyspace, name, &covered, &content)
+            elif kind > 0:
+                status = _late_elements(store.keyspace, kind, &covered, &content)
+            store.unlock()
+        store._check(min(kind, status))
+        return decoded_content(kind, slice_bytes(buffer_slice(&content)))
+    finally:
+        vector_free(&covered)
+        buffer_free(&content)
+
+
+cdef int _late_string(Keyspace keys, Slice key, const Vector* covered, Buffer* into) noexcept nogil:
+    cdef Slice value
+    cdef int status
+    cdef bint late = keys.head.has_register and not vector_covers(
+        covered, keys.head.dot.origin, keys.head.dot.timestamp
+    )
+    if not (late or _has_late_increment(keys.head.rows, keys.head.size, covered)):
+        return Status.OK
+    status = op_get(keys, key, &value)
+    if status > 0 and (put_slice(into, slice_of(NULL, 0)) | put_slice(into, value)) != 0:
+        return Status.ERR_MEMORY
+    return status
+
+
+cdef int _late_elements(Keyspace keys, int kind, const Vector* covered, Buffer* into) noexcept nogil:
+    cdef Walk walk
+    cdef Slice name
+    cdef int status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
+    while status >= 0:
+        status = walk_next(&walk, keys.lsm, &name)
+        if status <= 0:
+            break
+        if element_decode(&keys.their_element, keys.lsm.value(walk.it)) < 0:
+            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
+        elif _has_late_write(&keys.their_element, covered):
+            status = put_written(kind, name, &keys.their_element, into)
+    walk_free(&walk, keys.lsm)
+    return status
+
+
+cdef bint _has_late_write(const Element* element, const Vector* covered) noexcept nogil:
+    cdef size_t i
+    for i in range(element.size):
+        if not vector_covers(covered, element.dots[i].dot.origin, element.dots[i].dot.timestamp):
+            return True
+    return _has_late_increment(element.rows, element.row_count, covered)
+
+
+cdef bint _has_late_increment(const Row* rows, size_t count, const Vector* covered) noexcept nogil:
+    cdef size_t i
+    for i in range(count):
+        if row_live(&rows[i]) and not vector_covers(covered, rows[i].origin, rows[i].counter):
+            return True
+    return False

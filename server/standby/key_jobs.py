@@ -1,0 +1,152 @@
+"""Copies, deletes and lists the keys of one generation. Each partition's keys are read at one of its replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import hiredis
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from everwrite.api.snapshot import FrozenDatabase
+from everwrite.bindings import access
+from everwrite.bindings.late_writes import written_after
+from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.tokens import lack_of
+from everwrite.server.cluster_config.config_agent import refused
+from everwrite.server.commands.loading import Words, commands_for
+from everwrite.server.conf.consistency import Level
+from everwrite.server.peers.request_kinds import INSTANCES
+from everwrite.server.quorum.remote import request_in
+from everwrite.server.quorum.rpc import Outcome, call_peers, everybody
+from everwrite.server.scatter.sweeps import TRANSIENT
+from everwrite.server.standby.messages import Clear, Copy, Done, Job, LateKey, ListLate
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.quorum.coordinator import Coordination
+    from everwrite.server.quorum.remote import Remote
+    from everwrite.server.replicator.arrivals import Arrivals
+
+__all__ = ["KeyJobs"]
+
+JOB_SECONDS: Final = 3600.0
+# For writes that another node has to replicate to this one.
+CATCH_UP_SECONDS: Final = 15.0
+BATCH_SECONDS: Final = 10.0
+BATCH_ATTEMPTS: Final = 20
+RETRY_SECONDS: Final = 0.5
+BATCH_KEYS: Final = 500
+BATCH_BYTES: Final = 1 << 20
+PAGE_KEYS: Final = 5000
+
+_DONE: Final = msgspec.msgpack.Decoder(Done)
+
+
+class KeyJobs:
+    """Runs jobs in this region. They write as a client would, at LOCAL_QUORUM."""
+
+    def __init__(self, store: Database, coordination: Coordination, remote: Remote, arrivals: Arrivals) -> None:
+        self._store, self._coordination, self._remote, self._arrivals = store, coordination, remote, arrivals
+
+    async def run_everywhere(self, job: Job) -> list[Done]:
+        """Run a job on all partitions, and return the result of each node. Raises `Unavailable`."""
+        if (shares := self._coordination.shares()) is None:
+            raise refused("a partition has no reachable replica in this region")
+
+        async def send(node: str, _seconds: float) -> Done | Outcome:
+            payload = msgspec.msgpack.encode(replace(job, partitions=shares[node]))
+            outcome = await self._remote.ask(node, INSTANCES, payload, JOB_SECONDS)
+            return _DONE.decode(outcome.data) if outcome.data else Outcome(None, outcome.refused)
+
+        replies = await call_peers(send, everybody(shares))
+        for node, failure in replies.failures.items():
+            raise refused(f"{node}: {failure.refused or 'no answer'}")
+        return list(replies.answers.values())
+
+    async def run_here(self, job: Job) -> Done:
+        """Run a job on its partitions. Raises an `EverwriteError`."""
+        if isinstance(job, ListLate):
+            return await trio.to_thread.run_sync(self._list_late, job)
+        with trio.move_on_after(CATCH_UP_SECONDS):
+            await self._arrivals.reach(job.positions)
+        if not job.force and lack_of(self._store.applied, job.positions):
+            raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
+        # One cut of the logs, although writes of a returning region may arrive meanwhile.
+        frozen = FrozenDatabase.of(self._store)
+        try:
+            return Done(await self._write(frozen, job), dict(frozen.applied))
+        finally:
+            frozen.let_go()
+
+    async def _write(self, frozen: Database, job: Copy | Clear) -> int:
+        skipped, count = len(database_prefix(job.database)), 0
+
+        def commands() -> Iterator[Words]:
+            nonlocal count
+            for key, kind in _keys(frozen, job.database, b""):
+                if self._coordination.partition_of(key) in job.partitions:
+                    count += 1
+                    name = key[skipped:]
+                    yield from commands_for(frozen, key, name, kind) if isinstance(job, Copy) else [(b"DEL", name)]
+
+        batches = _batches(commands())
+        while batch := await trio.to_thread.run_sync(next, batches, None):
+            await self._run_batch(job.target if isinstance(job, Copy) else job.database, batch)
+        return count
+
+    async def _run_batch(self, database: int, batch: list[Words]) -> None:
+        """Run idempotent commands in order, through changes of leader."""
+        requests = [request_in(database, words) for words in batch]
+        text, flags, error = b"".join(each for each, _ in requests), requests[0][1], ""
+        for _ in range(BATCH_ATTEMPTS):
+            reader = hiredis.Reader()
+            reader.feed(await self._remote.run_anywhere(text, Level.LOCAL_QUORUM, 2, BATCH_SECONDS, flags=flags))
+            replies = [reader.gets() for _ in batch]
+            error = next((str(each) for each in replies if isinstance(each, hiredis.ReplyError)), "")
+            if not error and replies[-1] is not False:
+                return
+            if error and not error.startswith((*TRANSIENT, "BUSY", "TRYAGAIN")):
+                break
+            await trio.sleep(RETRY_SECONDS)
+        raise refused(f"a write failed: {error or 'no answer'}")
+
+    def _list_late(self, job: ListLate) -> Done:
+        late: list[LateKey] = []
+        size = 0
+        for index, (key, kind) in enumerate(_keys(self._store, job.database, job.start)):
+            if index == PAGE_KEYS or size > BATCH_BYTES:
+                return Done(late=late, start=key)
+            if self._coordination.partition_of(key) in job.partitions and (
+                elements := written_after(self._store, key, job.positions)
+            ):
+                late.append(LateKey(key, kind, elements))
+                size += len(key) + sum(len(name) + len(value) for name, value in elements)
+        return Done(late=late)
+
+
+def _keys(store: Database, database: int, start: bytes) -> Iterator[tuple[bytes, str]]:
+    """The stored keys of a database id from `start` on, with their kinds."""
+    prefix = database_prefix(database)
+    start = max(start, prefix)
+    while page := access.keys(store, start, BATCH_KEYS):
+        for key, kind in page:
+            if not key.startswith(prefix):
+                return
+            yield key, kind
+        start = page[-1][0] + b"\0"
+
+
+def _batches(commands: Iterable[Words]) -> Iterator[list[Words]]:
+    batch: list[Words] = []
+    size = 0
+    for words in commands:
+        batch.append(words)
+        size += sum(map(len, words))
+        if len(batch) == BATCH_KEYS or size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
