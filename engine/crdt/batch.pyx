@@ -16,7 +16,8 @@ import threading
 from collections import namedtuple
 
 from everwrite.crdt.change cimport (
-    PART_CLEAR, PART_ELEMENT, PART_ELEMENT_STATE, PART_HEAD, Change, Part, change_parse, part_next,
+    PART_CLEAR, PART_EDIT, PART_ELEMENT, PART_ELEMENT_STATE, PART_HEAD, PART_REPLACEMENT, Change, Part, change_parse,
+    part_next,
 )
 from everwrite.crdt.state cimport (
     KIND_MAP, KIND_STREAM, Element, Head, Row, element_decode, element_free, element_init, head_decode, head_free,
@@ -249,6 +250,8 @@ cdef bint _needs_version_2(Slice body) noexcept nogil:
         return False
     cdef Reader r = reader_of(change.parts)
     while part_next(&r, &part) == 1:
+        if part.tag == PART_EDIT or part.tag == PART_REPLACEMENT:
+            return True
         if part.fraction or (part.tag == PART_CLEAR and part.kind >> KIND_STREAM):
             return True
         if (part.tag == PART_ELEMENT or part.tag == PART_ELEMENT_STATE) and part.kind >= KIND_STREAM:
@@ -276,6 +279,7 @@ cdef bint _head_needs_version_2(Slice stored) noexcept nogil:
     head_init(&head)
     cdef bint newer = head_decode(&head, stored) >= 0 and (
         _has_fraction(head.rows, head.size)
+        or head.replacement.dot.timestamp != 0
         or (head.collection_count and head.collections[head.collection_count - 1].kind >= KIND_STREAM)
     )
     head_free(&head)

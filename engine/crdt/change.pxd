@@ -8,7 +8,9 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Head, Row
-from everwrite.util.coding cimport Buffer, Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, get_slice, get_u8, get_u64, get_varint, load_u64, reader_left, reader_of, slice_of,
+)
 from everwrite.util.status cimport Status
 
 cdef enum ChangeFlag:
@@ -28,6 +30,8 @@ cdef enum PartTag:
     PART_DEADLINE_OVER = 9     # the deadline named by `over` was reached, and what it was for was removed
     PART_SEEN = 10             # updates, of whatever keys, that its writer had seen
     PART_DECIMAL_COUNTER = 11  # a counter with a fraction; `part_next` reports it as PART_COUNTER
+    PART_EDIT = 12             # writes the register: the value of the write `over`, with patches; only as first part
+    PART_REPLACEMENT = 13      # the origin's updates of the key since `after` have replaced it
 
 cdef enum RegisterFlag:
     REGISTER_TOMBSTONE = 1
@@ -51,8 +55,11 @@ cdef struct Change:
 cdef struct Part:
     int tag
     uint8_t flags
-    Dot over                   # register: the write that this one replaces; deadline over: which one
-    Slice value
+    # Register, edit: the write that this one replaces; replacement: the newest that its writer had seen; deadline over:
+    # which one.
+    Dot over
+    uint64_t after
+    Slice value                # of an edit: its patches
     int64_t total
     uint64_t fraction          # of the total, as in a Row
     int64_t deadline
@@ -62,6 +69,12 @@ cdef struct Part:
     size_t dot_count
     const uint8_t* floors      # origin, timestamp, total: 24 bytes each; timestamp 0: the next one's fraction
     size_t floor_count
+
+
+cdef struct Patch:
+    # Bytes that overwrite a string, or extend it. A gap before them is filled with zeros.
+    uint64_t offset
+    Slice bytes
 
 
 cdef inline bint part_builds_on(const Part* part) noexcept nogil:
@@ -98,6 +111,24 @@ cdef inline bint is_state(const Change* change) noexcept nogil:
     return change.flags == ChangeFlag.CHANGE_FULL_STATE and change.dot.timestamp == 0
 
 
+cdef inline bint is_edit(const Change* change) noexcept nogil:
+    return change.parts.size > 2 * sizeof(uint64_t) and change.parts.data[0] == PartTag.PART_EDIT
+
+
+cdef inline Dot edit_base(const Change* change) noexcept nogil:
+    """The register write that an edit patches."""
+    return Dot(load_u64(change.parts.data + 1), load_u64(change.parts.data + 9))
+
+
+cdef inline bint patch_next(Reader* r, Patch* patch) noexcept nogil:
+    """False at the end, or with `r.failed`."""
+    if reader_left(r) == 0:
+        return False
+    patch.offset = get_varint(r)
+    patch.bytes = get_slice(r)
+    return not r.failed
+
+
 cdef int change_check(const Change* change) noexcept nogil           # every part well-formed: OK or ERR_DECODE
 # Of a change (or, with `state`, a full state without a dot) from outside: well-formed to the last byte?
 # *newest rises to its newest timestamp.
@@ -109,6 +140,8 @@ cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil
 
 cdef int put_change(Buffer* into, uint8_t flags, Dot dot, uint64_t previous, Slice key) noexcept nogil
 cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexcept nogil
+cdef int put_edit(Buffer* into, Dot over, const Patch* patches, size_t count) noexcept nogil
+cdef int put_replacement(Buffer* into, Dot over, uint64_t after) noexcept nogil
 cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept nogil
 cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil

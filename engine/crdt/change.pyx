@@ -56,6 +56,7 @@ from everwrite.util.coding cimport (
     reader_of,
     slice_compare,
     slice_of,
+    store_varint,
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
 from everwrite.util.status cimport Status
@@ -127,6 +128,14 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
     elif part.tag == PartTag.PART_DEADLINE_OVER:
         part.over.origin = get_u64(r)
         part.over.timestamp = get_u64(r)
+    elif part.tag == PartTag.PART_EDIT:
+        part.over.origin = get_u64(r)
+        part.over.timestamp = get_u64(r)
+        part.value = get_slice(r)
+    elif part.tag == PartTag.PART_REPLACEMENT:
+        part.over.origin = get_u64(r)
+        part.over.timestamp = get_u64(r)
+        part.after = get_u64(r)
     elif part.tag == PartTag.PART_SEEN:
         _counted(r, 16, &part.dots, &part.dot_count)
     elif part.tag == PartTag.PART_ELEMENT:
@@ -240,6 +249,7 @@ cdef int _check(const Change* change, bint received) noexcept nogil:
 
 cdef int _check_delta(Reader* parts) noexcept nogil:
     cdef Part part
+    cdef bint first = True
     cdef int status
     while True:
         status = part_next(parts, &part)
@@ -247,6 +257,17 @@ cdef int _check_delta(Reader* parts) noexcept nogil:
             return status
         if part.tag == PartTag.PART_HEAD or part.tag == PartTag.PART_ELEMENT_STATE:
             return Status.ERR_DECODE
+        if part.tag == PartTag.PART_EDIT and not (first and _patches_fit(reader_of(part.value))):
+            return Status.ERR_DECODE
+        first = False
+
+
+cdef bint _patches_fit(Reader r) noexcept nogil:
+    cdef Patch patch
+    while patch_next(&r, &patch):
+        if patch.offset > <uint64_t>MAX_VALUE or patch.offset + patch.bytes.size > <uint64_t>MAX_VALUE:
+            return False
+    return not r.failed
 
 
 cdef bint _part_fits(const Change* change) noexcept nogil:
@@ -285,6 +306,24 @@ cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexce
     return (
         put_u8(into, PartTag.PART_REGISTER) | put_u8(into, flags) | put_dot(into, over) | put_slice(into, value)
     )
+
+
+cdef int put_edit(Buffer* into, Dot over, const Patch* patches, size_t count) noexcept nogil:
+    cdef uint8_t varint[10]
+    cdef size_t size = 0
+    cdef size_t i
+    cdef int failed
+    for i in range(count):
+        size += store_varint(varint, patches[i].offset) + store_varint(varint, patches[i].bytes.size)
+        size += patches[i].bytes.size
+    failed = put_u8(into, PartTag.PART_EDIT) | put_dot(into, over) | put_varint(into, size)
+    for i in range(count):
+        failed |= put_varint(into, patches[i].offset) | put_slice(into, patches[i].bytes)
+    return failed
+
+
+cdef int put_replacement(Buffer* into, Dot over, uint64_t after) noexcept nogil:
+    return put_u8(into, PartTag.PART_REPLACEMENT) | put_dot(into, over) | put_u64(into, after)
 
 
 cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept nogil:

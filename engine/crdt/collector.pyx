@@ -52,6 +52,7 @@ cdef bint _is_redundant(const Head* head, const Row* row, const Vector* horizon)
         or not vector_covers(horizon, row.origin, max(row.context, row.seen))
         or (head.has_register and row.origin == head.dot.origin)
         or (head.has_expiry and row.origin == head.expiry_dot.origin)
+        or (head.replacement.dot.timestamp and row.origin == head.replacement.dot.origin)
     )
 
 
@@ -187,6 +188,10 @@ cdef class Collector(CompactionFilter):
             if self.head.has_register and self.head.tombstone:
                 self.head.has_register = self.head.tombstone = False
                 self.head.has_lost = False
+                changed = True
+            if self.head.replacement.dot.timestamp:
+                # Every concurrent replacement has arrived, and lost.
+                self.head.replacement.dot.timestamp = 0
                 changed = True
             status = self._drop_kinds(key, cache)
         if status < 0:

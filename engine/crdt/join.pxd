@@ -9,7 +9,7 @@ Almeida, Shoker, Baquero: Delta state replicated data types (2018).
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.state cimport Element, Head, Row
+from everwrite.crdt.state cimport Element, Head, Replacement, Row
 from everwrite.util.coding cimport Slice
 
 
@@ -35,6 +35,8 @@ cdef int join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) n
 cdef int join_rows(Row** mine, size_t* size, size_t* capacity, const Row* theirs, size_t count) noexcept nogil
 cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot over) noexcept nogil
 cdef int join_expiry(Head* mine, Dot dot, long long deadline) noexcept nogil
+# The newer one stays, and the other is returned. The caller has to remove that one's writes from the elements.
+cdef Replacement join_replacement(Head* mine, Replacement theirs) noexcept nogil
 cdef int join_head(Head* mine, const Head* theirs) noexcept nogil
 cdef int join_element(
     Element* mine, const Row* context, size_t context_size, const Element* theirs, const Seen* seen

@@ -3,7 +3,7 @@
 from everwrite.crdt.change cimport dot_at
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.state cimport (
-    Collection, Element, Head, Row, element_add_dot, head_collection, rows_find, rows_insert,
+    Collection, Element, Head, Replacement, Row, element_add_dot, head_collection, rows_find, rows_insert,
 )
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status
@@ -156,6 +156,17 @@ cdef int join_expiry(Head* mine, Dot dot, long long deadline) noexcept nogil:
     return Outcome.CHANGED
 
 
+cdef Replacement join_replacement(Head* mine, Replacement theirs) noexcept nogil:
+    cdef Replacement loser = theirs
+    cdef int order = dot_compare(mine.replacement.dot, theirs.dot)
+    if order < 0:
+        loser = mine.replacement
+        mine.replacement = theirs
+    elif order == 0:
+        loser.dot.timestamp = 0
+    return loser
+
+
 cdef int _join_registers(Head* mine, const Head* theirs) noexcept nogil:
     """A write that one side has seen and no longer has is over, even if what came after it has been collected there."""
     cdef Dot none
@@ -196,7 +207,7 @@ cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:
 
 
 cdef int join_head(Head* mine, const Head* theirs) noexcept nogil:
-    """All of a head but the element counts, which follow from joining the elements."""
+    """All of a head but the element counts and the replacement, which are joined with the elements."""
     cdef int outcome = Outcome.UNCHANGED
     cdef Collection* held
     cdef int status

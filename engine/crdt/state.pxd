@@ -101,6 +101,12 @@ cdef struct Collection:
     int levels              # of the index of ranks, 0: there is none (derived, local)
 
 
+cdef struct Replacement:
+    # The updates of a key that one command made to replace it whole: those of `dot.origin` in (after, dot.timestamp].
+    Dot dot                 # timestamp 0: there is none
+    uint64_t after
+
+
 cdef struct Head:
     # Invariants: rows are sorted by origin, collections by kind; the register's and expiry's dots lie inside
     # the context; a kind with an element entry has a collection.
@@ -111,6 +117,7 @@ cdef struct Head:
     bint has_expiry
     Dot expiry_dot
     int64_t deadline        # Unix ms; 0: no deadline
+    Replacement replacement  # the newest; no element has a write of another one
     bint has_lost
     Dot lost                # newest register write that lost to a concurrent one (diagnostics, local)
     int64_t field_deadline  # the earliest of the field TTLs, Unix ms; 0: there are none (derived, local)

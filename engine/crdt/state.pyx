@@ -26,7 +26,8 @@ cdef enum HeadFlag:
     HAS_ROWS = 8           # else the context is exactly the register's dot
     HAS_COLLECTIONS = 16
     HAS_LOST = 32
-    KNOWN_HEAD_FLAGS = 63
+    HAS_REPLACEMENT = 64
+    KNOWN_HEAD_FLAGS = 127
     HAS_RANKS = 128        # of a collection's kind
 
 cdef enum RowFlag:
@@ -380,6 +381,9 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     if flags & HeadFlag.HAS_LOST:
         head.has_lost = True
         head.lost = _get_dot(&r)
+    if flags & HeadFlag.HAS_REPLACEMENT:
+        head.replacement.dot = _get_dot(&r)
+        head.replacement.after = get_u64(&r)
     if flags & HeadFlag.HAS_COLLECTIONS:
         status = _decode_collections(head, &r)
         if status < 0:
@@ -410,6 +414,8 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         flags |= HeadFlag.HAS_EXPIRY
     if head.has_lost:
         flags |= HeadFlag.HAS_LOST
+    if head.replacement.dot.timestamp:
+        flags |= HeadFlag.HAS_REPLACEMENT
     if head.collection_count:
         flags |= HeadFlag.HAS_COLLECTIONS
     if not (
@@ -430,6 +436,8 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         failed |= put_u64(into, <uint64_t>head.deadline)
     if head.has_lost:
         failed |= _put_dot(into, head.lost)
+    if flags & HeadFlag.HAS_REPLACEMENT:
+        failed |= _put_dot(into, head.replacement.dot) | put_u64(into, head.replacement.after)
     if flags & HeadFlag.HAS_COLLECTIONS:
         failed |= _encode_collections(head, into)
     if flags & HeadFlag.HAS_ROWS:

@@ -26,7 +26,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.fs.files cimport Files
 from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_HOLDINGS, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE, FRAME_STATE
-from everwrite.keys.merge cimport check_guards, merge_change
+from everwrite.keys.merge cimport DUPLICATE, check_guards, lacks_base, merge_change
 from everwrite.replica.frames cimport (
     Pieces, join_begin, log_pieces, pieces_add, pieces_free, pieces_init, pieces_joined,
 )
@@ -241,6 +241,9 @@ cdef class SalvageStore(StoreMapping):
                 status = check_guards(self.keyspace, &change)
         if status == Status.ERR_GUARD:
             incomplete.append(change.key.data[1 : change.key.size])
+            if lacks_base(self.keyspace, &change):
+                # The key's context must not claim a write whose value is unknown.
+                status = DUPLICATE
         if status == Status.OK or status == Status.ERR_GUARD:
             with nogil:
                 status = merge_change(self.keyspace, &change)

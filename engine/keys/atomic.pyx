@@ -5,8 +5,10 @@ from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replac
 from everwrite.crdt.state cimport SPACE_USER, Sum, head_decode
 from everwrite.keys.keyspace cimport Counts, Keyspace
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
-from everwrite.storage.memtable cimport Entry, entry_key, entry_removed, entry_value, memtable_restore
-from everwrite.storage.undo cimport WAS_MISSING, WAS_VALUE, Note, undo_clear, undo_value
+from everwrite.storage.memtable cimport (
+    Entry, entry_key, entry_removed, entry_value, memtable_overwrite, memtable_restore,
+)
+from everwrite.storage.undo cimport WAS_MISSING, WAS_PATCHED, WAS_VALUE, Note, undo_clear, undo_value
 from everwrite.util.coding cimport Slice
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -104,40 +106,43 @@ cdef int _restore(Keyspace keys, size_t kept) noexcept nogil:
     while i > kept and status >= 0:
         i -= 1
         note = &keys.undo.notes[i]
-        present = note.before == WAS_VALUE
+        present = note.before == WAS_VALUE or note.before == WAS_PATCHED
         if present:
             old = undo_value(&keys.undo, note)
         elif note.before == WAS_MISSING:
             # An entry can't leave its table again: what older tables hold is copied to it.
             key = entry_key(<Entry*>note.entry)
             present = keys.lsm.get_below(key, &pin, &old)
-        status = present if present < 0 else _restore_entry(keys, <Entry*>note.entry, present == 0, old)
+        status = present if present < 0 else _restore_entry(keys, note, present == 0, old)
     pin_release(&pin)
     return status
 
 
-cdef int _restore_entry(Keyspace keys, Entry* e, bint removed, Slice old) noexcept nogil:
+cdef int _restore_entry(Keyspace keys, const Note* note, bint removed, Slice old) noexcept nogil:
+    cdef Entry* e = <Entry*>note.entry
     cdef Slice key = entry_key(e)
     cdef DigestKey place
     cdef Sum now
     cdef Sum then
+    cdef int status = Status.OK
     if key.data[0] == SPACE_USER:
         place = digest_key(key)
-        if (
-            _item(keys, entry_removed(e), entry_value(e), place, &now) < 0
-            or _item(keys, removed, old, place, &then) < 0
-        ):
-            return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+        status = _item(keys, e, place, &now)
+    if status >= 0 and note.before == WAS_PATCHED:
+        memtable_overwrite(keys.lsm.active, e, note.offset, old, note.value_size)
+    elif status >= 0:
+        status = memtable_restore(keys.lsm.active, e, removed, old)
+    if status >= 0 and key.data[0] == SPACE_USER:
+        status = _item(keys, e, place, &then)
         leaf_replace(&keys.leaves[keys.leaf_to_write(key, place)], now, then)
-    return memtable_restore(keys.lsm.active, e, removed, old)
-
-
-cdef int _item(Keyspace keys, bint removed, Slice stored, DigestKey place, Sum* item) noexcept nogil:
-    cdef int status
-    item[0] = no_sum()
-    if removed:
-        return Status.OK
-    status = head_decode(&keys.theirs, stored)
-    if status >= 0:
-        item[0] = head_item(&keys.theirs, place)
     return status
+
+
+cdef int _item(Keyspace keys, const Entry* e, DigestKey place, Sum* item) noexcept nogil:
+    item[0] = no_sum()
+    if entry_removed(e):
+        return Status.OK
+    if head_decode(&keys.theirs, entry_value(e)) < 0:
+        return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+    item[0] = head_item(&keys.theirs, place)
+    return Status.OK

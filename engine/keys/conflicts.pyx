@@ -108,6 +108,13 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
     return min(status, 0)
 
 
+cdef int note_replaced(Keyspace keys, int kind, Dot loser, Slice content) noexcept nogil:
+    cdef bint cut = content.size > CONTENT_BYTES_MAX
+    cdef Written won = Written(keys.head.replacement.dot, True, slice_of(NULL, 0))
+    cdef Written lost = Written(loser, False, won.value if cut else content)
+    return _note(&keys.notes, buffer_slice(&keys.key), RULE_REPLACE, kind, keys.clock.now_ms(), &won, &lost, cut)
+
+
 cdef int _added(Keyspace keys, const Change* change, int kind, Buffer* into) noexcept nogil:
     """What a change that was joined has written of a kind, as the elements are now: 1, 0 for too much, or an error."""
     cdef Reader r = reader_of(change.parts)

@@ -1,9 +1,9 @@
-"""Copying a key; see copying.pxd."""
+"""Copying and replacing a key; see copying.pxd."""
 
 from libc.stdint cimport int64_t, uint64_t
 
-from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.state cimport Kind, head_deadline
+from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_TOMBSTONE, put_expiry, put_register, put_replacement
+from everwrite.crdt.state cimport Kind, head_context, head_deadline, head_kind
 from everwrite.keys.bounded_counters cimport BoundedCounters
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.collections cimport op_remove_elements
@@ -15,7 +15,8 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.streams cimport op_stream_copy
 from everwrite.keys.strings cimport op_get, op_set
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_bytes, reader_left, reader_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_slice, put_bytes, reader_left,
+    reader_of,
 )
 from everwrite.util.status cimport Status, fault_key, last_fault
 
@@ -52,6 +53,24 @@ cdef int op_copy(Keyspace keys, BoundedCounters counters, Slice source, Slice ta
     if status >= 0 and deadline_ms:
         status = op_expire_at(keys, target, deadline_ms)
     return status if status < 0 else 1
+
+
+cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept nogil:
+    cdef int64_t deadline_ms
+    cdef int kind, status = keys.begin(key)
+    if status < 0 or head_context(&keys.head, keys.own_origin) <= after:
+        return min(status, 0)
+    kind, deadline_ms = head_kind(&keys.head), head_deadline(&keys.head)
+    if kind == Kind.KIND_STRING or (kind == Kind.KIND_MULTI and keys.has_policies):
+        return Status.OK    # as a SET, it follows the bucket's policy
+    status = delta_begin(keys)
+    if status == Status.OK:
+        # With the same dot as the replacement, these win over the string and the TTL of every older one.
+        status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
+        status |= put_replacement(&keys.delta, keys.head.replacement.dot, after)
+    if status == Status.OK and deadline_ms:
+        status = put_expiry(&keys.delta, deadline_ms)
+    return delta_end(keys) if status == Status.OK else status
 
 
 cdef int _copy_string(Keyspace keys, Slice source, Slice target, Buffer* content) noexcept nogil:

@@ -16,6 +16,8 @@ cdef enum Merge:
 
 
 cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil  # OK, ERR_GUARD, or DUPLICATE
+# Whether a change is an edit of another value than the loaded key's.
+cdef bint lacks_base(Keyspace keys, const Change* change) noexcept nogil
 cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil
 cdef int apply_change(Keyspace keys, Slice body) noexcept nogil  # load, guard, merge; no logging
 # Move the loaded key in the index of expiries, from and to Unix ms; 0: no deadline.

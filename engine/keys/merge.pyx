@@ -3,27 +3,30 @@
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_ELEMENT,
-    PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_REGISTER, PART_SEEN, REGISTER_EXPIRED, REGISTER_TOMBSTONE, Change, Part,
-    change_parse, dot_at, floor_at, part_builds_on, part_next,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_HEAD, PART_REGISTER, PART_REPLACEMENT, PART_SEEN, REGISTER_EXPIRED,
+    REGISTER_TOMBSTONE, Change, Part, Patch, change_parse, dot_at, edit_base, floor_at, is_edit, part_builds_on,
+    part_next, patch_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace
 from everwrite.crdt.field_expiry cimport first_indexed
-from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_rows
+from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, SPACE_USER, Collection, Row, Sum, element_add_dot,
-    element_clear, head_collection, head_count, head_deadline, head_decode, head_encode, head_kind, head_row,
-    put_expiry_key,
+    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, SPACE_USER, Collection, Replacement, Row, Sum,
+    element_add_dot, element_clear, head_collection, head_context, head_count, head_deadline, head_decode, head_encode,
+    head_kind, head_row, put_expiry_key,
 )
 from everwrite.keys.conflicts cimport (
     Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.storage.memtable cimport LARGE_VALUE
+from everwrite.keys.replacements cimport discard_replacement
+from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of
+from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
 
@@ -46,7 +49,7 @@ cdef int _check_guards(Keyspace keys, const Change* change) noexcept nogil:
         return Merge.DUPLICATE
     if change.flags & CHANGE_FULL_STATE:
         return Status.OK
-    if not keys.includes(change.dot.origin, change.previous):
+    if not keys.includes(change.dot.origin, change.previous) or lacks_base(keys, change):
         return Status.ERR_GUARD
     r = reader_of(change.parts)
     while part_next(&r, &part) == 1:
@@ -57,6 +60,12 @@ cdef int _check_guards(Keyspace keys, const Change* change) noexcept nogil:
             if not keys.includes(dot.origin, dot.timestamp):
                 return Status.ERR_GUARD
     return Status.OK
+
+
+cdef bint lacks_base(Keyspace keys, const Change* change) noexcept nogil:
+    return is_edit(change) and (
+        not keys.head.has_register or keys.head.tombstone or dot_compare(keys.head.dot, edit_base(change)) != 0
+    )
 
 
 cdef int apply_change(Keyspace keys, Slice body) noexcept nogil:
@@ -179,8 +188,43 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = clear_kinds(&keys.notes, keys, part.kind, &seen, keys.clock.now_ms(), change.dot)
         elif part.tag == PART_ELEMENT:
             status = _delta_element(keys, change, &part, &seen)
+        elif part.tag == PART_EDIT:
+            # Only a point-in-time replay gets here without the base.
+            if not lacks_base(keys, change) and dot_compare(change.dot, part.over) > 0:
+                status = _patch_register(keys, reader_of(part.value))
+                keys.head.dot = change.dot
+        elif part.tag == PART_REPLACEMENT:
+            status = _delta_replacement(keys, change, &part)
         if status < 0:
             return status
+
+
+cdef int _patch_register(Keyspace keys, Reader patches) noexcept nogil:
+    """Patch the loaded key's value where it lies in the memtable: at the end of the stored head."""
+    cdef Slice key = buffer_slice(&keys.key)
+    cdef Slice stored
+    cdef Patch patch
+    cdef Entry* e
+    cdef size_t start
+    cdef int status = keys.lsm.find(key, hash64(key, keys.lsm.seed), 0, &e, &keys.pin, &stored)
+    if status == 1 and e == NULL:
+        status = keys.lsm.put(key, stored)
+        e = memtable_find(keys.lsm.active, hash64(key, keys.lsm.seed), key)
+    if status < 0:
+        return status
+    start = stored.size - keys.head.value.size
+    while status >= 0 and patch_next(&patches, &patch):
+        status = memtable_patch(keys.lsm.active, e, start + patch.offset, patch.bytes)
+    keys.head.value = slice_of(entry_value(e).data + start, e.value_size - start)
+    return status
+
+
+cdef int _delta_replacement(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
+    cdef Replacement loser = join_replacement(&keys.head, Replacement(change.dot, part.after))
+    # The writer has deleted the replacement that it had seen. A delete can only leave field TTLs.
+    return discard_replacement(
+        keys, loser, 1 << KIND_FIELD_TTL if dot_compare(loser.dot, part.over) == 0 else ELEMENT_KINDS
+    )
 
 
 cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, const Seen* seen) noexcept nogil:
@@ -237,6 +281,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     cdef Slice elements
     cdef Written held
     cdef Written came
+    cdef Replacement loser
     cdef int status = part_next(&r, &part)
     cdef size_t i
     if status != 1 or part.tag != PART_HEAD:
@@ -260,6 +305,12 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = sweep_kinds(keys, ELEMENT_KINDS, &seen, &elements)
     if status < 0:
         return status
+    loser = join_replacement(&keys.head, keys.theirs.replacement)
+    # Unless both sides include the loser: then the winner's side has removed it, and so has the sweep.
+    if loser.dot.timestamp > min(keys.key_context(loser.dot.origin), head_context(&keys.theirs, loser.dot.origin)):
+        status = discard_replacement(keys, loser, ELEMENT_KINDS)
+        if status < 0:
+            return status
     held, came = written_in(&keys.head), written_in(&keys.theirs)
     status = join_head(&keys.head, &keys.theirs)
     return _note_lost(keys, &held, &came) if status >= 0 and status & CONFLICT else status
@@ -276,14 +327,14 @@ cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, Di
     cdef int64_t deadline
     cdef Slice value = keys.head.value
     keys.encoded.size = 0
-    if value.size >= LARGE_VALUE:
+    if value.size > INLINE_LIMIT:
         # It stands at the end of an encoded head, and needn't be copied to there first.
         keys.head.value.size = 0
     status = head_encode(&keys.head, &keys.encoded)
     keys.head.value.size = value.size
     if status < 0:
         return status
-    if value.size >= LARGE_VALUE:
+    if value.size > INLINE_LIMIT:
         status = keys.lsm.put_parts(buffer_slice(&keys.key), buffer_slice(&keys.encoded), value)
     else:
         status = keys.lsm.put(buffer_slice(&keys.key), buffer_slice(&keys.encoded))

@@ -7,6 +7,7 @@ from everwrite.util.coding cimport Slice
 
 
 cdef int op_get(Keyspace keys, Slice key, Slice* value) noexcept nogil  # 1, 0, ERR_WRONG_TYPE
+cdef int load_string(Keyspace keys, Slice key, Slice* value) noexcept nogil  # the same, and the key stays loaded
 # 1 written, 0 not (NX/XX). deadline_ms 0: none. With SET_WANT_OLD, *found tells whether *old is set.
 cdef int op_set(
     Keyspace keys, Slice key, Slice value, int flags, int64_t deadline_ms, Slice* old, bint* found

@@ -23,8 +23,10 @@ from everwrite.util.status cimport Status, fault_key
 cdef int op_get(Keyspace keys, Slice key, Slice* value) noexcept nogil:
     # Here a file may be read. Only long keys and siblings are left.
     cdef int status = get_short(keys, key, 0, False, value)
-    if status != Status.WOULD_BLOCK:
-        return status
+    return status if status != Status.WOULD_BLOCK else load_string(keys, key, value)
+
+
+cdef int load_string(Keyspace keys, Slice key, Slice* value) noexcept nogil:
     return one_sibling(keys, key, value) if keys.has_policies else _get(keys, key, value)
 
 

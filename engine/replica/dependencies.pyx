@@ -8,7 +8,8 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.change cimport (
-    PART_DEADLINE_OVER, PART_HEAD, PART_REGISTER, Change, Part, change_parse, dot_at, part_builds_on, part_next,
+    PART_DEADLINE_OVER, PART_EDIT, PART_HEAD, PART_REGISTER, Change, Part, change_parse, dot_at, part_builds_on,
+    part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_merge, vector_raise,
@@ -99,7 +100,7 @@ cdef int _scan_change(Keyspace keys, const Change* change, DependencyScan* scan)
     cdef size_t i
     cdef int status = 0
     while status == 0 and part_next(&parts, &part) == 1:
-        if part.tag == PART_REGISTER or part.tag == PART_DEADLINE_OVER:
+        if part.tag == PART_REGISTER or part.tag == PART_EDIT or part.tag == PART_DEADLINE_OVER:
             status = _scan_dot(keys, change, part.over, scan)
         for i in range(part.dot_count if part_builds_on(&part) else 0):
             status = status or _scan_dot(keys, change, dot_at(part.dots, i), scan)

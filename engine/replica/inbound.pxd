@@ -35,7 +35,7 @@ cdef class Receiver:
     cdef bint _group_applied(self, Slice body) noexcept nogil
     cdef int _group_fits(self, Slice body) noexcept nogil
     cdef list _group_needs(self, Slice body, set passed, set used)
-    cdef bint _reaches(self, const Change* change, dict context) except -1
+    cdef bint _reaches(self, const Change* change, dict context, bint itself) except -1
     cdef object _apply_groups(self, const uint8_t* data, size_t size)
     cdef int _apply_fitting(self, Reader* r, Slice* body) noexcept nogil
     cdef int _apply_with_states(self, Slice body, list states, bint in_pieces) except? -1

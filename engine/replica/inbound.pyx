@@ -10,11 +10,13 @@ from everwrite.crdt.batch cimport (
     BATCH_CHANGES, BATCH_CLAIM, BATCH_SELECTED, BATCH_SELECTED_CLAIM, BATCH_STATES, Batch, Bounds, decode_batch,
 )
 from everwrite.crdt.change cimport (
-    Change, Part, change_parse, change_validate, dot_at, is_part, is_state, part_builds_on, part_next,
+    PART_EDIT, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, change_parse, change_validate, dot_at, edit_base,
+    is_edit, is_part, is_state, part_builds_on, part_next,
 )
 from everwrite.crdt.clock cimport (
-    Dot, Vector, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
+    Dot, Vector, dot_compare, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
 )
+from everwrite.crdt.state cimport Head
 from everwrite.keys.change_log cimport CHANGE_HEAD_BYTES, FRAME_CLAIM, FRAME_HORIZON
 from everwrite.keys.fast_path cimport join_quick
 from everwrite.keys.keyspace cimport Keyspace
@@ -289,6 +291,9 @@ cdef class Receiver:
         cdef Change change
         needs = []
         reached = {}
+        # For edits: by key, the register's write after the changes so far, and the keys where a state may change it.
+        registers = {}
+        restated = set()
         while reader_left(&group):
             change_parse(get_slice(&group), &change)
             key = change.key.data[: change.key.size]
@@ -296,6 +301,7 @@ cdef class Receiver:
                 continue
             if is_state(&change):
                 reached[key] = merge(reached.get(key, {}), context_of(&change))
+                restated.add(key)
                 continue
             if vector_covers(&self.keys.applied, change.dot.origin, change.dot.timestamp):
                 continue
@@ -305,8 +311,13 @@ cdef class Receiver:
             guarded = check_guards(self.keys, &change)
             if guarded != Status.ERR_GUARD:
                 self.keys.errors.check(guarded)
-            elif not self._reaches(&change, reached.get(key, {})):
-                if self._reaches(&change, merge(reached.get(key, {}), self.staging.kept_context(key))):
+            kept, baseless = self.staging.kept_context(key), False
+            if guarded != DUPLICATE:
+                register = registers.get(key, _live_write(&self.keys.head))
+                baseless = is_edit(&change) and (bool(kept) or key in restated or register != edit_base(&change))
+                registers[key] = _write_after(&change, &self.keys.head, register)
+            if (baseless or guarded == Status.ERR_GUARD) and not self._reaches(&change, reached.get(key, {}), baseless):
+                if self._reaches(&change, merge(reached.get(key, {}), kept), baseless):
                     used.add(key)
                 else:
                     needs.append(Need(key, change.dot.origin, change.dot.timestamp))
@@ -316,14 +327,19 @@ cdef class Receiver:
         passed.update(reached)
         return needs
 
-    cdef bint _reaches(self, const Change* change, dict context) except -1:
-        """Whether the loaded key's context together with `context` has all that the change builds on."""
+    cdef bint _reaches(self, const Change* change, dict context, bint itself) except -1:
+        """Whether the loaded key's context together with `context` has all that the change builds on.
+
+        With `itself`, only a `context` that includes the change will do.
+        """
         cdef Reader r = reader_of(change.parts)
         cdef Part part
         cdef Dot dot
         cdef size_t i
         if context.get(change.dot.origin, 0) >= change.dot.timestamp:
             return True
+        if itself:
+            return False
         if context.get(change.dot.origin, 0) < change.previous and not self.keys.includes(
             change.dot.origin, change.previous
         ):
@@ -555,6 +571,22 @@ cdef void _prefetch_groups(Keyspace keys, Reader* r, uint64_t* hashes) noexcept 
         count += 1
     for i in range(count):
         keys.lsm.prefetch_entry(hashes[i])
+
+
+cdef object _live_write(const Head* head):
+    """The dot of the register's value; None if it has none."""
+    return <object>head.dot if head.has_register and not head.tombstone else None
+
+
+cdef object _write_after(const Change* change, const Head* stored, before):
+    """`_live_write` after a change of a group, from the one `before` it. None also if a stored write may win."""
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    while part_next(&r, &part) == 1:
+        if part.tag == PART_EDIT or part.tag == PART_REGISTER:
+            deletes = part.tag == PART_REGISTER and part.flags & REGISTER_TOMBSTONE
+            before = None if deletes or dot_compare(stored.dot, change.dot) > 0 else <object>change.dot
+    return before
 
 
 cdef list _keys_of_group(Slice body):

@@ -244,6 +244,8 @@ cdef class Restamper:
             self._dot(&head.expiry_dot)
         if head.has_lost:
             self._dot(&head.lost)
+        head.replacement.after = self._timestamp(head.replacement.dot.origin, head.replacement.after)
+        self._dot(&head.replacement.dot)
         for i in range(head.collection_count):
             self._dot(&head.collections[i].newest)
         self._rows(head.rows, head.size, True)

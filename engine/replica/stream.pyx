@@ -9,7 +9,7 @@ from libc.stdlib cimport free, malloc
 from everwrite.crdt.batch cimport (
     BATCH_CHANGES, BATCH_SELECTED, PACKING_FAST, PACKING_RAW, PACKING_SMALL, Bounds, Packing, pack_batch,
 )
-from everwrite.crdt.change cimport Change, Part, change_parse, dot_at, part_builds_on, part_next
+from everwrite.crdt.change cimport Change, Part, change_parse, dot_at, is_edit, part_builds_on, part_next
 from everwrite.crdt.clock cimport (
     Dot, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_load, vector_raise,
 )
@@ -61,7 +61,7 @@ cdef list _guards(const Change* change):
     cdef Part part
     cdef Dot dot
     cdef size_t i
-    dots = [(change.dot.origin, change.previous)]
+    dots = [(change.dot.origin, change.dot.timestamp if is_edit(change) else change.previous)]
     while part_next(&r, &part) == 1:
         if part_builds_on(&part):
             for i in range(part.dot_count):
@@ -270,12 +270,15 @@ cdef class Stream:
     cdef bint _builds_on_more(self, const Change* change) noexcept nogil:
         """Whether a delta's guard names an update that the receiver isn't known to hold.
 
-        This store may have it from a state that it pulled or reconciled, outside of the log's order.
+        This store may have it from a state that it pulled or reconciled, outside of the log's order. An edit also
+        fails its guard if the receiver has overwritten the value, which no position tells.
         """
         cdef Reader r = reader_of(change.parts)
         cdef Part part
         cdef Dot dot
         cdef size_t i
+        if is_edit(change):
+            return True
         if change.previous and not vector_covers(&self.handed_out, change.dot.origin, change.previous):
             return True
         while part_next(&r, &part) == 1:

@@ -26,6 +26,7 @@ cdef enum:
     ENTRY_REMOVED = 0x80000000
     ENTRY_EXTERNAL = 0x40000000        # the value lies in memory of its own: see ExternalValue
     KEY_SIZE_LIMIT = 132000      # a key and an element of 65,536 bytes each, and what joins them
+    INLINE_LIMIT = 4096          # larger values live outside of the arena from the start
     LARGE_VALUE = 64 << 10       # from here on a value isn't copied but to where it stays
     VALUE_SIZE_LIMIT = 512 << 20       # a field that several regions wrote at once, 64 MiB each
 
@@ -129,8 +130,12 @@ cdef void memtable_prefetch_room(Memtable* t, uint64_t key_hash) noexcept nogil
 cdef int memtable_put(Memtable* t, uint64_t key_hash, Slice key, Slice value) noexcept nogil
 # The same for a caller that has looked it up: `e` is what memtable_find answered. Key and value within the limits.
 cdef int memtable_put_at(Memtable* t, Entry* e, uint64_t key_hash, Slice key, Slice value) noexcept nogil
-# The same for a value over LARGE_VALUE that comes in two parts, of which only `tail` may lie in the value before.
+# The same for a value over INLINE_LIMIT that comes in two parts, of which only `tail` may lie in the value before.
 cdef int memtable_put_parts(Memtable* t, uint64_t key_hash, Slice key, Slice head, Slice tail) noexcept nogil
+# Overwrite a part of a present entry's value in place. The value grows as needed; a gap is filled with zeros.
+cdef int memtable_patch(Memtable* t, Entry* e, size_t offset, Slice part) noexcept nogil
+# Write `part` at `offset` and set the value's size, within its capacity and without an undo note: undoes a patch.
+cdef void memtable_overwrite(Memtable* t, Entry* e, size_t offset, Slice part, size_t size) noexcept nogil
 cdef int memtable_remove(Memtable* t, uint64_t key_hash, Slice key) noexcept nogil
 # Make an entry of this table what it was: removed, or with an old value. ERR_MEMORY: nothing has changed.
 cdef int memtable_restore(Memtable* t, Entry* e, bint removed, Slice value) noexcept nogil

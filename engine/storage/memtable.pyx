@@ -6,7 +6,7 @@ from libc.string cimport memcmp, memcpy, memmove, memset
 
 from everwrite.storage.dead_ranges cimport DeadRanges
 from everwrite.storage.memtable_order cimport order_free
-from everwrite.storage.undo cimport undo_missing, undo_present, undo_reserve
+from everwrite.storage.undo cimport undo_missing, undo_patched, undo_present, undo_reserve
 from everwrite.util.coding cimport Slice, slice_of
 from everwrite.util.pins cimport counted_init
 from everwrite.util.prefetch cimport prefetch_line
@@ -37,7 +37,6 @@ cdef extern from *:
 cdef enum:
     CHUNK_FIRST = 16 << 10
     CHUNK_LARGEST = 2 << 20
-    INLINE_LIMIT = 4096               # larger values live outside of the arena from the start
     SEGMENT_HEADER = 64
     SEGMENT_FIRST_BITS = 4
     SEGMENT_BITS = 10
@@ -531,10 +530,54 @@ cdef int memtable_put_parts(Memtable* t, uint64_t key_hash, Slice key, Slice hea
     e = memtable_find(t, key_hash, key)
     if e == NULL:
         return _put_new(t, key_hash, key, head, tail)
+    if e.value_size == head.size + tail.size and entry_value(e).data + head.size == tail.data:
+        return memtable_patch(t, e, 0, head)
     if _note(t, e) < 0 or _store_parts(t, e, head, tail) < 0:
         return Status.ERR_MEMORY
     _set_present(t, e)
     return Status.OK
+
+
+cdef int _reserve_value(Memtable* t, Entry* e, size_t size) noexcept nogil:
+    """Make room for the value to grow to `size` bytes, and by an eighth more, so that appending is amortized O(1)."""
+    cdef ExternalValue external
+    if not e.key_flags & ENTRY_EXTERNAL:
+        if size <= e.inline_capacity:
+            return Status.OK
+        if _store_external(t, e, entry_value(e), slice_of(NULL, 0)) < 0:
+            return Status.ERR_MEMORY
+    memcpy(&external, _value_place(e), sizeof(ExternalValue))
+    if size <= external.capacity:
+        return Status.OK
+    size += size // 8
+    external.data = <uint8_t*>realloc(external.data, size)
+    if external.data == NULL:
+        return Status.ERR_MEMORY
+    t.memory += size - external.capacity
+    external.capacity = size
+    memcpy(_value_place(e), &external, sizeof(ExternalValue))
+    return Status.OK
+
+
+cdef int memtable_patch(Memtable* t, Entry* e, size_t offset, Slice part) noexcept nogil:
+    cdef size_t size = max(<size_t>e.value_size, offset + part.size)
+    if size > VALUE_SIZE_LIMIT:
+        return Status.ERR_TOO_LARGE
+    if _reserve_value(t, e, size) < 0:
+        return Status.ERR_MEMORY
+    if t.undo != NULL and undo_patched(t.undo, e, entry_value(e), offset, part.size) < 0:
+        return Status.ERR_MEMORY
+    if offset > e.value_size:
+        memset(<uint8_t*>entry_value(e).data + e.value_size, 0, offset - e.value_size)
+    memtable_overwrite(t, e, offset, part, size)
+    return Status.OK
+
+
+cdef void memtable_overwrite(Memtable* t, Entry* e, size_t offset, Slice part, size_t size) noexcept nogil:
+    if part.size:
+        memcpy(<uint8_t*>entry_value(e).data + offset, part.data, part.size)
+    e.value_size = <uint32_t>size
+    _changed(t, e)
 
 
 cdef int memtable_remove(Memtable* t, uint64_t key_hash, Slice key) noexcept nogil:

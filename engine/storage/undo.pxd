@@ -11,6 +11,7 @@ cdef enum Before:
     WAS_MISSING = 0                    # the table had no entry: older tables told the value
     WAS_REMOVED = 1
     WAS_VALUE = 2
+    WAS_PATCHED = 3                    # only the overwritten part of the value is noted
 
 
 cdef struct Note:
@@ -18,6 +19,8 @@ cdef struct Note:
     Before before
     size_t at                          # of the old value in `bytes`
     size_t size
+    size_t offset                      # WAS_PATCHED: of that part in the value
+    size_t value_size                  # WAS_PATCHED: of the whole value
 
 
 cdef struct Undo:
@@ -35,4 +38,6 @@ cdef void undo_clear(Undo* undo) noexcept nogil
 cdef int undo_reserve(Undo* undo) noexcept nogil                                          # OK or ERR_MEMORY
 cdef void undo_missing(Undo* undo, void* entry) noexcept nogil
 cdef int undo_present(Undo* undo, void* entry, bint removed, Slice value) noexcept nogil  # OK or ERR_MEMORY
+# Before `size` bytes of `value` are overwritten or added at `offset`. OK or ERR_MEMORY.
+cdef int undo_patched(Undo* undo, void* entry, Slice value, size_t offset, size_t size) noexcept nogil
 cdef Slice undo_value(const Undo* undo, const Note* note) noexcept nogil

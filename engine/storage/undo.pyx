@@ -67,5 +67,15 @@ cdef int undo_present(Undo* undo, void* entry, bint removed, Slice value) noexce
     return Status.OK
 
 
+cdef int undo_patched(Undo* undo, void* entry, Slice value, size_t offset, size_t size) noexcept nogil:
+    cdef Note* note
+    offset = min(offset, value.size)
+    if undo_present(undo, entry, False, slice_of(value.data + offset, min(size, value.size - offset))) < 0:
+        return Status.ERR_MEMORY
+    note = &undo.notes[undo.count - 1]
+    note.before, note.offset, note.value_size = Before.WAS_PATCHED, offset, value.size
+    return Status.OK
+
+
 cdef Slice undo_value(const Undo* undo, const Note* note) noexcept nogil:
     return slice_of(undo.bytes.data + note.at, note.size)

@@ -19,7 +19,7 @@ from everwrite.util.terminal import escape
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
-RULES = ("lww", "type", "expiry")
+RULES = ("lww", "type", "expiry", "replace")
 
 
 # ---- buckets ----

@@ -3,15 +3,19 @@
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset
 
+from everwrite.crdt.change cimport Patch
+from everwrite.keys.edits cimport Edit, op_edit_end
 from everwrite.keys.generic cimport op_delete
 from everwrite.keys.strings cimport op_set
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.string_commands cimport Edit, clamp_range, edit_begin, edit_copy, edit_end, read_string
+from everwrite.server.commands.string_commands cimport begin_edit, check_string_size, clamp_range, read_string
 from everwrite.server.redis.dispatch cimport Call
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error
 from everwrite.server.redis.resp cimport reply_error, reply_integer
 from everwrite.server.redis.values cimport integer_argument
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, load_u64
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, load_u64, slice_of,
+)
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
 
@@ -54,22 +58,24 @@ cdef void run_getbit(Store store, Call* call) noexcept nogil:
 
 cdef void run_setbit(Store store, Call* call) noexcept nogil:
     cdef Edit edit
-    cdef Slice value
+    cdef Patch patch
     cdef int64_t offset = 0, wanted = 0
+    cdef uint8_t byte
     cdef int old
     if not _offset(call, &offset):
         return
     if not parse_integer(call.args[3], &wanted) or wanted >> 1:
         reply_error(call.reply, b"ERR bit is not an integer or out of range")
         return
-    if not edit_begin(store, call, &edit, &value):
+    if not begin_edit(store, call, &edit):
         return
-    old = _bit(value, offset)
-    if old == wanted and <size_t>(offset >> 3) < value.size:
+    old, patch = _bit(edit.value, offset), Patch(offset >> 3, slice_of(&byte, 1))
+    if old == wanted and patch.offset < edit.value.size:
         reply_integer(call.reply, old)
-    elif edit_copy(call, &edit, value, (offset >> 3) + 1):
-        edit.value.data[offset >> 3] ^= <uint8_t>((old ^ wanted) << (7 - (offset & 7)))
-        edit_end(store, call, &edit, old)
+    elif check_string_size(call, patch.offset + 1):
+        byte = edit.value.data[patch.offset] if patch.offset < edit.value.size else 0
+        byte ^= <uint8_t>((old ^ wanted) << (7 - (offset & 7)))
+        reply_count(call.reply, op_edit_end(store.keyspace, &edit, &patch, 1), old)
 
 
 cdef bint _unit(Call* call, size_t at, Range* span) noexcept nogil:

@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.bindings import access, contents
+from everwrite.server.commands.replacing import Replacing
 from everwrite.server.rdb import hyperloglog, payloads
 from everwrite.server.rdb.commands import commands_of
 from everwrite.server.rdb.values import (
@@ -57,14 +58,10 @@ def restore(call: StoreCall) -> object:
         raise CommandError(f"ERR {error}; nothing was done") from None
     except RdbError:
         raise CommandError("ERR Bad data format") from None
-    try:
-        call.run("del", key)
+    with Replacing(call, key):
         write_value(call, key, value)
         if ttl_ms:
             call.run("pexpireat" if "absttl" in options else "pexpire", key, ttl_ms)
-    except CommandError:
-        call.abort()
-        raise
     return OK
 
 

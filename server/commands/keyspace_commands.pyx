@@ -11,6 +11,7 @@ from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.key_commands cimport is_type_name
 from everwrite.server.commands.once_commands cimport MARK_BYTES, record_end
+from everwrite.server.commands.replacing cimport end_replacement
 from everwrite.server.redis.cursors cimport cursors_add, cursors_find
 from everwrite.server.redis.dispatch cimport KEY_BYTES_MAX, Call, client_key, put_stored_key, require_types
 from everwrite.server.redis.glob cimport glob_literal_prefix, glob_match
@@ -576,6 +577,7 @@ cdef enum Transfer:
 cdef int _transfer(Store store, Call* call, Slice target, bint replaces, bint moves) noexcept nogil:
     """Copy or move the first key to `target`. A Transfer, or a Status that was replied."""
     cdef Slice source = call.args[1]
+    cdef uint64_t after = store.keyspace.last_timestamp()
     cdef int status = op_type(store.keyspace, source)
     if status == 0:
         return NO_SOURCE
@@ -587,6 +589,8 @@ cdef int _transfer(Store store, Call* call, Slice target, bint replaces, bint mo
             return TARGET_EXISTS
     if status >= 0:
         status = op_copy(store.keyspace, store.bounded_counters, source, target)
+    if status >= 0:
+        status = end_replacement(store, call, target, after)
     if status >= 0 and moves:
         status = op_delete(store.keyspace, source)
     _finish(call, status)

@@ -9,6 +9,7 @@ from everwrite.keys.generic cimport op_delete
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.counts cimport least_argument
+from everwrite.server.commands.replacing cimport end_replacement
 from everwrite.server.redis.dispatch cimport Call, note_lookup
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error
 from everwrite.server.redis.resp cimport reply_bulk, reply_error, reply_set
@@ -170,6 +171,7 @@ cdef void _store_members(Store store, Call* call, int operation) noexcept nogil:
     cdef Result result = _result()
     cdef int64_t added = 0
     cdef const Slice* members = NULL
+    cdef uint64_t after = store.keyspace.last_timestamp()
     cdef int status = _compute(store, call, operation, 2, call.count - 2, &result)
     if status >= 0:
         members = stack_slices(&result.stack, result.count, &result.array)
@@ -177,6 +179,8 @@ cdef void _store_members(Store store, Call* call, int operation) noexcept nogil:
     if status >= 0 and result.count:
         status = op_set_add(store.keyspace, call.args[1], members, result.count, &added)
         call.aborted = status < 0
+    if status >= 0:
+        status = end_replacement(store, call, call.args[1], after)
     reply_count(call.reply, status, added)
     _free(&result)
 

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access, ordered_access
+from everwrite.server.commands.replacing import Replacing
 from everwrite.server.redis.arguments import SYNTAX, WRONG_TYPE, CommandError, double, integer, word
 
 if TYPE_CHECKING:
@@ -35,13 +36,9 @@ def members_between(store: Store, key: bytes, first: float = -math.inf, last: fl
 
 def store_members(call: StoreCall, key: bytes, scores: Mapping[bytes, float]) -> int:
     """Replace the client's `key`, whatever it holds, with a sorted set. Returns its size."""
-    call.run("del", key)
-    try:
+    with Replacing(call, key):
         if scores:
             call.run("zadd", key, *(each for member, score in scores.items() for each in (score, member)))
-    except CommandError:
-        call.abort()
-        raise
     return len(scores)
 
 

@@ -17,6 +17,7 @@ from everwrite.keys.sorted_sets cimport (
 )
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.collection_commands cimport random_elements, scan_elements
+from everwrite.server.commands.replacing cimport end_replacement
 from everwrite.server.redis.dispatch cimport Call, client_key, note_lookup
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity
 from everwrite.server.redis.resp cimport Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null
@@ -466,6 +467,7 @@ cdef void run_zrangestore(Store store, Call* call) noexcept nogil:
     cdef Query query
     cdef Selection found
     cdef int64_t added = 0, changed = 0
+    cdef uint64_t after = store.keyspace.last_timestamp()
     cdef int status
     if not _parse_query(store.keyspace, call, 2, By.BY_OPTION, False, &query):
         return
@@ -478,6 +480,8 @@ cdef void run_zrangestore(Store store, Call* call) noexcept nogil:
         )
         # The target is deleted already.
         call.aborted = status < 0
+    if status >= 0:
+        status = end_replacement(store, call, call.args[1], after)
     reply_count(call.reply, status, added)
 
 

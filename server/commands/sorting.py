@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import database_of
+from everwrite.server.commands.replacing import Replacing
 from everwrite.server.redis.arguments import RESERVED_KEY, SYNTAX, WRONG_TYPE, CommandError, integer, word
 from everwrite.server.redis.resp import parse_float
 
@@ -159,11 +160,7 @@ def sort(call: StoreCall) -> object:
     # Routing has seen the argument after the first STORE.
     if options.target != call.args[[word(arg) for arg in call.args].index("store", 2) + 1]:
         _check_undeclared(call, options.target)
-    try:
-        call.run("del", options.target)
+    with Replacing(call, options.target):
         if result:
             call.run("rpush", options.target, *(value or b"" for value in result))
-    except CommandError:
-        call.abort()
-        raise
     return len(result)

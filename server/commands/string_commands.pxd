@@ -2,10 +2,11 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.keys.edits cimport Edit
 from everwrite.keys.float_increments cimport FloatText
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.dispatch cimport Call
-from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.coding cimport Slice
 
 
 cdef void run_get(Store store, Call* call) noexcept nogil
@@ -35,20 +36,10 @@ cdef void reply_invalid_expiry(Call* call) noexcept nogil
 cdef void reply_float_sum(Call* call, int status, const FloatText* result, const char* not_float) noexcept nogil
 # As `op_get`, with an empty value for a missing key. A negative result has been replied.
 cdef int read_string(Store store, Call* call, Slice key, Slice* value) noexcept nogil
-
-
-cdef struct Edit:
-    # A read-modify-write of the string args[1], which keeps its TTL.
-    Buffer value
-    int64_t deadline_ms
-
-
-# Read the value; empty for a missing key. False: the error was replied.
-cdef bint edit_begin(Store store, Call* call, Edit* edit, Slice* value) noexcept nogil
-# Copy it, padded with zeros to at least `size` bytes. False: the error was replied. True: `edit_end` is due.
-cdef bint edit_copy(Call* call, Edit* edit, Slice value, uint64_t size) noexcept nogil
-# Write the copy, and reply with an integer.
-cdef void edit_end(Store store, Call* call, Edit* edit, int64_t reply) noexcept nogil
+# Read the string args[1] in order to change it. False: the error was replied.
+cdef bint begin_edit(Store store, Call* call, Edit* edit) noexcept nogil
+# Whether a string may have this size. False: the error was replied.
+cdef bint check_string_size(Call* call, uint64_t size) noexcept nogil
 
 
 cdef inline bint clamp_range(int64_t size, int64_t* start, int64_t* end) noexcept nogil:

@@ -1,25 +1,25 @@
 """Commands on strings and counters: arguments in, store operations, replies in Redis's shapes."""
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
-from libc.string cimport memcmp, memcpy, memset, strlen
+from libc.string cimport memcmp, strlen
 
+from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
+from everwrite.keys.edits cimport Edit, op_edit_begin, op_edit_end
 from everwrite.keys.float_increments cimport FloatText, op_increment_float, parse_long_double
-from everwrite.keys.generic cimport op_deadline, op_delete, op_expire_at, op_persist, op_type
+from everwrite.keys.generic cimport op_delete, op_expire_at, op_persist, op_type
 from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.lattice_commands cimport add_to_bounded
 from everwrite.server.commands.reply_sizes cimport measure_reply
-from everwrite.server.redis.dispatch cimport Call, note_lookup, reply_value, require_types
+from everwrite.server.redis.dispatch cimport FEATURE_STRING_EDITS, Call, note_lookup, reply_value, require_types
 from everwrite.server.redis.replies cimport (
     is_word, reply_count, reply_error_about, reply_not_integer, reply_status, reply_syntax_error, reply_wrong_arity,
 )
 from everwrite.server.redis.resp cimport reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_ok
 from everwrite.server.redis.values cimport integer_argument
-from everwrite.util.coding cimport (
-    Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, empty_slice, put_bytes, slice_of,
-)
+from everwrite.util.coding cimport Slice, empty_slice, slice_of
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
@@ -403,70 +403,45 @@ cdef int read_string(Store store, Call* call, Slice key, Slice* value) noexcept 
     return found
 
 
-cdef bint edit_begin(Store store, Call* call, Edit* edit, Slice* value) noexcept nogil:
-    cdef int found
-    buffer_init(&edit.value)
-    # Before the value: if the key expires in between, the edit must not outlive it.
-    edit.deadline_ms = op_deadline(store.keyspace, call.args[1])
-    found = op_get(store.keyspace, call.args[1], value)
+cdef bint begin_edit(Store store, Call* call, Edit* edit) noexcept nogil:
+    cdef int found = op_edit_begin(store.keyspace, call.args[1], call.features & FEATURE_STRING_EDITS != 0, edit)
     if found < 0:
         reply_status(call.reply, found)
-        return False
-    if not found:
-        value[0] = empty_slice()
-    if not found or edit.deadline_ms < 0:
-        edit.deadline_ms = 0
-    return True
+    return found >= 0
 
 
-cdef bint edit_copy(Call* call, Edit* edit, Slice value, uint64_t size) noexcept nogil:
+cdef bint check_string_size(Call* call, uint64_t size) noexcept nogil:
     if size > MAX_VALUE:
         reply_error(call.reply, b"ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-        return False
-    size = max(size, value.size)
-    if buffer_reserve(&edit.value, size + 1) < 0:
-        reply_status(call.reply, Status.ERR_MEMORY)
-        return False
-    put_bytes(&edit.value, value.data, value.size)
-    memset(edit.value.data + value.size, 0, size - value.size)
-    edit.value.size = size
-    return True
+    return size <= MAX_VALUE
 
 
-cdef void edit_end(Store store, Call* call, Edit* edit, int64_t reply) noexcept nogil:
-    cdef int status = op_set(store.keyspace, call.args[1], buffer_slice(&edit.value), 0, edit.deadline_ms, NULL, NULL)
-    buffer_free(&edit.value)
-    reply_count(call.reply, status, reply)
-
-
-cdef void _overwrite(Store store, Call* call, Edit* edit, Slice value, uint64_t offset, Slice part) noexcept nogil:
-    if edit_copy(call, edit, value, offset + part.size):
-        if part.size:
-            memcpy(edit.value.data + offset, part.data, part.size)
-        edit_end(store, call, edit, edit.value.size)
+cdef void _overwrite(Store store, Call* call, const Edit* edit, Patch patch) noexcept nogil:
+    cdef int size
+    if check_string_size(call, patch.offset + patch.bytes.size):
+        size = op_edit_end(store.keyspace, edit, &patch, 1)
+        reply_count(call.reply, size, size)
 
 
 cdef void run_append(Store store, Call* call) noexcept nogil:
     cdef Edit edit
-    cdef Slice value
-    if edit_begin(store, call, &edit, &value):
-        _overwrite(store, call, &edit, value, value.size, call.args[2])
+    if begin_edit(store, call, &edit):
+        _overwrite(store, call, &edit, Patch(edit.value.size, call.args[2]))
 
 
 cdef void run_setrange(Store store, Call* call) noexcept nogil:
     cdef Edit edit
-    cdef Slice value
     cdef int64_t offset = 0
     if not integer_argument(call.reply, call.args[2], &offset):
         return
     if offset < 0:
         reply_error(call.reply, b"ERR offset is out of range")
-    elif not edit_begin(store, call, &edit, &value):
+    elif not begin_edit(store, call, &edit):
         return
     elif call.args[3].size == 0:
-        reply_integer(call.reply, value.size)
+        reply_integer(call.reply, edit.value.size)
     else:
-        _overwrite(store, call, &edit, value, offset, call.args[3])
+        _overwrite(store, call, &edit, Patch(offset, call.args[3]))
 
 
 cdef void run_getrange(Store store, Call* call) noexcept nogil:

@@ -5,7 +5,7 @@ advertised it, and stays so, also across restarts and while nodes are down, unti
 pass on what they have heard, so that they agree also while some of them cannot reach each other.
 
 A *cluster-wide* feature changes what is stored, so it needs the data nodes of all regions. A new cluster, whose nodes
-have not met one from an earlier release, uses it without waiting for regions that have yet to start.
+have not met one from an earlier release, uses `REDIS_TYPES` without waiting for regions that have yet to start.
 """
 
 from __future__ import annotations
@@ -34,9 +34,13 @@ class Feature(enum.IntFlag):
     PUBSUB = 4
     BACKFILL = 8
     SEALS = 16
+    STRING_EDITS = 64  # changes that hold only the edited parts of a string
+    REPLACEMENTS = 128  # records that give concurrent replacements of a key one winner
 
 
-CLUSTER_WIDE: Final = int(Feature.REDIS_TYPES)
+CLUSTER_WIDE: Final = int(Feature.REDIS_TYPES | Feature.STRING_EDITS | Feature.REPLACEMENTS)
+# What every release that marks a cluster as new has. The mark outlives an upgrade, so it cannot vouch for more.
+_OF_NEW_CLUSTER: Final = int(Feature.REDIS_TYPES)
 # Beside the active features, in the file and in `FeatureNews`.
 _NEW_CLUSTER: Final = 1 << 31
 
@@ -76,7 +80,7 @@ class Features:
     @property
     def usable(self) -> int:
         """The bits of the features that the region may use."""
-        return self._active | (self.own & CLUSTER_WIDE if self._new_cluster else 0)
+        return self._active | (self.own & _OF_NEW_CLUSTER if self._new_cluster else 0)
 
     def active_for(self, now: float, feature: Feature) -> float:
         """Seconds since an active `feature` was activated; infinite if that was before this process started."""
@@ -105,7 +109,7 @@ class Features:
                 node in ours and ours[node][0] > at and ours[node][1] != features
                 for node, (at, features) in theirs.items()
             )
-            if not message.active & (_NEW_CLUSTER | CLUSTER_WIDE):
+            if not message.active & (_NEW_CLUSTER | _OF_NEW_CLUSTER):
                 self._new_cluster = False  # the peer was upgraded, and is still waiting for others
             shared = self.own if hello.region == self._membership.identity.region else CLUSTER_WIDE
             self._learn(now, link, theirs, vouched=message.active & shared, tell=outdated)
@@ -137,7 +141,7 @@ class Features:
         everywhere = self.own
         for each in self._regions():
             everywhere &= self._shared_by(each, assumed)
-            if CLUSTER_WIDE & ~self._shared_by(each, CLUSTER_WIDE):
+            if _OF_NEW_CLUSTER & ~self._shared_by(each, _OF_NEW_CLUSTER):
                 self._new_cluster = False
         before, active = self._active, regional & ~CLUSTER_WIDE | everywhere & CLUSTER_WIDE
         state = active | (_NEW_CLUSTER if self._new_cluster else 0)

@@ -29,6 +29,8 @@ cdef enum:
     KEY_BYTES_MAX = 65536
     KEY_SPECS_MAX = 3
     FEATURE_REDIS_TYPES = 2     # as in peers/features.py
+    FEATURE_STRING_EDITS = 64
+    FEATURE_REPLACEMENTS = 128
 
 
 cdef struct KeySpec:

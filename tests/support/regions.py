@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.support import eventually
 from tests.support.differential import Error, Word, commands_of, decode
 from tests.support.serving import Peer, Serving, request, served
 
@@ -32,6 +33,11 @@ class Region:
     def run(self, script: str) -> list[Any]:
         """The same for a script; see `commands_of`."""
         return self.pipeline(list(commands_of(script)))
+
+    def after(self, *others: Region) -> Region:
+        """This region, once its next write is newer than all of theirs."""
+        eventually(lambda: all(self.store.now_ms() > other.store.last_timestamp >> 16 for other in others))
+        return self
 
 
 @contextmanager

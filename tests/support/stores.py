@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from itertools import permutations
 from typing import Any, TypeVar
 
 import everwrite
 from everwrite.api.database import Database
+from everwrite.crdt.partitions import PartitionSet
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.integrity.log_archive import Replay, read_frames
 
 MEMTABLE_BYTES = 1 << 20
 
@@ -33,6 +36,27 @@ def send_changes(sender: Database, receiver: Database) -> None:
     """Apply the sender's log in one direction."""
     for batch in sender.changes(receiver.applied):
         receiver.apply(batch)
+
+
+def stream_changes(sender: Database, receiver: Database) -> int:
+    """Apply the sender's own updates as a peer does, which pulls the states that it needs. Returns how many."""
+    sender.commit()
+    pulls = 0
+    with closing(sender.open_stream(receiver.applied, {sender.store_id})) as stream:
+        while (batch := stream.next_batch(100)) is not None:
+            while (need := receiver.apply_batch(batch)) is not None:
+                pulls += 1
+                assert pulls < 1000, "the pulled state does not help"
+                receiver.supply_state(need, sender.key_state(need.namespace_key))
+    return pulls
+
+
+def replayed(store: Database) -> Database:
+    """A new store that has recovered from the whole log of `store`."""
+    store.durable_vector_now()
+    end, copy = store.stats()["log_durable"], open_store(200)
+    Replay(copy, PartitionSet(b"\x01", 0), 0, end, end, 0).feed(read_frames(store, 0, end, 1 << 30, b"")[0])
+    return copy
 
 
 def join_state(sender: Database, receiver: Database, key: bytes) -> None:

@@ -4,10 +4,7 @@ from everwrite.server.commands import dumping, key_handlers, merges, sorting
 from everwrite.server.commands.rows import Native, Row, key, key_after, key_range
 
 _KEYSPACE = Native("keyspace_commands")
-_REPLACES = (
-    "Removes what it has seen of the target and writes the value anew; each write merges by the rule of its type."
-)
-_MOVES = f"{_REPLACES} Concurrent writes to the source survive there."
+_MOVES = f"{merges.REPLACES} Concurrent writes to the source survive there."
 _COPIES_VALUE = "Takes time in proportion to the value, which may have about 144 MiB."
 _FLUSH = "ASYNC replies when the keys are gone, like SYNC. Not atomic above 10,000 keys or in a sharded region."
 _PATTERNS = "In a sharded region, the keys that BY and GET name need the hash tag of the sorted key."
@@ -61,7 +58,7 @@ ROWS: tuple[Row, ...] = (
     Row("renamenx", 3, "write fast atomic", "@keyspace", "1.0.0", "Rename a key unless the new name exists",
         keys=(key(1, "RW access delete"), key(2, "OW insert")), run=_KEYSPACE, merge=_MOVES, differs=_COPIES_VALUE),
     Row("copy", -3, "write denyoom atomic", "@keyspace", "6.2.0", "Copy a key, also to another database",
-        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=_REPLACES),
+        keys=(key(1, "RO access"), key(2, "OW update")), run=_KEYSPACE, merge=merges.REPLACES),
     Row("move", 3, "write fast atomic", "@keyspace", "1.0.0", "Move a key to another database",
         keys=(key(1, "RW access update"),), run=_KEYSPACE, merge=_MOVES, differs=_COPIES_VALUE),
     Row("ew.move", 3, "write fast atomic internal", "@keyspace", "0.2.0",
@@ -69,14 +66,14 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RW access delete"), key(2, "OW insert")), run=_KEYSPACE, merge=_MOVES),
     Row("sort", -2, "write denyoom routed", "@set @sortedset @list @dangerous", "1.0.0",
         "Sort a list, set or sorted set", keys=(key(1, "RO access"), key_after("STORE", 2, "OW update")),
-        run=sorting.sort, merge=f"STORE: {_REPLACES}", differs=f"ALPHA compares bytes. {_PATTERNS}"),
+        run=sorting.sort, merge=f"STORE: {merges.REPLACES}", differs=f"ALPHA compares bytes. {_PATTERNS}"),
     Row("sort_ro", -2, "readonly routed", "@set @sortedset @list @dangerous", "7.0.0",
         "Sort a list, set or sorted set without storing the result", keys=(key(1, "RO access"),), run=sorting.sort_ro,
         differs=f"ALPHA compares bytes. {_PATTERNS}"),
     Row("dump", 2, "readonly", "@keyspace", "2.6.0", "Serialize a value in Redis's format", keys=(key(1, "RO access"),),
         run=dumping.dump, differs="The bytes may differ: values are not packed or compressed."),
     Row("restore", -4, "write denyoom", "@keyspace @dangerous", "2.6.0", "Create a key from a serialized value",
-        keys=(key(1, "OW update"),), run=dumping.restore, merge=_REPLACES,
+        keys=(key(1, "OW update"),), run=dumping.restore, merge=merges.REPLACES,
         differs="IDLETIME and FREQ have no effect. Consumers of a stream count as seen now. No types of modules."),
     Row("object", -2, "", "", "2.2.3", "Inspect a key"),
     Row("object|encoding", 3, "readonly", "@keyspace", "2.2.3", "Get the encoding that Redis would use for a value",

@@ -8,7 +8,6 @@ SAMPLED = (
     "A negative count is at least -4,194,304."
 )
 SCANNED = "A cursor is state on the node that issued it; after a leader change the scan starts over."
-STORED = "Replaces the members that it has seen; concurrent results and adds are united."
 
 _SOURCES = (key_range(1, -1, 1, "RO access"),)
 _TARGET_AND_SOURCES = (key(1, "OW update"), key_range(2, -1, 1, "RO access"))
@@ -45,9 +44,9 @@ ROWS: tuple[Row, ...] = (
     Row("sintercard", -3, "readonly", "@set", "7.0.0", "Count the members of an intersection",
         keys=(key_count(1, "RO access"),), run=Native("set_algebra")),
     Row("sinterstore", -3, "write denyoom atomic", "@set", "1.0.0", "Store the intersection of sets",
-        keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=STORED),
+        keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES),
     Row("sunionstore", -3, "write denyoom atomic", "@set", "1.0.0", "Store the union of sets",
-        keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=STORED),
+        keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES),
     Row("sdiffstore", -3, "write denyoom atomic", "@set", "1.0.0", "Store the difference of sets",
-        keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=STORED),
+        keys=_TARGET_AND_SOURCES, run=Native("set_algebra"), merge=merges.REPLACES),
 )  # fmt: skip

@@ -16,7 +16,6 @@ STORES: Final = (key(1, "OW update"), key_count(2, "RO access"))
 
 SCORE_WRITE: Final = "An add wins over a concurrent remove; the last score wins, and concurrent increments add to it."
 POP: Final = "Two regions can pop the same member, unless the key has a home region; a concurrent add survives."
-REPLACES: Final = "Replaces the members that it has seen; members added or stored concurrently survive."
 ONE_CHANGE: Final = "Fails without effect if its change exceeds 144 MiB, which is about 3 million short members."
 
 ROWS: tuple[Row, ...] = (
@@ -72,7 +71,7 @@ ROWS: tuple[Row, ...] = (
     Row("zscan", -3, "readonly", "@sortedset", "2.8.0", "Iterate over the members and scores of a sorted set",
         keys=READS, run=NATIVE, differs=SCANNED),
     Row("zrangestore", -5, "write denyoom atomic", "@sortedset", "6.2.0", "Store a range of a sorted set in a key",
-        keys=(key(1, "OW update"), key(2, "RO access")), run=NATIVE, merge=REPLACES, differs=ONE_CHANGE),
+        keys=(key(1, "OW update"), key(2, "RO access")), run=NATIVE, merge=merges.REPLACES, differs=ONE_CHANGE),
     Row("zunion", -3, "readonly", "@sortedset", "6.2.0", "Get the union of sorted sets", keys=COMBINES,
         run=algebra.zunion),
     Row("zinter", -3, "readonly", "@sortedset", "6.2.0", "Get the intersection of sorted sets", keys=COMBINES,
@@ -82,9 +81,9 @@ ROWS: tuple[Row, ...] = (
     Row("zdiff", -3, "readonly", "@sortedset", "6.2.0", "Get the members that only the first sorted set has",
         keys=COMBINES, run=algebra.zdiff),
     Row("zunionstore", -4, "write denyoom", "@sortedset", "2.0.0", "Store the union of sorted sets in a key",
-        keys=STORES, run=algebra.zunion, merge=REPLACES, differs=ONE_CHANGE),
+        keys=STORES, run=algebra.zunion, merge=merges.REPLACES, differs=ONE_CHANGE),
     Row("zinterstore", -4, "write denyoom", "@sortedset", "2.0.0", "Store the intersection of sorted sets in a key",
-        keys=STORES, run=algebra.zinter, merge=REPLACES, differs=ONE_CHANGE),
+        keys=STORES, run=algebra.zinter, merge=merges.REPLACES, differs=ONE_CHANGE),
     Row("zdiffstore", -4, "write denyoom", "@sortedset", "6.2.0", "Store the difference of sorted sets in a key",
-        keys=STORES, run=algebra.zdiff, merge=REPLACES, differs=ONE_CHANGE),
+        keys=STORES, run=algebra.zdiff, merge=merges.REPLACES, differs=ONE_CHANGE),
 )  # fmt: skip

@@ -9,7 +9,7 @@ FLOAT_INCREMENTS: Final = (
     "Increments from all regions add up. A result beyond the range of 64-bit integers is written as a plain value."
 )
 WHOLE_STRING: Final = "The last writer wins for the whole string; the conflict journal keeps the loser."
-REWRITES: Final = "Writes and replicates the whole string, which is limited to 64 MiB."
+SIZE_LIMIT: Final = "A string may have 64 MiB."
 _IF_ABSENT: Final = "It can succeed in two regions at once; then the last writer wins."
 
 ROWS: tuple[Row, ...] = (
@@ -50,9 +50,9 @@ ROWS: tuple[Row, ...] = (
     Row("getex", -2, "write fast", "@string", "6.2.0", "Get a value and change its TTL",
         keys=(key(1, "RW access update"),), run=Native("string_commands"), merge=merges.EXPIRY),
     Row("append", 3, "write denyoom fast", "@string", "2.0.0", "Append to a value", keys=(key(1, "RW insert"),),
-        run=Native("string_commands"), merge=WHOLE_STRING, differs=REWRITES),
+        run=Native("string_commands"), merge=WHOLE_STRING, differs=SIZE_LIMIT),
     Row("setrange", 4, "write denyoom", "@string", "2.2.0", "Overwrite a part of a value",
-        keys=(key(1, "RW update"),), run=Native("string_commands"), merge=WHOLE_STRING, differs=REWRITES),
+        keys=(key(1, "RW update"),), run=Native("string_commands"), merge=WHOLE_STRING, differs=SIZE_LIMIT),
     Row("getrange", 4, "readonly", "@string", "2.4.0", "Get a part of a value", keys=(key(1, "RO access"),),
         run=Native("string_commands")),
     Row("substr", 4, "readonly", "@string", "1.0.0", "Get a part of a value (use GETRANGE)",

@@ -42,11 +42,13 @@ function discarded({ type, content, loser, value_left_out: leftOut }) {
 
 function kept({ rule, winner }) {
   if (winner.value) return shownValue(winner.value);
-  return absent({ type: "A value of another type", expiry: "Expired" }[rule] ?? "Deleted, or too large to keep");
+  const shown = { type: "A value of another type", expiry: "Expired", replace: "The newer replacement" };
+  return absent(shown[rule] ?? "Deleted, or too large to keep");
 }
 
 function reason({ rule, winner, loser }) {
   if (rule === "lww") return `Last writer wins. ${margin(winner, loser)}`;
+  if (rule === "replace") return "Two regions replaced the whole key concurrently, and the newer replacement won.";
   if (rule === "type") return "The key was written as two types concurrently, and the newer write decided its type.";
   return "A replica expired the key before it learned that the TTL had been extended.";
 }

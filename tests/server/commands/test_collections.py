@@ -154,7 +154,7 @@ def test_a_cursor_of_another_key_is_refused(here: Region) -> None:
     [
         ("smove s a 1", "smove s b 1", {"s": "2", "a": "1", "b": "1"}),
         ("spop s 2", "spop s 2 / sadd s 3", {"s": "3"}),
-        ("sadd a 3 / sunionstore s a", "sadd b 4 / sunionstore s b", {"s": "3 4"}),
+        ("sadd a 3 / sunionstore s a", "sadd b 4 / sunionstore s b", {"s": "4"}),
         ("sdiffstore s s s", "sadd s 1", {"s": "1"}),
     ],
 )
@@ -163,7 +163,7 @@ def test_concurrent_commands(tmp_path: Path, east_does: str, west_does: str, exp
         east("sadd", "s", 1, 2)
         exchange(east.store, west.store)
         east.run(east_does)
-        west.run(west_does)
+        west.after(east).run(west_does)
         assert [east("hsetnx", "h", "f", "east"), west("hsetnx", "h", "f", "west")] == [1, 1]
         exchange(east.store, west.store)
         assert east("hget", "h", "f") == west("hget", "h", "f")

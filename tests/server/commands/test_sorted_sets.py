@@ -246,7 +246,7 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
         ("zremrangebyscore z -inf inf", "zadd z 0 c", ["c 0"]),
         ("zpopmin z", "zpopmin z / zadd z 0 c", ["c 0 b 2"]),
         ("zadd s 3 x / zunionstore z 1 s", "zadd z 4 y", ["x 3 y 4"]),
-        ("zrangestore z z 0 0", "zrangestore z z 1 1", ["a 1 b 2"]),
+        ("zrangestore z z 0 0", "zrangestore z z 1 1", ["a 1", "b 2"]),
         ("geoadd z 0 0 a", "zrem z a b", ["a 3377699720527872"]),
     ],
 )

@@ -124,6 +124,17 @@ def test_a_new_cluster_has_the_new_data_types_before_all_its_regions_have_starte
     assert told[-1] == (0, True)
 
 
+def test_a_cluster_that_was_new_under_an_earlier_release_waits_for_later_features() -> None:
+    cluster = Cluster()
+    cluster.add("us", ["eu"])
+    features = cluster.nodes["us"].replicator.features
+    assert not features.is_active(Feature.STRING_EDITS | Feature.REPLACEMENTS)
+    cluster.add("eu", ["us"])
+    cluster.run(5.0)
+    assert features.is_active(Feature.STRING_EDITS)
+    assert features.is_active(Feature.REPLACEMENTS)
+
+
 def test_a_single_node_has_the_new_data_types_as_soon_as_it_is_upgraded() -> None:
     cluster = Cluster("us")
     cluster.add("us", [])

@@ -1,0 +1,14 @@
+"""Concurrent replacements of a key: the newest one wins, and the writes of the others are removed.
+
+Updates that are no part of a replacement survive it, as they survive a delete.
+
+Thread safety: needs the keyspace's lock.
+Invariant: a replacement's changes are one atomic group, so a state that has one of its writes has its record, too.
+"""
+
+from everwrite.crdt.state cimport Replacement
+from everwrite.keys.keyspace cimport Keyspace
+
+
+# Remove the writes of `loser` from the loaded key's elements of the kinds in `mask`, and note them for the journal.
+cdef int discard_replacement(Keyspace keys, Replacement loser, int mask) noexcept nogil

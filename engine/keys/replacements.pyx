@@ -1,0 +1,89 @@
+"""Removing the loser of concurrent replacements; see replacements.pxd."""
+
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport put_dot
+from everwrite.crdt.clock cimport Dot, dot_compare
+from everwrite.crdt.join cimport Seen
+from everwrite.crdt.state cimport KIND_BOUNDED, KIND_LAST, ElementDot, Replacement, element_clear, element_decode
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, note_replaced
+from everwrite.keys.elements cimport merge_element
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice
+from everwrite.util.status cimport Status, fault_corrupt
+
+
+cdef struct Losses:
+    # The loser's writes of one kind.
+    Buffer dots            # in the current element, as a change lists them
+    Buffer content         # for the journal, as `elements.kind_content` has it
+    Dot newest             # timestamp 0: there are none
+
+
+cdef int discard_replacement(Keyspace keys, Replacement loser, int mask) noexcept nogil:
+    cdef uint64_t add_remove = keys.conflicts_add_remove
+    cdef Losses losses
+    cdef int status = Status.OK
+    cdef int kind, i
+    buffer_init(&losses.dots)
+    buffer_init(&losses.content)
+    for i in range(keys.head.collection_count if loser.dot.timestamp else 0):
+        kind = keys.head.collections[i].kind
+        if status < 0 or not (mask >> kind & 1 and keys.head.collections[i].count):
+            continue
+        losses.content.size = losses.newest.timestamp = 0
+        status = _discard_kind(keys, kind, loser, &losses)
+        if status >= 0 and losses.newest.timestamp and kind <= KIND_LAST:
+            status = note_replaced(keys, kind, losses.newest, buffer_slice(&losses.content))
+    buffer_free(&losses.dots)
+    buffer_free(&losses.content)
+    # An element that both replacements wrote is no add that won over a remove.
+    keys.conflicts_add_remove = add_remove
+    return status
+
+
+cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, Losses* losses) noexcept nogil:
+    cdef Walk walk
+    cdef Slice name
+    cdef int status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
+    while status >= 0:
+        status = walk_next(&walk, keys.lsm, &name)
+        if status <= 0:
+            break
+        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
+            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
+        else:
+            status = _find_losses(keys, kind, name, loser, losses)
+        # The join also drops a bounded counter's amounts once their creation, which sorts first, is gone.
+        if status >= 0 and (losses.dots.size or kind == KIND_BOUNDED):
+            status = _remove_dots(keys, kind, name, buffer_slice(&losses.dots))
+    walk_free(&walk, keys.lsm)
+    return status
+
+
+cdef int _find_losses(Keyspace keys, int kind, Slice name, Replacement loser, Losses* losses) noexcept nogil:
+    """Add the loser's writes of the decoded element to `losses`."""
+    cdef const ElementDot* write
+    cdef size_t i
+    cdef int failed = 0
+    losses.dots.size = 0
+    for i in range(keys.element.size):
+        write = &keys.element.dots[i]
+        if write.dot.origin != loser.dot.origin or not loser.after < write.dot.timestamp <= loser.dot.timestamp:
+            continue
+        failed |= put_dot(&losses.dots, write.dot)
+        if dot_compare(write.dot, losses.newest) > 0:
+            losses.newest = write.dot
+        if keys.notes.wanted and kind != KIND_BOUNDED and losses.content.size <= CONTENT_BYTES_MAX:
+            failed |= put_slice(&losses.content, name) | put_slice(&losses.content, write.value)
+    return Status.ERR_MEMORY if failed else Status.OK
+
+
+cdef int _remove_dots(Keyspace keys, int kind, Slice name, Slice dots) noexcept nogil:
+    cdef Seen seen = Seen(NULL, 0, dots.data, dots.size // sizeof(Dot), False, Dot(0, 0))
+    cdef int status = keys.load_element(kind, name)
+    element_clear(&keys.their_element)
+    return status if status <= 0 else merge_element(keys, kind, True, &seen)
