@@ -1,7 +1,8 @@
 """Transactions through leader faults: `python -m tests.cluster.failover_soak --faults 200`.
 
 The histories must be strictly serializable, all nodes must converge, and clients of surviving nodes must see no error
-while a majority is up. A second region must show only prefixes of the serial order.
+while a majority is up. A second region must show only prefixes of the serial order. Blocking pops deliver each job
+once, and a lock is won at most once per TTL.
 
 The faults: `kill`, `pause` or `isolate` a leader; kill its `successor` during the takeover; kill `all` nodes at once;
 add a node to the `ring` and remove it. What follows `--` goes to `everwrite serve`.
@@ -27,6 +28,7 @@ from tests.cluster.links import running_links
 from tests.cluster.processes import READY_SECONDS, Node, Region
 from tests.cluster.quorum_load import Client
 from tests.cluster.stopped import check_stopped
+from tests.cluster.timed_load import timed_clients
 from tests.cluster.transaction_load import History, running_clients, send
 from tests.support import eventually
 from tests.support.serializability import Call, violations
@@ -102,15 +104,23 @@ class _Soak:
 
     def _inject(self, number: int, kind: str) -> None:
         region, nodes = self._region, self._region.nodes
-        with running_clients(self._histories, nodes, self._remote, self._rng) as traffic:
+        aimed_at = self._rng.choice(self._histories).workload
+        with (
+            running_clients(self._histories, nodes, self._remote, self._rng) as traffic,
+            timed_clients(nodes, aimed_at.tag, number) as timed,
+        ):
             traffic.wait_progress([*nodes, *self._remote])
-            leader = leader_of(region, self._rng.choice(self._histories).workload.journal)
+            leader = leader_of(region, aimed_at.journal)
             victims = self._faults.inject(kind, leader, traffic.wait_progress)
             region.wait_whole()
             region.wait_leaders()
             traffic.wait_progress(nodes)
         survivors = [node for node in nodes if node not in victims]
         errors, pause = traffic.errors([*survivors, *self._remote]), traffic.pause_seconds(survivors or nodes)
+        errors += [error for node in survivors for error in timed.errors[node.name]]
+        eventually(region.quiet, seconds=READY_SECONDS, what="every log is replicated")
+        for text in timed.violations(nodes[0]):
+            self._violation(aimed_at, text)
         self.report.pauses[kind].append(pause)
         self.report.errors.update(traffic.errors(self._remote) if kind in WITHOUT_MAJORITY else errors)
         codes, names = dict(Counter(error.split()[0] for error in errors)), [node.name for node in victims]
