@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__all__ = ["Dependency", "Need"]
+__all__ = ["Dependency", "Need", "Prerequisite"]
 
 
 class Need(NamedTuple):
@@ -16,6 +16,12 @@ class Need(NamedTuple):
     namespace_key: bytes
     origin: int
     timestamp: int
+
+
+class Prerequisite(Need):
+    """A need that the key's state from before the update also meets."""
+
+    __slots__ = ()
 
 
 class Dependency(NamedTuple):

@@ -2,7 +2,6 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
-import logging
 import time
 from functools import partial
 
@@ -27,7 +26,6 @@ cdef enum MaintenanceTuning:
     SYNC_LATEST_MS = 5000        # any other: garbage collection waits until deletes and reports are durable
     PROBE_BYTES = 1 << 16        # of room in the log, before a disk no longer counts as full
     FROZEN_MAX = 2               # full memory tables that are frozen before writers wait for the flush
-    UNCOMMITTED_BYTES_MIN = 256 << 20
     COMMIT_WAIT_MS = 5000        # of a compaction for the writes that it has to flush
     STALE_LOG_BYTES = 16 << 20   # of log beyond its retention, before a quiet store flushes to cut it
     UNCOMMITTED_FACTOR = 4       # so many times more while the flush waits for a commit
@@ -136,16 +134,6 @@ cdef class Maintenance:
             self.flush_waits = keys.uncommitted.count and log_has(
                 keys, keys.uncommitted, flushed_position(keys),
                 msgpack.unpackb(checkpoint, strict_map_key=False)["position"],
-            )
-        if self.flush_waits and keys.lsm.flushable_bytes() >= max(
-            2 * MaintenanceTuning.UNCOMMITTED_FACTOR * MaintenanceTuning.FROZEN_MAX * self.memtable_bytes,
-            <uint64_t>MaintenanceTuning.UNCOMMITTED_BYTES_MIN,
-        ):
-            # Replication does not stall as clients do.
-            self.flush_waits = False
-            logging.getLogger("everwrite").error(
-                "%s: flushing uncommitted writes to free memory, so they cannot be rolled back: a replica set has had "
-                "no leader for too long [event=uncommitted_flush]", keys.errors.path,
             )
         return not self.flush_waits
 

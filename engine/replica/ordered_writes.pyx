@@ -44,6 +44,11 @@ cdef class OrderedWrites:
         """Whether a full memtable waits for a commit."""
         return self.store.maintenance.flush_waits
 
+    @property
+    def overfull(self):
+        """Whether so many memtables wait for a commit that clients stall."""
+        return self.flush_waits and self.store.maintenance.crowded()
+
     def set_ordering(self, bint ordering):
         """Choose whether the store's next writes are ordered. The native request path does that itself."""
         self.store.clock.ordering = ordering

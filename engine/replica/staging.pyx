@@ -13,6 +13,7 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Reader, Slice, reader_of, slice_of
 from everwrite.util.status cimport Status, check
 
+from everwrite.crdt.need import Prerequisite
 from everwrite.errors import ClockDriftError, ProtocolError, TooLargeError, shown_key
 
 STATE_BYTES_MAX = MAX_STATE
@@ -98,7 +99,7 @@ cdef class Staging:
             self.keys.lock()
         try:
             self.keys.errors.check_usable()
-            if not full_state_covers(&change, dot):
+            if not (full_state_covers(&change, dot) or isinstance(need, Prerequisite)):
                 raise ProtocolError(
                     f"the state that the peer sent for key {shown_key(key[1:])} lacks update {need.timestamp} of "
                     f"origin {need.origin:#018x}; nothing was applied"

@@ -190,6 +190,21 @@ cdef class PinnedVersions(Versions):
     cdef void bury(self) noexcept nogil:
         self.parent.bury()
 
+    def drop_memtables(self):
+        """Show only the table files from now on."""
+        cdef Version* old = self.current
+        cdef Version* version = _version_new(0, old.table_count)
+        cdef Exchange nothing = Exchange(frozen=NULL, flushed=0, first=0, merged=0, table=NULL)
+        if version == NULL:
+            raise MemoryError
+        with nogil:
+            pthread_mutex_lock(&self.parent.mutex)
+            _fill(version, old, &nothing)
+            self.current = version
+            ew_store(&self.epoch, self.epoch + 1)
+            pthread_mutex_unlock(&self.parent.mutex)
+            self.release(old)
+
     cdef void unpin(self) noexcept nogil:
         cdef Version* version
         pthread_mutex_lock(&self.parent.mutex)

@@ -12,8 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from everwrite.errors import EverwriteError
 from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.server.leases.ledger import Writes
+from everwrite.server.peers.committed_states import Substitute
 from everwrite.server.peers.effects import Effect, SendFrame
 from everwrite.server.peers.membership import Link
 
@@ -21,8 +23,6 @@ __all__ = ["HOLD_SECONDS", "POLL_SECONDS", "Awaited", "CommitGate"]
 
 # A link whose frames wait for longer is closed, and older states are not sent any more.
 HOLD_SECONDS: Final = 30.0
-# If other replicas have not committed a write by then, the replica that waits for it is needed for the majority.
-VOTER_SECONDS: Final = 0.1
 # The least and the most time between two requests for commit positions.
 POLL_SECONDS: Final = (0.002, 0.1)
 
@@ -42,14 +42,14 @@ class _Held:
     series: int | None
     awaited: Awaited
     frames: list[bytes]
-    send_at: float
+    substitute: Substitute | None
+    superseded: bool = False
 
 
 class CommitGate:
     """`refresh(now)` updates this node's own commit positions, and `ask(now, origins)` requests those of others.
 
     `wake(at)` has `release` called by then. `close(now, link)` ends a link whose frames cannot be sent.
-    `with_majority(link, since)`: the partitions with a majority among its peer and the nodes heard since then.
     """
 
     def __init__(
@@ -61,13 +61,11 @@ class CommitGate:
         ask: Callable[[float, set[int]], None],
         wake: Callable[[float], None],
         close: Callable[[float, Link], None],
-        with_majority: Callable[[Link, float], int],
     ) -> None:
         self.uncommitted: list[Writes] = []
         self.due_at = math.inf
         self.refresh = refresh
         self._writes, self._emit, self._ask, self._wake, self._close = writes, emit, ask, wake, close
-        self._with_majority = with_majority
         self._exported: deque[tuple[float, Awaited]] = deque()
         self._held: list[_Held] = []
 
@@ -115,16 +113,21 @@ class CommitGate:
         return outcome
 
     def holds(
-        self, now: float, link: Link, frames: list[bytes], series: int | None = None, *, voter: bool = False
+        self,
+        now: float,
+        link: Link,
+        frames: list[bytes],
+        series: int | None = None,
+        substitute: Substitute | None = None,
     ) -> bool:
         """Take over frames that were just made, unless they can be sent now. Those of a `series` are urgent.
 
-        `voter`: the peer acknowledges nothing until it has them, so the commit may depend on them.
+        They need a `substitute` if the commit may depend on the peer, which acknowledges nothing until it has them.
         """
         awaited = self.exported(now, now)
         if self.pursue(now, awaited) and not any(each.link is link and each.series == series for each in self._held):
             return False
-        self._held.append(_Held(now, link, series, awaited, frames, now + VOTER_SECONDS if voter else math.inf))
+        self._held.append(_Held(now, link, series, awaited, frames, substitute))
         self.due_at = min(self.due_at, now + POLL_SECONDS[0])
         self._wake(self.due_at)
         return True
@@ -133,13 +136,18 @@ class CommitGate:
         """Send the frames that need not wait any longer."""
         due, waiting, failed = self.due_at <= now, [], []
         blocked: set[tuple[Link, int | None]] = set()
+        substituting = False
         for held in self._held:
             outcome = self.pursue(now, held.awaited) if due else self.outcome(held.awaited)
-            if outcome is None and held.send_at <= now:
-                reached = self._with_majority(held.link, held.since + VOTER_SECONDS / 2)
-                outcome = all(mask & reached for _, _, mask in held.awaited.writes) or None
-            if outcome and (held.link, held.series) not in blocked:
-                for frame in held.frames:
+            frames = None
+            if (held.link, held.series) in blocked or outcome is False:
+                pass
+            elif held.substitute and (held.superseded or (outcome is None and held.substitute.due_at <= now)):
+                frames, substituting = self._substitute(now, held, held.substitute), True
+            elif outcome:
+                frames = held.frames
+            if frames is not None:
+                for frame in frames:
                     self._emit(SendFrame(held.link.session.connection, frame, held.series is not None, held.series))
                 continue
             blocked.add((held.link, held.series))
@@ -152,7 +160,18 @@ class CommitGate:
         if not self._held:
             self.due_at = math.inf
         elif due:
-            self.due_at = now + min(max((now - self._held[-1].since) / 2, POLL_SECONDS[0]), POLL_SECONDS[1])
+            wait = 0.0 if substituting else (now - self._held[-1].since) / 2
+            self.due_at = now + min(max(wait, POLL_SECONDS[0]), POLL_SECONDS[1])
+
+    def _substitute(self, now: float, held: _Held, substitute: Substitute) -> list[bytes] | None:
+        try:
+            frames = substitute.make(now)
+        except EverwriteError:
+            held.since = -math.inf  # ends the link
+            return None
+        for each in self._held if substitute.of_resync else ():
+            each.superseded |= each.link is held.link and each.substitute is not None and each.substitute.of_resync
+        return frames
 
     def link_lost(self, link: Link) -> None:
         """Drop the frames of a link that has ended."""

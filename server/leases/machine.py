@@ -9,7 +9,9 @@ import logging
 import math
 import random
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import reduce
+from operator import or_
 from typing import Final
 
 from everwrite.replica.store import take_timestamp
@@ -19,6 +21,7 @@ from everwrite.server.leases.grantor import Grantor
 from everwrite.server.leases.holder import Holder, Vote
 from everwrite.server.leases.positions import Positions
 from everwrite.server.leases.replica_sets import ReplicaSets, decode_mask, encode_mask, majority, mask_of, unanimous
+from everwrite.server.leases.tails import Tail, readers
 from everwrite.server.leases.takeover import Report, Takeover
 from everwrite.server.leases.tenures import Tenures
 from everwrite.server.peers.effects import Effect, LeadersChanged, Log, SendFrame
@@ -99,6 +102,7 @@ class Leases:
         self._resigning_since = self._resign_at = 0.0
         self._last_write: int | None = None
         self._tenures = tenures
+        self._tails: list[Tail] = []
         if tenures is not None:
             tenures.leased = self._leased
 
@@ -176,6 +180,10 @@ class Leases:
         return ends_soon or (bool(takeover.behind) and now < self._changed_at + self._interval)
 
     # -- for the request path ----------------------------------------------------------------------
+
+    def readers(self, now: float, replicas: Collection[str] | None, answers: int) -> Collection[str] | None:
+        """Those of `replicas` (None: all) that a quorum read with so many `answers` may ask."""
+        return readers(self._tails, replicas, self._alive(now) - {self._node}, answers) if self._tails else replicas
 
     def is_replicated(self, context: Mapping[int, int]) -> bool:
         """Whether a majority holds what earlier leaders wrote of keys with this causal context.
@@ -312,8 +320,10 @@ class Leases:
                 self._changed_at = now
         if takeover.unconfirmed and self._timestamp() > holder.floor:
             takeover.confirm(sets, self._seal(now, sets, tenures) if tenures is not None else sets.all)
+        self._tails = tenures.tails(sets, takeover.reports, takeover.behind) if tenures is not None else []
         if takeover.behind:
-            takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()))
+            lacking = reduce(or_, (tail.partitions for tail in self._tails), 0)
+            takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()), lacking)
         return begun
 
     def _seal(self, now: float, sets: ReplicaSets, tenures: Tenures) -> int:

@@ -74,11 +74,14 @@ class Takeover:
         reported = majority(sets.writes, dict.fromkeys(self._reports, sets.all), self.unconfirmed & sealed)
         self.unconfirmed &= ~majority(sets.reads, {node: each.able for node, each in self._reports.items()}, reported)
 
-    def catch_up(self, sets: ReplicaSets, applied: Vector, known: Callable[[], Vector]) -> None:
-        """End the quorum reads where this node has all that a majority knew, and a majority has all that it had."""
+    def catch_up(self, sets: ReplicaSets, applied: Vector, known: Callable[[], Vector], lacking: int = 0) -> None:
+        """End the quorum reads where this node has all that a majority knew, and a majority has all that it had.
+
+        They go on in the partitions `lacking`.
+        """
         reports = self._reports.items()
         covered = {node: each.able for node, each in reports if each.known is not None and covers(applied, each.known)}
-        found = majority(sets.reads, covered, self.behind & ~self.unconfirmed)
+        found = majority(sets.reads, covered, self.behind & ~self.unconfirmed & ~lacking)
         if found & ~self._applied:
             self._applied |= found
             self._mark = known()

@@ -19,14 +19,17 @@ from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.leases.commit_gate import POLL_SECONDS, CommitGate
 from everwrite.server.leases.ledger import Ledger, Writes, majority_position
-from everwrite.server.leases.replica_sets import ReplicaSets, majority
+from everwrite.server.leases.replica_sets import ReplicaSets
 from everwrite.server.leases.sealing import Sealing
+from everwrite.server.leases.tails import Tail, minority_tails
 from everwrite.server.leases.takeover import Report
+from everwrite.server.peers.committed_states import CommittedStates
 from everwrite.server.peers.effects import Effect, Log, SendFrame
 from everwrite.server.peers.features import Feature, Features
 from everwrite.server.peers.membership import Link, Membership
 from everwrite.server.peers.messages import Commits, Message, Tenure, TenureNews
 from everwrite.server.peers.protocol import State
+from everwrite.server.peers.receiver import Receiver
 from everwrite.server.peers.reply_log import ReplyLog
 from everwrite.server.peers.sender import Sender
 from everwrite.server.peers.settings import ReplicationSettings
@@ -85,7 +88,6 @@ class Tenures:
             ask=self._ask,
             wake=host.review_by,
             close=self._close,
-            with_majority=self._with_majority,
         )
         self.leased: Callable[[float], tuple[ReplicaSets | None, int]] = lambda now: (None, 0)
         self.active = bool(features.usable & _SEALS)
@@ -98,8 +100,9 @@ class Tenures:
         self._opened_at = take_timestamp(database)
         self.lagging = False  # another replica should lead, because it has more of the sealed logs
         self._withheld_until = self._backfill_until = self._lagged_at = self._warned_at = -math.inf
+        self._shared_at = -math.inf
         self._missing_since = math.inf
-        self._sets: ReplicaSets | None = None
+        self._overfull_at: dict[int, int] | None = None  # the applied vector when the memtables became full
         self._asked_at: dict[int, float] = {}
         if (stored := database.system_get(self.writes.ledger_name)) is not None:
             news, commits = _STORED.decode(stored)
@@ -124,6 +127,9 @@ class Tenures:
         if isinstance(link, Sender):
             link.gate, link.replies = self.gate, self.replies if self._shares(link) else None
             link.committed_only = not self._is_near(link) or self._withheld_until > -math.inf
+            link.committed_states = CommittedStates(self._database) if self._shares(link) else None
+        else:
+            link.takes_prerequisites = self._shares(link)
         if self.ledger.tenures and self._shares(link):
             self._send(link, self.ledger.news(durable=self._durable))
             self._send(link, Commits(self.ledger.commit_news()))
@@ -174,6 +180,11 @@ class Tenures:
                     self._send(link, message)
         if self.writes.flush_waits:
             self._ask(now, {each.origin for each in self.gate.uncommitted})
+        self._share_silent_log(now)
+        self._throttle()
+        for link in self._links.values():
+            if isinstance(link, Sender) and link.committed_states is not None:
+                link.committed_states.close_if_idle(now)
 
     def publish(self, now: float, *, accepted: bool) -> None:
         """Store, send and apply the ledger after a change. `accepted`: it is a vote, and has to be durable."""
@@ -200,13 +211,8 @@ class Tenures:
         late: bool,
     ) -> None:
         """Publish a tenure where `Sealing.propose` allows it, and fetch the logs for which that waits."""
-        sealing, stores = self.sealing, set[int]()
-        if self._database.durability == "always":
-            stores = {
-                self._database.store_id,
-                *(peer.origin >> 16 for peer in self._membership.members() if peer.origin),
-            }
-        if sealing.propose(sets, reports, partitions, floor, start, late=late, durable_stores=stores):
+        sealing = self.sealing
+        if sealing.propose(sets, reports, partitions, floor, start, late=late, durable_stores=self._durable_stores()):
             self.publish(now, accepted=True)
         if sealing.missing:
             if self._missing_since > now:
@@ -219,6 +225,13 @@ class Tenures:
             self._warned_at = now
             text = "committed writes of an earlier leader are only on a replica that is down: restart or replace it"
             self._emit(Log(logging.WARNING, "committed_log_missing", text))
+
+    def tails(self, sets: ReplicaSets, reports: Mapping[str, Report], partitions: int) -> list[Tail]:
+        """The ends of sealed logs in `partitions` that this node and a majority may lack."""
+        if not partitions or not (sets.ring.sharded or sets.ring.target is not None):
+            return []
+        applied, nodes = self._database.applied_dict(), self._durable_stores()
+        return minority_tails(sets, self.ledger.seals, reports, partitions, applied, nodes)
 
     def follow_predecessors(self, now: float) -> bool:
         """Have other regions apply the sealed tenures before this node's next writes. Returns False while it waits.
@@ -250,20 +263,44 @@ class Tenures:
             found |= (able < quorum_of(len(members))) << partition
         return found
 
-    def _with_majority(self, link: Link, since: float) -> int:
-        ring, heard = self._membership.ring, {self._membership.identity.node}
-        for each in self._links.values():
-            if (
-                each.session.hello is not None
-                and self._is_near(each)
-                and (each is link or each.session.heard_at > since)
-            ):
-                heard.add(each.session.hello.node)
-        if ring is None:
-            return 0
-        if self._sets is None or self._sets.ring is not ring:
-            self._sets = ReplicaSets(ring)
-        return majority(self._sets.reads, dict.fromkeys(heard, self._sets.all), self._sets.all)
+    def _durable_stores(self) -> dict[int, str]:
+        """The region's nodes by store id, if a crash loses nothing that they have acknowledged."""
+        if self._database.durability != "always":
+            return {}
+        others = {peer.origin >> 16: str(peer.node) for peer in self._membership.members() if peer.origin}
+        return {**others, self._database.store_id: self._membership.identity.node}
+
+    def _share_silent_log(self, now: float) -> None:
+        """Fetch a silent leader's log from the other replicas: with more than three, the seal may wait for that."""
+        ring, members = self._membership.ring, self._membership.members()
+        if ring is None or ring.sharded or len(ring.data_nodes()) <= 3 or now < self._shared_at + self._duration:
+            return
+        since = now - self._duration
+        heard = {each.origin for each in members if each.receiver and each.receiver.session.heard_at > since}
+        if silent := {origin for origin, _, _ in self.ledger.unsealed()} - heard - {self._database.origin}:
+            self._shared_at, applied = now, self._database.applied_dict()
+            self._host.request_backfill({origin: applied.get(origin, 0) + 1 for origin in silent})
+
+    def _throttle(self) -> None:
+        """Bound the memtables that wait for a commit: pause the streams that the commit cannot depend on."""
+        if not self.writes.overfull:
+            if self._overfull_at is not None:
+                self._overfull_at = None
+                for link in self._links.values():
+                    if isinstance(link, Receiver):
+                        link.throttled = False
+            return
+        if self._overfull_at is None:
+            self._overfull_at = self._database.applied_dict()
+            text = "replication to this node pauses until a replica set has a leader again: the memtables are full"
+            self._emit(Log(logging.WARNING, "uncommitted_backlog", text))
+        held, ring = self._overfull_at, self._membership.ring
+        awaited = {each.origin >> 16 for each in self.gate.uncommitted if each.after < held.get(each.origin, 0)}
+        for link in self._links.values():
+            if isinstance(link, Receiver) and (hello := link.session.hello) is not None:
+                # In an unsharded region any neighbour may have to send the old leader's log.
+                needed = self._is_near(link) and (ring is None or not ring.sharded or hello.store_id in awaited)
+                link.throttled = not needed
 
     def _cuts(self) -> tuple[dict[int, int], dict[int, int]]:
         """The last cut of each sealed origin, and those of them that this node's log lacks."""

@@ -14,12 +14,14 @@ cdef class Receiver:
     cdef readonly uint64_t applied_sequence, acked_sequence, batches, changes, pulls, resyncs, relays, relays_missed
     cdef readonly double settle_at
     cdef public bint complete, relayed
+    cdef public bint throttled          # batches are not acknowledged, so the sender stops at its window
+    cdef public bint takes_prerequisites  # a pull may be answered with the state from before the update
     cdef public object route, waived, on_blocked
     cdef readonly object dependency
     cdef readonly object settings, wanted, arriving, delay_ms, level
 
     cdef uint64_t _acked_relays, _committing_sequence, _committing_relays, _pending, _superseded
-    cdef bint _committing, _divides, _followed
+    cdef bint _committing, _progressed, _divides, _followed
     cdef dict _told
     cdef object _store, _horizon, _held, _held_bytes, _paused, _need, _asked, _newest, _behind
     cdef object _wants, _wants_confirmed, _reroutes

@@ -28,6 +28,8 @@ class Receiver:
     settle_at: float
     complete: bool
     relayed: bool
+    throttled: bool
+    takes_prerequisites: bool
     route: Route
     arriving: Route
     wanted: bytes

@@ -15,7 +15,7 @@ from everwrite.server.peers.session cimport Session
 
 from collections import deque
 
-from everwrite.crdt.need import Dependency
+from everwrite.crdt.need import Dependency, Prerequisite
 from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError, shown_key
 from everwrite.server.peers import messages
 from everwrite.server.peers.codec import FRAME_BYTES_MAX
@@ -223,8 +223,12 @@ cdef class Receiver:
 
     cdef bint begin_commit(self) noexcept:
         """A commit may begin. Returns whether batches are applied that no acknowledgement covers yet."""
-        self._committing_sequence, self._committing_relays = self.applied_sequence, self.relays
-        self._committing = self.applied_sequence != self.acked_sequence or self.relays != self._acked_relays
+        self._committing_sequence = self.acked_sequence if self.throttled else self.applied_sequence
+        self._committing_relays = self.relays
+        self._committing = (
+            self._progressed or self._committing_sequence != self.acked_sequence or self.relays != self._acked_relays
+        )
+        self._progressed = False
         return self._committing
 
     cdef acknowledge(self, dict committed):
@@ -299,7 +303,7 @@ cdef class Receiver:
         if isinstance(message, Batch):
             return self._take_batch(message)
         if isinstance(message, Relayed):
-            if self.session.state is not State.STREAMING or self._settles():
+            if self.session.state is not State.STREAMING or self._settles() or self.throttled:
                 return self._miss()
             self._paused = message
             return self._apply(message)
@@ -339,6 +343,8 @@ cdef class Receiver:
         if not data:
             self._paused = self._need = None
             return self._miss() + self._wait([])
+        # The position is reported even if the batch is not: the state that it waits for may wait for a commit.
+        self._progressed |= self.throttled or (self.takes_prerequisites and self._need is not None)
         if self._need is None:
             self._count(batch)
             frames = self.reroute(Route.RELAYED) if self.relayed and relayed else []
@@ -381,7 +387,7 @@ cdef class Receiver:
                 f"{shown_key(asked.namespace_key)} was asked for",
                 cause="illegal_message",
             )
-        if not self._store.supply_state(asked, message.state):
+        if not self._store.supply_state(Prerequisite(*asked) if self.takes_prerequisites else asked, message.state):
             return self._wait([])  # a part of a large state: the others follow
         self._asked.popleft()
         if asked != self._need:

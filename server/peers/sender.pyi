@@ -1,5 +1,6 @@
 from typing import Final, final
 
+from everwrite.server.peers.committed_states import CommittedStates
 from everwrite.server.peers.messages import Hello, Message, Route
 from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.session import Session
@@ -31,6 +32,7 @@ class Sender:
     pulls_served: int
     asks_served: int
     gate: object
+    committed_states: CommittedStates | None
     replies: object
     committed_only: bool
     def __init__(self, session: Session, store: ReplicatedStore, settings: ReplicationSettings) -> None: ...

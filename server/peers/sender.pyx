@@ -10,11 +10,15 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.server.peers.session cimport Session
 
+from functools import partial
+
+from everwrite.crdt.batch import STATES, encode_batch
 from everwrite.crdt.clock import covers
 from everwrite.crdt.parts import split_state
 from everwrite.errors import LogCutError, PeerError
 from everwrite.server.peers import messages
 from everwrite.server.peers.backlog import Backlog
+from everwrite.server.peers.committed_states import RESYNC_WAIT, Substitute
 from everwrite.server.peers.messages import (
     Answer, Ask, Heartbeat, KeyState, Pull, Reroute, Resync, ResyncEnd, Route, Want,
 )
@@ -177,8 +181,7 @@ cdef class Sender:
             check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
         if isinstance(message, Pull):
             self.pulls_served += 1
-            parts = split_state(self._store.key_state(message.key))
-            return self._once_committed(now, [self.session.encode(KeyState(message.key, part)) for part in parts])
+            return self._serve_pull(now, message)
         if isinstance(message, Ask):
             self.asks_served += 1
             # The answer may name a position of the log that the peer then waits for.
@@ -357,6 +360,8 @@ cdef class Sender:
         if self._stream is not None:
             self._stream.close()
             self._stream = None
+        if self.committed_states is not None:
+            self.committed_states.close()
         self._resync = None
 
     # -- figures ----------------------------------------------------------------------------------
@@ -401,6 +406,19 @@ cdef class Sender:
             return None
         selection = self._selection
         return selection.store_ids, selection.relayed if self.route is Route.RELAYING else selection.partitions
+
+    def _serve_pull(self, double now, pull):
+        substitute = None
+        if self.committed_states is not None:
+            substitute = Substitute(now + self.committed_states.pull_wait(), partial(self._committed_state, pull))
+        return self._once_committed(now, self._state_frames(pull, self._store.key_state(pull.key)), substitute)
+
+    def _committed_state(self, pull, double now):
+        state = self.committed_states.answer(now, pull, self.wanted)
+        return None if state is None else self._state_frames(pull, state)
+
+    def _state_frames(self, pull, state):
+        return [self.session.encode(KeyState(pull.key, part)) for part in split_state(state)]
 
     def _answer(self, ask):
         limit = self.settings.batch_bytes_max
@@ -482,7 +500,10 @@ cdef class Sender:
         self.close()
         self.resyncs += 1
         self._log_may_do = False
-        self._resync = self._store.resync_batches(
+        source = self._store
+        if self.committed_states is not None and self.committed_states.for_resync:
+            source = self.committed_states.new_view(self._selection.partitions)
+        self._resync = source.resync_batches(
             self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at
         )
         self._resync_keys = 0
@@ -498,16 +519,32 @@ cdef class Sender:
         if data is None:
             self._resync = None
             self.session.step(Local.RESYNC_SENT)
-            frames = self._once_committed(now, [self.session.encode(ResyncEnd(self._sequence))])
-            return frames + self._continue_after_resync(now)
-        frame = self._batch(now, data, 0, 0)
+            end = [self.session.encode(ResyncEnd(self._sequence))]
+            # It only has to stay behind the batches.
+            unchanged = None if self.committed_states is None else Substitute(now, lambda _: end)
+            return self._once_committed(now, end, unchanged) + self._continue_after_resync(now)
+        replies_sent = self._replies_sent
+        frames = [self._batch(now, data, 0, 0)] if data else []
         if self.unacked_bytes < self.settings.window_bytes:
             self.flush_at = now
-        return self._once_committed(now, [frame])
+        if self.committed_states is None:
+            return self._once_committed(now, frames)
+        if self.committed_states.for_resync:
+            return frames
+        give_up = partial(self._give_up_resync, self._sequence, replies_sent)
+        return self._once_committed(now, frames, Substitute(now + RESYNC_WAIT, give_up, of_resync=True))
 
-    def _once_committed(self, double now, list frames):
+    def _give_up_resync(self, uint64_t sequence, uint64_t replies_sent, _now):
+        """End the resync without a claim; the next sends committed states. Returns an empty batch for a held one."""
+        self.committed_states.for_resync = True
+        self._replies_sent = min(self._replies_sent, replies_sent)
+        if self._resync is not None:
+            self._resync = iter(())
+        return [self.session.encode(messages.Batch(sequence, 0, 0, encode_batch(STATES, [], 0, b""), None))]
+
+    def _once_committed(self, double now, list frames, substitute=None):
         """Those of `frames`, which may have key states, that can be sent now. The gate sends the others later."""
-        held = self.gate is not None and self.gate.holds(now, self, frames, voter=self.near_node is not None)
+        held = self.gate is not None and self.gate.holds(now, self, frames, substitute=substitute)
         return [] if held else frames
 
     def _log_does(self, double now):

@@ -367,7 +367,8 @@ class Replicator:
         a token, and effects; an `Answered`, perhaps among them, has the token and how many answers were joined into the
         store: fewer than `answers` when the deadline came first, or so many replicas aren't alive.
         """
-        return self.region.ask(now, question, answers, deadline, replicas), self.finish(now, stirred=False)
+        readers = self.leases.readers(now, replicas, answers)
+        return self.region.ask(now, question, answers, deadline, readers), self.finish(now, stirred=False)
 
     def admits_states(self, now: float, positions: Mapping[int, int]) -> tuple[bool, list[Effect]]:
         """Whether states with these transaction positions may be joined now; see `StateGate.admits`."""

@@ -7,18 +7,20 @@ from typing import Any
 
 import pytest
 
+from everwrite.crdt.digest import partition_of
 from everwrite.server.leases.ledger import Ledger
 from everwrite.server.leases.outcomes import Verdict
 from everwrite.server.leases.tenures import Tenures
 from everwrite.server.peers.membership import Link
 from everwrite.server.peers.sender import Sender
 from everwrite.server.placement.plan import Change
-from tests.reference.vocabulary import covers
+from tests.reference.vocabulary import Request, Verb, covers
 from tests.simulation import lease_recovery
 from tests.simulation.disks import EngineDisk
-from tests.simulation.lease_region import KEY, Region
+from tests.simulation.lease_region import KEY, WARM_SECONDS, Region
 from tests.simulation.leases import LeaseNode, LeasePlan
 from tests.simulation.runner import run_seeds
+from tests.simulation.sharded import BITS
 from tests.simulation.transactions import SHAPES, TAKEOVER_STEPS, TransactionScenario
 from tests.support.sampling import seeds
 from tests.support.workloads import WORKLOADS
@@ -72,24 +74,15 @@ def test_a_replica_that_catches_up_from_a_stranded_leader_keeps_no_void_write(se
     """The leader's log is truncated, so the replica gets key states."""
     scenario = started(5, 5, seed)
     world, key = scenario.world, scenario.some_key()
-
-    def write(seconds: float) -> LeaseNode:
-        leader = scenario.leader_of(key)
-        assert leader is not None
-        for _ in range(8):
-            scenario.send(key, leader)
-        world.run_until(world.now + seconds)
-        return leader
-
     laggard = next(node for node in scenario.nodes if node is not scenario.leader_of(key))
     laggard.crash()
     world.run_until(world.now + 2.0)
-    stranded = write(0.5)
+    stranded = write_at_leader(scenario, key, 0.5)
     stranded.store.compact()
     majority = [node for node in stranded.peers if node is not laggard]
     for node in (stranded, laggard):
         scenario.cut_off(node, majority, 4.0)
-    write(0.05)
+    write_at_leader(scenario, key, 0.05)
     laggard.start()
     world.run_until(world.now + 5.0)
     scenario.read_all()
@@ -97,6 +90,106 @@ def test_a_replica_that_catches_up_from_a_stranded_leader_keeps_no_void_write(se
     scenario.settle()
     scenario.check()
     assert world.counts["void writes"]
+
+
+def write_at_leader(scenario: TransactionScenario, key: bytes, seconds: float) -> LeaseNode:
+    leader = scenario.leader_of(key)
+    assert leader is not None
+    for _ in range(8):
+        scenario.send(key, leader)
+    wait(scenario, seconds)
+    return leader
+
+
+def wait(scenario: TransactionScenario, seconds: float) -> None:
+    scenario.world.run_until(scenario.world.now + seconds)
+
+
+def resync_of_a_voter(seed: int) -> tuple[TransactionScenario, bytes, list[LeaseNode]]:
+    """The leader has uncommitted writes and a truncated log, and needs the replica that is about to start."""
+    scenario = started(3, 3, seed)
+    key = scenario.some_key()
+    laggard = next(node for node in scenario.nodes if node is not scenario.leader_of(key))
+    laggard.crash()
+    wait(scenario, 2.0)
+    leader = write_at_leader(scenario, key, 0.5)
+    leader.store.compact()
+    (other,) = set(scenario.nodes) - {leader, laggard}
+    other.crash()
+    write_at_leader(scenario, key, 0.05)
+    laggard.start()
+    return scenario, key, [leader, laggard, other]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(12, 1))
+def test_a_region_serves_with_a_replica_that_needs_a_resync(seed: int) -> None:
+    scenario, key, (_, laggard, other) = resync_of_a_voter(seed)
+    wait(scenario, 4.0)
+    command = scenario.send(key, laggard)
+    wait(scenario, 1.0)
+    assert command is not None
+    assert command.run is not None
+    other.start()
+    checked(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(12, 1))
+def test_a_leader_that_dies_during_the_resync_of_a_voter_leaves_no_void_write(seed: int) -> None:
+    scenario, key, (leader, laggard, other) = resync_of_a_voter(seed)
+    written, applied = leader.store.kept_context(key), laggard.store.kept_context(key)
+    while laggard.store.kept_context(key) == applied:
+        assert scenario.world.now < 30
+        wait(scenario, 0.0002)
+    leader.crash()
+    assert laggard.store.kept_context(key) != written
+    other.start()
+    wait(scenario, 4.0)
+    scenario.read_all()
+    assert scenario.judge.violations() == []
+    leader.start()
+    assert checked(scenario)["void writes"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("holder", range(3))
+def test_three_of_five_elect_a_leader_when_only_one_has_the_last_write(holder: int) -> None:
+    region = Region(5, 5)
+    leader, (isolated, *survivors) = region.leader, region.followers
+    region.scenario.cut_off(leader, [node for node in survivors if node is not survivors[holder]], 10.0)
+    assert region.incr(leader) == 1
+    for node in (leader, isolated):
+        region.scenario.cut_off(node, survivors, 10.0)
+    region.wait(1.8)
+    assert region.incr(survivors[0]) == 2
+    assert region.world.now < WARM_SECONDS + 2.5
+
+
+@pytest.mark.slow
+def test_a_voter_that_pulls_a_key_gets_no_uncommitted_write_with_it() -> None:
+    """In a sharded region, only the leader has the dead replica's write, which its own writes build on."""
+    region = Region(5)
+    scenario, key = region.scenario, b"members"
+    leader = scenario.leader_of(key)
+    assert leader is not None
+    voter, dead = (node for node in scenario.holders(key) if node is not leader)
+    scenario.cut_off(dead, [voter], 1.0)
+    dead.execute(Request(Verb.ADD, key, names=(b"a", b"b", b"c")))
+    region.wait(0.2)
+    dead.crash()
+    origin, before = leader.store.origin, leader.store.last_timestamp
+    leader.tenures.writes.set_ordering(True)
+    for name in (b"a", b"b"):
+        leader.execute(Request(Verb.REMOVE, key, names=(name,)))
+    leader.tenures.writes.set_ordering(False)
+    last = leader.store.kept_context(key)[origin]
+    region.wait(1.0)
+    assert voter.store.statistics()["pulls"]
+    assert leader.tenures.ledger.commit_position(origin, 1 << partition_of(key, BITS)) >= last
+    assert set(voter.store.set(key)) == {b"c"}
+    assert voter.tenures.writes.set_void([(origin, before, last, b"\xff" * (1 << BITS >> 3))], BITS)
+    assert set(voter.store.set(key)) == {b"a", b"b", b"c"}
 
 
 @pytest.mark.slow

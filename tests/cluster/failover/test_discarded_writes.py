@@ -1,6 +1,9 @@
 """A write of an isolated leader is discarded, and shows nowhere, although the leader still reaches its consumers."""
 
+import os
+import re
 from contextlib import ExitStack
+from itertools import count, islice
 
 import pytest
 import redis
@@ -8,17 +11,24 @@ import redis
 from tests.cluster.data_transfer.test_backups import archiving, run, wait_archived
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.links import running_links
-from tests.cluster.processes import HOST, Background, Region
+from tests.cluster.processes import HOST, Background, Region, http_get
 from tests.server.backup.conftest import moment
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
+
+PAUSED = "uncommitted_backlog"
 
 
 def at_one(node, *command):
     with node.client() as client:
         pipeline = client.pipeline(transaction=False).execute_command("EW.CONSISTENCY", "ONE")
         return pipeline.execute_command(*command).execute()[1]
+
+
+def frozen_bytes(node):
+    metrics = http_get(node.http_port, "/metrics")[1].decode()
+    return float(re.search(r"^everwrite_memtable_frozen_bytes\S* (\S+)", metrics, re.MULTILINE)[1])
 
 
 def test_it_reaches_no_region_feed_backup_or_subscriber_and_a_later_write_at_one_survives(tmp_path):
@@ -63,3 +73,31 @@ def test_it_reaches_no_region_feed_backup_or_subscriber_and_a_later_write_at_one
         client.delete("k", "weak")
         run(tmp_path, "restore", "backups", address)
         assert client.mget("k", "weak") == [b"committed", b"acknowledged"]
+
+
+def test_replication_pauses_rather_than_flush_it_while_the_region_has_no_leader(tmp_path):
+    options = ["--memtable-bytes=1MB"]
+    with running_links() as links, ExitStack() as stack:
+        remote = Region(tmp_path, 1, *options, name="remote")
+        region = Region(tmp_path, 3, *options, links=links, beside=[remote])
+        for each in (remote, region):
+            stack.callback(each.end)
+            each.start()
+        region.wait_leaders()
+        leader = leader_of(region, "k")
+        client, far = (stack.enter_context(node.client()) for node in (leader, *remote.nodes))
+        eventually(lambda: client.set("k", "committed") and not client.info("replication")["partitions_catching_up"])
+        for follower in set(region.nodes) - {leader}:
+            links.cut(leader.name, follower.name)
+        with pytest.raises(redis.ResponseError, match="WRITETIMEOUT"):
+            client.set("k", "discarded")
+        written = (f"bulk-{number}" for number in count())
+        eventually(lambda: far.set(next(written), os.urandom(500_000)) and PAUSED in leader.background.output())
+        paused_at = frozen_bytes(leader)
+        for last in islice(written, 60):
+            far.set(last, os.urandom(500_000))
+        eventually(lambda: at_one(next(node for node in region.nodes if node is not leader), "EXISTS", last))
+        assert frozen_bytes(leader) < paused_at + 15e6
+        links.heal()
+        for node in (*region.nodes, *remote.nodes):
+            eventually(lambda node=node: at_one(node, "GET", "k") == b"committed" and at_one(node, "EXISTS", last))

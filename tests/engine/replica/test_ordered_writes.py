@@ -3,7 +3,9 @@
 import pytest
 
 import everwrite
+from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.digest import partition_of
+from everwrite.crdt.need import Prerequisite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.ordered_writes import OrderedWrites
 from tests.support.stores import open_store, send_changes
@@ -129,6 +131,76 @@ def test_the_store_notes_the_uncommitted_writes_in_the_states_that_it_encodes():
     assert writes.take_exported() == set()
     db.key_state(b"\2string")
     assert writes.take_exported() == {(db.origin, db.last_timestamp, partition_of(b"string", BITS))}
+
+
+def resync(view, receiver):
+    for batch in filter(None, view.resync_batches(receiver.applied_dict())):
+        receiver.apply(batch)
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_resync_from_the_committed_view_leaves_uncommitted_writes_to_the_log(edit, flushed):
+    db, writes, tail = leader()
+    if flushed:
+        db.compact_all(False)
+    digest, applied = db.digest(), db.applied_dict()
+    EDITS[edit](db)
+    replica = open_store(2)
+    resync(CommittedView(db, b""), replica)
+    assert (replica.digest(), replica.applied_dict(), writes.take_exported()) == (digest, applied, set())
+    at_replica = OrderedWrites(replica)
+    at_replica.set_uncommitted([tail], BITS)
+    send_changes(db, replica)
+    assert replica.digest() == db.digest() != digest
+    assert at_replica.set_void(sealed(db, tail), BITS)
+    assert replica.digest() == digest
+
+
+def test_the_committed_view_starts_anew_when_the_log_is_truncated_under_it():
+    db, writes, _ = leader(segment_bytes=1 << 20, memtable_bytes=64 << 20)
+    writes.set_uncommitted([], BITS)
+    for number in range(60):
+        db[b"%d" % number] = b"v" * 100_000
+    batches, replica = CommittedView(db, b"").resync_batches({}), open_store(2)
+    assert next(batches) == b""
+    db.compact_all(False)
+    for batch in filter(None, batches):
+        replica.apply(batch)
+    assert replica.digest() == db.digest()
+
+
+def test_uncommitted_writes_in_other_partitions_do_not_hold_back_the_view():
+    db, writes, tail = leader()
+    db[b"string"] = b"uncommitted"
+    db[b"counter"] = b"committed"
+    stuck = 1 << partition_of(b"string", BITS)
+    writes.set_uncommitted([(*tail[:3], stuck.to_bytes(2, "little"))], BITS)
+    update = b"\2counter", db.origin, db.last_timestamp
+    assert CommittedView(db, EVERY).state_before(*update) is None
+    assert CommittedView(db, (0xFFFF ^ stuck).to_bytes(2, "little")).state_before(*update) == db.key_state(update[0])
+
+
+def test_a_pull_gets_the_state_that_an_uncommitted_write_builds_on():
+    db, writes, _ = leader()
+    remote, replica = open_store(2), open_store(3)
+    send_changes(db, replica)
+    remote.sequence(b"jobs").extend([b"1", b"2", b"3"])
+    send_changes(remote, db)
+    tail, view = (db.origin, db.last_timestamp, ENDLESS, EVERY), CommittedView(db, b"")
+    writes.set_uncommitted([tail], BITS)
+    db.sequence(b"jobs").pop(0)
+    first = db.last_timestamp
+    db.sequence(b"jobs").pop(0)
+    assert view.state_before(b"\2jobs", db.origin, db.last_timestamp) is None
+    batch = db.open_stream(replica.applied_dict(), [db.store_id]).next_batch()
+    need = replica.apply_batch(batch)
+    assert need == (b"\2jobs", db.origin, first)
+    assert replica.supply_state(Prerequisite(*need), view.state_before(*need))
+    assert replica.apply_batch(batch) is None
+    assert list(replica.sequence(b"jobs")) == list(db.sequence(b"jobs"))
+    assert OrderedWrites(replica).set_void(sealed(db, tail), BITS)
+    assert list(replica.sequence(b"jobs")) == [b"1", b"2", b"3"]
 
 
 def test_a_store_verifies_after_a_rollback(tmp_path):

@@ -1,0 +1,36 @@
+"""A new leader's quorum reads include a replica that has the end of each sealed log."""
+
+from everwrite.server.leases.replica_sets import ReplicaSets
+from everwrite.server.leases.tails import minority_tails, readers
+from everwrite.server.leases.takeover import Report
+from everwrite.server.peers.messages import Seal
+from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+
+NODES = dict(enumerate("xyhpq", 1))
+SETS = ReplicaSets(initial_ring("region", [RingNode(name) for name in NODES.values()], PARTITIONS_MIN, 5))
+X, CUT = 1 << 16, 50
+
+
+def asked(alive, nodes=NODES, **positions):
+    """Whom `p` asks after the tenure of `x` was sealed."""
+    reports = {node: Report(SETS.all, None, {X: at}) for node, at in positions.items()}
+    tails = minority_tails(SETS, {Seal(X, 10, CUT, 100): SETS.all}, reports, SETS.all, {X: positions["p"]}, nodes)
+    return set(readers(tails, tuple(NODES.values()), alive, 2))
+
+
+def test_the_only_holder_is_asked_although_a_majority_without_it_is_alive():
+    assert asked("qyh", h=CUT, p=40, q=40, y=40) == {"h", "q"}
+    assert asked("yh", h=CUT, p=40, q=40, y=40) == {"h", "y"}
+
+
+def test_nothing_is_read_while_no_holder_answers():
+    assert asked("qy", h=CUT, p=40, q=40, y=40) == set()
+    assert asked("qy", p=40, q=40, y=40) == set()
+
+
+def test_any_majority_does_once_the_tail_is_safe():
+    everyone = set(NODES.values())
+    assert asked("qyh", h=CUT, p=40, q=CUT, y=40) == everyone
+    assert asked("qy", p=CUT, q=40, y=40) == everyone
+    assert asked("qy", nodes={}, p=40, q=40, y=40) == everyone
+    assert asked("xqyh", x=0, h=40, p=40, q=40, y=40) == everyone
