@@ -357,6 +357,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     request_timeout_ms: Annotated[
         int, msgspec.Meta(ge=1, le=3_600_000, description="How long a request may wait for other replicas.")
     ] = 2000
+    busy_timeout_ms: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=600_000,
+            description="How long a region waits for a node whose event loop is stalled, as by one long command, "
+            "before it treats the node as failed. 0: it does not wait.",
+        ),
+    ] = 30_000
     host: Annotated[
         str,
         msgspec.Meta(

@@ -101,6 +101,7 @@ cdef struct Slot:
     size_t start                # of the command, in the text of its batch
     size_t size
     int64_t deadline_ns         # monotonic
+    int64_t latest_ns           # how far a stall may defer that
     uint64_t tried              # bit mask of the members that it isn't sent to again
     uint32_t lease              # for what it is answered to be cached, 0: it isn't
     int level
@@ -190,6 +191,7 @@ cdef struct Connection:
     int64_t age_ns              # how long ago that was when its turn began
     int64_t deadline_ns         # monotonic time at which what it has asked for is given up, 0: nothing
     int64_t held_deadline_ns    # the same for replies that are held
+    int64_t latest_ns           # how far a stall may defer these two
     int64_t created_ms          # Unix
     int64_t active_ns           # monotonic time of the newest bytes received
     uint64_t commands

@@ -43,6 +43,12 @@ class Claims:
         """`node` can reach the leaders of `partitions`."""
         self._relayed[node] = _Claim(partitions, now)
 
+    def renew(self, now: float, node: str) -> bool:
+        """`node` is alive but cannot send requests. Returns whether it has a claim, which then begins anew."""
+        if claims := node in self.direct(now):
+            self._direct[node].heard_at = max(now, self._direct[node].heard_at)
+        return claims
+
     def excuse(self, seconds: float) -> None:
         """This node was paused for `seconds`, so renewals may be waiting in its sockets."""
         for claim in self._direct.values():

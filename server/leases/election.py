@@ -28,9 +28,12 @@ class _Eligible:
 
 
 class Election:
-    """The election policy of `node`, for leases of `duration` seconds. `standing`: the partitions that it runs for."""
+    """The election policy of `node`, for leases of `duration` seconds. `standing`: the partitions that it runs for.
 
-    def __init__(self, node: str, duration: float, rng: random.Random) -> None:
+    Stalls excuse at most `busy_timeout` seconds of a lapse of its lease.
+    """
+
+    def __init__(self, node: str, duration: float, rng: random.Random, busy_timeout: float = 0.0) -> None:
         self.standing = 0
         self._node = node
         self._duration = duration
@@ -40,6 +43,7 @@ class Election:
         self._give_up_at: dict[Group, float] = {}
         self._released = 0
         self._stand_at = self._lapsed_at = math.inf
+        self._busy_timeout, self._stalled_at = busy_timeout, -math.inf
 
     def heard(self, now: float, node: str, eligible: int) -> None:
         """`node` is able and willing to lead these partitions."""
@@ -100,7 +104,12 @@ class Election:
     def abandoned(self, now: float, lapsed: int) -> int:
         """Those of the tenures with a `lapsed` lease that this node should stop renewing."""
         self._lapsed_at = min(self._lapsed_at, now) if lapsed else math.inf
-        return lapsed if now >= self._lapsed_at + PATIENCE * self._duration else 0
+        since = max(self._lapsed_at, min(self._stalled_at, self._lapsed_at + self._busy_timeout))
+        return lapsed if now >= since + PATIENCE * self._duration else 0
+
+    def excuse_lapse(self, now: float) -> None:
+        """This node or a grantor could not take part in renewals until `now`, so a lapse counts from then."""
+        self._stalled_at = now
 
     def to_hand_over(self, now: float, sets: ReplicaSets, led: int, alive: Collection[str], *, willing: bool) -> int:
         """Those of the partitions `led` that another node should lead.

@@ -54,6 +54,11 @@ class Grantor:
             self._promises[holder] = _Promise(granted, now + self._duration, max(ceiling, issued))
         return granted, granted & ~before
 
+    def prolong(self, now: float, holder: int) -> None:
+        """Keep the promise to `holder` for another duration. That gives it no longer lease, so it is always safe."""
+        if (promise := self._promises.get(holder)) is not None:
+            promise.expires_at = max(promise.expires_at, now + self._duration)
+
     def promised(self, now: float, *, besides: int | None = None) -> int:
         """The partitions under an unexpired promise, to any holder but `besides`."""
         live = (each for holder, each in self._promises.items() if holder != besides and each.expires_at > now)

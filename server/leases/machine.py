@@ -81,7 +81,7 @@ class Leases:
         self._grantor = Grantor(self._duration, floor=max(store.applied.values(), default=0))
         self._holder = Holder(self._node, self._duration)
         self._takeover, self._claims = Takeover(), Claims(self._duration)
-        self._election = Election(self._node, self._duration, rng)
+        self._election = Election(self._node, self._duration, rng, settings.busy_timeout)
         self._positions = Positions(store, membership.identity.region, committed)
         self._counters: Counter[str] = Counter()
         self._sets: ReplicaSets | None = None
@@ -165,6 +165,13 @@ class Leases:
         ):  # fmt: skip
             self._step_soon(now)
         return True
+
+    def peer_busy(self, now: float, node: str, origin: int) -> None:
+        """A node of the region is alive, but its event loop is stalled: it neither renews nor grants leases."""
+        self._notice_pause(now)
+        self._election.excuse_lapse(now)
+        if self._claims.renew(now, node):
+            self._grantor.prolong(now, origin)
 
     def _step_soon(self, now: float) -> None:
         if now >= self._paced_until or self._sets is None or self._sets.ring is not self._membership.ring:
@@ -437,6 +444,7 @@ class Leases:
     def _notice_pause(self, now: float) -> None:
         if (late := now - self._due_at) > self._interval:
             self._claims.excuse(late)
+            self._election.excuse_lapse(now)
             self._due_at = now
 
     # -- what the shell is told --------------------------------------------------------------------

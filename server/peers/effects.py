@@ -21,6 +21,7 @@ __all__ = [
     "Close",
     "Delivered",
     "Dial",
+    "DialMonitor",
     "Effect",
     "Fail",
     "ForwardAnswered",
@@ -29,6 +30,7 @@ __all__ = [
     "KeysChanged",
     "LeadersChanged",
     "Log",
+    "Monitored",
     "Persist",
     "PubSubReceived",
     "RegionChanged",
@@ -45,6 +47,19 @@ class Dial(msgspec.Struct, frozen=True):
 
     connection: int
     address: str
+
+
+class DialMonitor(msgspec.Struct, frozen=True):
+    """While `connection` lasts, receive the busy signals of its peer from `address`, and call `peer_busy` for them."""
+
+    connection: int
+    address: str
+
+
+class Monitored(msgspec.Struct, frozen=True):
+    """This accepted connection is a monitor connection until its `Close`; the replicator no longer reads it."""
+
+    connection: int
 
 
 class SendFrame(msgspec.Struct, frozen=True):
@@ -250,6 +265,8 @@ class Fail(msgspec.Struct, frozen=True):
 
 Effect = (
     Dial
+    | DialMonitor
+    | Monitored
     | SendFrame
     | Delivered
     | Close

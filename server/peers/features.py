@@ -34,6 +34,7 @@ class Feature(enum.IntFlag):
     PUBSUB = 4
     BACKFILL = 8
     SEALS = 16
+    BUSY_SIGNALS = 32
     STRING_EDITS = 64  # changes that hold only the edited parts of a string
     REPLACEMENTS = 128  # records that give concurrent replacements of a key one winner
 

@@ -36,6 +36,7 @@ __all__ = [
     "LeaseGrant",
     "LeaseRequest",
     "Message",
+    "Monitor",
     "Probe",
     "Published",
     "PublishedAck",
@@ -491,6 +492,10 @@ class Commits(msgspec.Struct, array_like=True, frozen=True, tag=38):
     wanted: bool = False
 
 
+class Monitor(msgspec.Struct, array_like=True, frozen=True, tag=39):
+    """In place of a `Hello`, from a node of the region: this is a monitor connection, for busy signals."""
+
+
 Message = (
     Hello
     | Batch
@@ -530,6 +535,7 @@ Message = (
     | Backfilling
     | TenureNews
     | Commits
+    | Monitor
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what

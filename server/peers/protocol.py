@@ -34,6 +34,7 @@ from everwrite.server.peers.messages import (
     LeaseGrant,
     LeaseRequest,
     Message,
+    Monitor,
     Probe,
     Published,
     PublishedAck,
@@ -171,6 +172,7 @@ TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
     Role.SENDER: {
         State.AWAIT_HELLO: {
             Hello: State.STREAMING,
+            Monitor: State.CLOSED,
             Goodbye: State.CLOSED,
             Local.CLOSE: State.CLOSED,
         },

@@ -64,6 +64,15 @@ cdef class Session:
         if self.failure is not None:
             self.failure.held_up(now)
 
+    def busy(self, double now):
+        """The peer has signalled that it is busy, which counts like bytes on this connection."""
+        self.read_at = now
+        self.held_up(now)
+
+    def excuse(self, double now, double seconds):
+        """Let so much of the silence not count towards a timeout: this node was not reading."""
+        self.heard_at = min(now, self.heard_at + seconds)
+
     cpdef next_message(self):
         """The next whole message, legal in the present state; None when there is none yet.
 

@@ -50,6 +50,7 @@ class ReplicationSettings:
     # See docs/internals/protocols/leases.md. All nodes of a region must use the same duration.
     lease_duration: float = 1.2
     lease_renewal: float = 0.2
+    busy_timeout: float = 0.0  # how long a stall is waited out; 0: the shell has no monitor connections
     # See peers/failure_detector.pyx.
     suspicion_phi: float = 8.0
     heartbeat_deviation_min: float = 0.1

@@ -20,8 +20,8 @@ HTTP_CONNECTIONS_MAX: Final = 512
 STORAGE_RESERVE: Final = 128
 # Listeners, pollers, TLS handshakes, alerts, etcd and the pipes of conflict handlers.
 PROCESS_RESERVE: Final = 112
-# Two connections and two WAL readers. The ring may add peers that the configuration does not name.
-PEER_RESERVE: Final = 4
+# Four connections and two WAL readers. The ring may add peers that the configuration does not name.
+PEER_RESERVE: Final = 6
 PEERS_ASSUMED: Final = 16
 # HTTP connections over the limit, which are told so or served a health check.
 HTTP_OVERFLOW: Final = 64

@@ -10,8 +10,10 @@ from typing import Final
 
 import trio
 
+from everwrite.server.peers.request_kinds import LISTING
 from everwrite.server.quorum.node_choice import TIMED, NodeChoice
 from everwrite.server.quorum.rpc import Outcome
+from everwrite.server.replicator.watchdog import Watchdog
 from everwrite.server.util.deadlines import Deadlines
 
 __all__ = ["FIRST_CALL", "PendingCalls"]
@@ -19,6 +21,7 @@ __all__ = ["FIRST_CALL", "PendingCalls"]
 # Lower numbers belong to the reactor's batches.
 FIRST_CALL: Final = 1 << 62
 ANSWER_BYTES_MAX: Final = 512 << 20
+RECHECK_SECONDS: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -27,6 +30,7 @@ class _Call:
     node: str
     kind: int
     begun: float
+    seconds: float
     request_bytes: int
     # Whether `NodeChoice` tracks the response time.
     timed: bool
@@ -38,8 +42,8 @@ class _Call:
 class PendingCalls:
     """Calls by number. Each one ends exactly once; `choice` learns the response times of other regions' nodes."""
 
-    def __init__(self, choice: NodeChoice) -> None:
-        self._choice = choice
+    def __init__(self, choice: NodeChoice, watchdog: Watchdog) -> None:
+        self._choice, self._watchdog = choice, watchdog
         self._numbers = itertools.count(FIRST_CALL)
         self._calls: dict[int, _Call] = {}
         self._deadlines = Deadlines(self._calls)
@@ -57,13 +61,18 @@ class PendingCalls:
                 if not self._calls[number].streaming:
                     self._choice.late(now, self._calls[number].node)
             for number in self._deadlines.take(now):
-                self.end(number, Outcome(None))
+                call = self._calls.get(number)
+                # Callers of the other kinds have deadlines of their own, or act on a timeout.
+                if call and call.kind == LISTING and self._watchdog.defers_request(call.seconds, now - call.begun):
+                    self._deadlines.add(now + RECHECK_SECONDS, number)
+                else:
+                    self.end(number, Outcome(None))
 
     def add(self, node: str, kind: int, request_bytes: int, seconds: float, done: Callable[[Outcome], object]) -> int:
         """Register a call that times out after `seconds`; its number."""
         number, now = next(self._numbers), trio.current_time()
         timed = kind in TIMED and "/" in node
-        self._calls[number] = _Call(done, node, kind, now, request_bytes, timed)
+        self._calls[number] = _Call(done, node, kind, now, seconds, request_bytes, timed)
         self._schedule(self._deadlines, now + seconds, number)
         if timed:
             self._schedule(self._late, now + self._choice.late_after(node, kind, request_bytes), number)

@@ -26,6 +26,7 @@ from everwrite.server.quorum.pending_calls import FIRST_CALL, PendingCalls
 from everwrite.server.quorum.rpc import Outcome, Request, Server, call_one
 from everwrite.server.redis.resp import encode
 from everwrite.server.replicator.commit_waits import CommitWaits
+from everwrite.server.replicator.watchdog import Watchdog
 
 if TYPE_CHECKING:
     from everwrite.server.leases.commit_gate import Awaited
@@ -85,7 +86,7 @@ class Remote:
 
     `servers` carries out calls of other nodes, by kind: a payload, and how many seconds it may take, to an answer. An
     `EverwriteError` of theirs says that nothing was done, but for `WriteTimeout`. `choice` is told how long nodes of
-    other regions take.
+    other regions take. `watchdog` says when a stall defers timeouts.
     """
 
     def __init__(
@@ -96,8 +97,9 @@ class Remote:
         node: str,
         name_of: Callable[[int], str],
         choice: NodeChoice,
+        watchdog: Watchdog | None = None,
     ) -> None:
-        self.choice = choice
+        self.choice, self.watchdog = choice, watchdog or Watchdog()
         # Key states leave only once committed. Those of a request were read at most `state_seconds` before it is sent.
         self.commits, self.state_seconds = CommitWaits(), 0.0
         self.servers: dict[int, Server] = {}
@@ -109,7 +111,7 @@ class Remote:
         self._frontend = frontend
         self._carrier = carrier
         self._node = node
-        self._pending = PendingCalls(choice)
+        self._pending = PendingCalls(choice, self.watchdog)
         self._blocked: dict[tuple[int, int], int] = {}  # tokens by connection and number
         self._nursery: trio.Nursery | None = None
 
@@ -179,7 +181,12 @@ class Remote:
 
         `done` gets the replies, later, and a mask of the other members that have run writes among them.
         """
-        self._run(text, level, protocol, seconds, lambda replies, _, mask: done(replies, mask), flags, roams=True)
+
+        def finish(replies: bytes, _refused: bool, wrote_at: int) -> None:
+            done(replies, wrote_at)
+
+        # The caller waits for the replies however long they take, so no write can come too late.
+        self._run(text, level, protocol, seconds, finish, flags, roams=True, expires=False)
 
     def submit(
         self, text: bytes, level: int, seconds: float, done: Callable[[bytes], object], *, cached: bool = False
@@ -239,6 +246,7 @@ class Remote:
         *,
         roams: bool,
         user: bytes = b"",
+        expires: bool = True,
     ) -> None:
         pieces: list[bytes] = []
 
@@ -251,7 +259,7 @@ class Remote:
         self._serving[token] = take
         timeout_ns = max(1, int(seconds * 1e9))  # 0 would be the default
         if not self._frontend.serve_forward(
-            token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags, user=user, expires=True
+            token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags, user=user, expires=expires
         ):
             del self._serving[token]
             done(_NO_MEMORY, False, 0)

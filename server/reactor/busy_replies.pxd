@@ -21,11 +21,14 @@ cdef class BusyReplies(BusyHandler):
     cdef Executor executor
     cdef Connections connections
     cdef uint8_t received[RECEIVE_BYTES]    # the round's own buffer may hold the running command
+    cdef object answer_kills                # see `Frontend.set_watchdog`; None: there are no other nodes
     # Of the script:
     cdef bint is_function
     cdef bint wrote
     cdef bint stops
 
+    cdef void _answer_peers(self) noexcept with gil
+    cdef const char* _kill(self, bint is_function) noexcept nogil
     cdef void _receive(self, Connection* c) noexcept nogil
     cdef void _answer_waiting(self, Connection* c) noexcept nogil
     cdef void _answer(self, Connection* c, Slice text, Reply* reply) noexcept nogil

@@ -70,7 +70,28 @@ cdef class BusyReplies(BusyHandler):
             if self.stops:
                 break
         self.connections.reply_writer = script_reply
+        if self.answer_kills is not None and not self.stops:
+            self._answer_peers()
         return self.stops
+
+    cdef void _answer_peers(self) noexcept with gil:
+        try:
+            self.answer_kills(self._kill_for_peer)
+        except Exception:
+            self.executor.python.log.exception("answering another node failed while a script was running")
+
+    def _kill_for_peer(self, bint is_function):
+        cdef const char* refusal = self._kill(is_function)
+        return b"+OK" if refusal == NULL else b"-" + <bytes>refusal
+
+    cdef const char* _kill(self, bint is_function) noexcept nogil:
+        """Stop the script for SCRIPT KILL or FUNCTION KILL. Returns the error if it goes on, else NULL."""
+        if self.wrote:
+            return UNKILLABLE
+        if self.is_function != is_function:
+            return BUSY_FUNCTION if self.is_function else BUSY_SCRIPT
+        self.stops = True
+        return NULL
 
     cdef void _receive(self, Connection* c) noexcept nogil:
         cdef ssize_t count
@@ -125,6 +146,7 @@ cdef class BusyReplies(BusyHandler):
         cdef const Command* command = command_of(c.parser.args, c.parser.count)
         cdef Denial denial = judge_command(self.executor.policy, c, command, &c.parser)
         cdef int verb = self.executor.transactions.verb_of(command)
+        cdef const char* refusal
         cdef Call call
         call.args, call.count, call.reply = c.parser.args, c.parser.count, reply
         if denial.verdict != ALLOWED:
@@ -151,13 +173,13 @@ cdef class BusyReplies(BusyHandler):
             kill(getpid(), SIGTERM)
         elif not (_is_named(command, b"script|kill") or _is_named(command, b"function|kill")):
             self._refuse(c, command, reply)
-        elif self.wrote:
-            reply_error(reply, UNKILLABLE)
-        elif self.is_function != _is_named(command, b"function|kill"):
-            self._refuse(c, command, reply)
         else:
-            self.stops = True
-            reply_ok(reply)
+            refusal = self._kill(_is_named(command, b"function|kill"))
+            if refusal == NULL:
+                reply_ok(reply)
+            else:
+                self.executor.counters.commands_failed += 1
+                reply_error(reply, refusal)
         c.transaction.failed |= c.transaction.open
 
     cdef void _refuse(self, Connection* c, const Command* command, Reply* reply) noexcept nogil:

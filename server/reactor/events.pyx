@@ -194,7 +194,9 @@ cdef class Events:
                 entry.level <= LEVEL_ONE or self.replies.quorums.reached(entry.partition, entry.level, entry.timestamp)
             ):
                 self.ready += entry.messages
-            elif synced and entry.deadline_ns <= now:
+            elif synced and now >= self.replies.levels.watchdog.deferred(
+                entry.deadline_ns, entry.deadline_ns + self.replies.levels.watchdog.limit_ns
+            ):
                 self.dropped += len(entry.messages)
             else:
                 break

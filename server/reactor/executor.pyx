@@ -311,7 +311,11 @@ cdef class Executor:
         if refusal != NULL:
             self._refuse(c, refusal)
         elif c.expires_ns and not (c.refusal and level) and self._is_late_write(c, command):
-            self._refuse(c, TOO_LATE)
+            if c.roams or monotonic_ns() >= self.levels.watchdog.grace_until_ns():
+                self._refuse(c, TOO_LATE)
+            else:
+                # After a stall its client may still be waiting. The sender knows, and then sends it again.
+                c.refused, c.credit, c.state = True, 0, ConnectionState.CONNECTION_CLOSING
         elif (c.stamped and c.credit == 0 and self._overdue(c)) or self._is_scattered(c, command):
             pass
         elif (is_sweep(command) and self._needs_steps(c, command)) or _counts_in_steps(self, c, command):

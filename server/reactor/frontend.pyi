@@ -12,6 +12,7 @@ from everwrite.server.peers.reply_log import ReplyLog
 from everwrite.server.reactor.command_stats import CommandStats
 from everwrite.server.reactor.events import Events
 from everwrite.server.reactor.shedding import Shedding
+from everwrite.server.replicator.watchdog import Watchdog
 from everwrite.server.routing.caching import Caching
 from everwrite.server.routing.quorums import Quorums
 from everwrite.server.scripting.interpreter import Interpreter
@@ -107,6 +108,9 @@ class Frontend:
         consistency: SupportsInt,
         timeout_seconds: float,
         buckets: Mapping[bytes, SupportsInt] | None = None,
+    ) -> None: ...
+    def set_watchdog(
+        self, watchdog: Watchdog, answer_kills: Callable[[Callable[[bool], bytes]], object] | None = None
     ) -> None: ...
     def set_homes(self, homes: Mapping[bytes, SupportsInt]) -> None: ...
     @property

@@ -26,6 +26,7 @@ from everwrite.server.reactor.executor cimport Executor
 from everwrite.server.reactor.python_commands cimport PythonCommands
 from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.reactor.shedding cimport Shedding
+from everwrite.server.replicator.watchdog cimport Watchdog
 from everwrite.server.routing.blocking cimport Blocking
 from everwrite.server.routing.followers cimport Followers
 from everwrite.server.routing.forwarding cimport Forwarder
@@ -376,6 +377,14 @@ cdef class Frontend:
         self.reads.asker = asker
         self.levels.configure(consistency, buckets or {}, timeout_seconds)
 
+    def set_watchdog(self, Watchdog watchdog not None, answer_kills=None):
+        """Let commands wait beyond the request timeout during the grace periods of `watchdog`.
+
+        A busy script calls `answer_kills` for the requests of other nodes; see `Monitors.answer_kills`.
+        """
+        self.levels.watchdog = watchdog
+        (<BusyReplies>self.scripts.busy_handler).answer_kills = answer_kills
+
     def set_homes(self, homes):
         """Say which keys are written in which region; see `Levels.set_homes`."""
         self.levels.set_homes(homes)
@@ -400,6 +409,9 @@ cdef class Frontend:
         """
         if self.quorums.alive & ~alive:
             self.leaders.be_patient(RECONNECT_NS)
+            # With three replicas, one that has lost its data fills from both others, so also from the leader.
+            if self.quorums.sharded or self.quorums.members > 3:
+                self.replies.end_grace()
         self.quorums.set_members(alive, acked)
         self.quorums.recovering = recovering
         with nogil:
@@ -418,6 +430,8 @@ cdef class Frontend:
 
         What has asked under another ring asks anew.
         """
+        if epoch != self.quorums.epoch:
+            self.replies.end_grace()
         if self.quorums.set_ring(epoch, bits, serving, read, writes, joint):
             self.reads.ask_anew()
 

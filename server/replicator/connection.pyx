@@ -1,6 +1,7 @@
 """One TLS connection with a peer: moves the frames of its `Outbox` to the socket.
 
-Invariant: a connection ends by slowness only when the peer takes nothing at all for SEND_SECONDS.
+Invariant: a connection ends by slowness only when the peer takes nothing at all for SEND_SECONDS. A busy node of
+the region defers that.
 """
 
 cimport cython
@@ -99,8 +100,9 @@ cdef class PeerConnection:
             if left < before:
                 taken_at = trio.current_time()
                 self._on_taken()
-            elif trio.current_time() - taken_at >= SEND_SECONDS:
-                raise trio.TooSlowError
+            elif (overdue := trio.current_time() - taken_at - SEND_SECONDS) >= 0:
+                if not self._reader.watchdog.defers(overdue):
+                    raise trio.TooSlowError
 
     def close(self):
         """Close once all that waits is sent, or after CLOSE_SECONDS."""

@@ -7,6 +7,7 @@ from everwrite.server.replicator.connection import PeerConnection
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.syncer import Syncer
 from everwrite.server.replicator.transport import LogWatcher
+from everwrite.server.replicator.watchdog import Watchdog
 from everwrite.server.util.native_loop import Service
 
 __all__ = ["Pump"]
@@ -16,10 +17,11 @@ class Pump(Service):
     connections: dict[int, PeerConnection]
     subscribers: dict[type, Callable[[Any], object]]
     log_watchers: list[LogWatcher]
+    watchdog: Watchdog
     turn_seconds: float
     on_received: Callable[[], object] | None
     def __init__(
-        self, replicator: Replicator, commit: Callable[[], object], do: Callable[[Effect], object]
+        self, replicator: Replicator, commit: Callable[[], object], do: Callable[[Effect], object], watchdog: Watchdog
     ) -> None: ...
     def open(self, clock: Callable[[], float], syncer: Syncer | None) -> None: ...
     def close(self) -> None: ...

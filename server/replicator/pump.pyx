@@ -17,6 +17,7 @@ from everwrite.server.replicator.connection cimport PeerConnection
 from everwrite.server.replicator.data_path cimport DataPath, Resume, SendFrame, SetTimer
 from everwrite.server.replicator.syncer cimport EFD_CLOEXEC, EFD_NONBLOCK, Syncer, eventfd
 from everwrite.server.replicator.tls_socket cimport TlsSocket
+from everwrite.server.replicator.watchdog cimport Watchdog
 from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.native_loop cimport Served, Service
 from everwrite.server.util.poller cimport Interest, PollEvent, poller_add, poller_open, poller_remove, poller_take
@@ -54,11 +55,12 @@ cdef class Pump(Service):
     `commit` makes the log durable unless `open` gets a syncer. `do(effect)` performs the effects that are rare.
     `subscribers` has, by type, what is told of an effect after the frames of its event have left. Of `log_watchers`,
     those whose `watches_log` is true get `log_grew()` whenever the store may have applied more.
-    `turn_seconds` is what one connection may take before others are served.
+    `turn_seconds` is what one connection may take before others are served. `watchdog` learns of each turn.
     """
 
     cdef readonly dict connections, subscribers
     cdef readonly list log_watchers
+    cdef readonly Watchdog watchdog
     cdef public double turn_seconds
     cdef public object on_received      # if not None, called after each read
     cdef DataPath _path
@@ -77,7 +79,8 @@ cdef class Pump(Service):
     def __cinit__(self):
         self.descriptor = self._backlog_event = -1
 
-    def __init__(self, replicator, commit, do):
+    def __init__(self, replicator, commit, do, Watchdog watchdog not None):
+        self.watchdog = watchdog
         self.connections, self.subscribers, self.log_watchers, self._backlog = {}, {}, [], {}
         self._effects, self._to_pump, self._to_tell = [], [], []
         self._path, self._forwards, self._commit, self._do = replicator.path, replicator.forwards, commit, do
@@ -106,6 +109,7 @@ cdef class Pump(Service):
 
     def close(self):
         """Close the descriptors. Idempotent."""
+        self.watchdog.close()
         for descriptor in (self.descriptor, self._backlog_event):
             if descriptor >= 0:
                 close(descriptor)
@@ -160,6 +164,15 @@ cdef class Pump(Service):
         write(self._backlog_event, &one, sizeof(one))
 
     cdef int serve(self) except -1:
+        self.watchdog.step()
+        try:
+            if self.watchdog.spent:
+                self.watchdog.refill()
+            return self._serve_events()
+        finally:
+            self.watchdog.step()
+
+    cdef int _serve_events(self) except -1:
         cdef PollEvent events[EVENTS_MAX]
         cdef int i, count = poller_take(self.descriptor, events, EVENTS_MAX)
         cdef uint64_t drained, messages = self._path.messages

@@ -27,9 +27,9 @@ from everwrite.server.peers.causes import cause_of
 from everwrite.server.peers.clock_watch import ClockWatch
 from everwrite.server.peers.cursor_waits import RegionWaits
 from everwrite.server.peers.dialler import Dialler
-from everwrite.server.peers.effects import Close, Delivered, Effect, Fail, Log, SendFrame
+from everwrite.server.peers.effects import Close, Delivered, DialMonitor, Effect, Fail, Log, Monitored, SendFrame
 from everwrite.server.peers.expulsions import consequences
-from everwrite.server.peers.features import Features
+from everwrite.server.peers.features import Feature, Features
 from everwrite.server.peers.forwards import Forwards
 from everwrite.server.peers.membership import Membership, RingSetup
 from everwrite.server.peers.messages import (
@@ -45,6 +45,7 @@ from everwrite.server.peers.messages import (
     LeaseGrant,
     LeaseRequest,
     Message,
+    Monitor,
     Probe,
     Published,
     PublishedAck,
@@ -92,6 +93,7 @@ PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, Subscriptions
 # How far apart two beats may be, in heartbeat intervals.
 BEAT_JITTER: Final = 1.25
 KEEPING_UP_SECONDS: Final = 1.0
+STALL_SECONDS: Final = 1.0
 
 # Returns whether it has consumed the message.
 Handler = Callable[[float, Receiver | Sender, Message], bool]
@@ -197,6 +199,7 @@ class Replicator:
         self._beat_at = -math.inf
         self._featured_rings: object = None  # by which the features were computed
         self._stopping = False
+        self._monitors: dict[int, int] = {}  # the connections that get busy signals, by that of their peer's `Sender`
         path.attach(self, self._reporter)
 
     # -- the shell's events -----------------------------------------------------------------------
@@ -257,6 +260,17 @@ class Replicator:
         """The peer takes what had to wait for it: a sign of life, also while nothing is read from it."""
         if (link := self._links.get(connection)) is not None:
             link.session.held_up(now)
+
+    def peer_busy(self, now: float, connection: int) -> list[Effect]:
+        """The peer of a `DialMonitor` has signalled that its event loop is stalled: its silence is no failure."""
+        peer = self._peer_of.get(connection)
+        if peer is None or peer.receiver is None or (hello := peer.receiver.session.hello) is None:
+            return []
+        for link in (peer.receiver, peer.sender):
+            if link is not None:
+                link.session.busy(now)
+        self.leases.peer_busy(now, hello.node, hello.origin)
+        return self.finish(now, stirred=not self.region.steady)
 
     def disconnected(self, now: float, connection: int, reason: str) -> list[Effect]:
         """A connection is gone. Unknown and closed ones are ignored."""
@@ -486,6 +500,8 @@ class Replicator:
             self._handle_on_link(now, link, message)
         elif isinstance(message, Hello):
             self._greet(now, link, message)
+        elif isinstance(message, Monitor):
+            self._accept_monitor(now, link)
         elif isinstance(message, Goodbye):
             peer = self._peer_of.get(link.session.connection)
             text = f"{link.session.who} has closed the connection: {message.message}"
@@ -592,10 +608,30 @@ class Replicator:
             self.filling.greeted(peer)
             told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
             self._log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
+            signals = self.settings.busy_timeout and hello.features & self.features.own & Feature.BUSY_SIGNALS.value
+            if signals and link.settings is self._near_settings and peer.address is not None:
+                self._emit(DialMonitor(session.connection, peer.address))
         self._order_links()
         self.watching.greeted(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.greeted(link)
+
+    def _accept_monitor(self, now: float, link: Receiver | Sender) -> None:
+        """Hand a connection over to the shell, for as long as its peer follows this node's log."""
+        session = link.session
+        senders = (peer.sender for peer in self.peers if peer.region == self.identity.region)
+        sender = next((each for each in senders if each and each.session.identity == session.identity), None)
+        self._drop(now, link)
+        if sender is None:
+            self._emit(Close(session.connection, "only a connected node of the region gets busy signals"))
+            return
+        self._close_monitor(sender.session.connection)
+        self._monitors[sender.session.connection] = session.connection
+        self._emit(Monitored(session.connection))
+
+    def _close_monitor(self, connection: int) -> None:
+        if (monitor := self._monitors.pop(connection, None)) is not None:
+            self._emit(Close(monitor, "its peer no longer monitors this node on it"))
 
     def _order_links(self) -> None:
         """Keep transactions atomically visible, once the cluster has several regions."""
@@ -716,6 +752,10 @@ class Replicator:
         session = link.session
         if session.connection not in self._links:
             return
+        # If this node's own heartbeat is overdue, it was stalled, and those of the peer may be waiting in the socket.
+        stall = now - session.heartbeat_at - link.settings.heartbeat_interval
+        if self.settings.busy_timeout and session.hello is not None and stall > STALL_SECONDS:
+            session.excuse(now, stall)
         # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
         if session.heard_at + self.settings.dead_after <= now:
             self._refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")
@@ -785,6 +825,7 @@ class Replicator:
         """Forget a connection and, if this node dialled it, plan the next dial."""
         self._stirred, self.path.steady = True, False
         connection = link.session.connection
+        self._close_monitor(connection)
         self.filling.link_lost(now, link)
         self.watching.link_lost(link)
         if self.tenures is not None:

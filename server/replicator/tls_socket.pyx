@@ -105,6 +105,11 @@ cdef class TlsSocket:
         self._tls_write(data)
         self._send()
 
+    def encrypt(self, data):
+        """The next TLS record, with `data`. The caller sends it, so `write` cannot be used any more."""
+        self._tls_write(data)
+        return self._take_encrypted()
+
     async def flush(self):
         """Send all that waits."""
         self._send()

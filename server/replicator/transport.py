@@ -22,17 +22,19 @@ import trio
 
 from everwrite.errors import PeerError, StorageError
 from everwrite.server.conf.certs import peer_identity
-from everwrite.server.peers.effects import Answered, Close, Dial, Effect, Fail, Log, Resolve
+from everwrite.server.peers.effects import Answered, Close, Dial, DialMonitor, Effect, Fail, Log, Monitored, Resolve
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.tunnel_records import NodeName
 from everwrite.server.placement import driver
 from everwrite.server.placement.plan import Change
 from everwrite.server.replicator.connection import CLOSE_SECONDS, CONNECTION_ERRORS, PeerConnection
+from everwrite.server.replicator.monitors import Monitors
 from everwrite.server.replicator.pump import Pump
 from everwrite.server.replicator.replication import Replicator
 from everwrite.server.replicator.syncer import Syncer
 from everwrite.server.replicator.tls_socket import TlsSocket
 from everwrite.server.replicator.tunnel import Tunnel, TunnelConnection
+from everwrite.server.replicator.watchdog import Watchdog
 from everwrite.server.util.accepting import serve
 from everwrite.server.util.addresses import split_address
 from everwrite.server.util.native_loop import NativeLoop
@@ -77,7 +79,9 @@ class Transport:
         tunnel: Tunnel | None = None,
     ) -> None:
         self.replicator = replicator
-        self.pump = pump = Pump(replicator, commit, self._do)
+        self.watchdog = Watchdog(replicator.settings.busy_timeout, replicator.settings.request_timeout)
+        self.monitors = Monitors(self.watchdog)
+        self.pump = pump = Pump(replicator, commit, self._do, self.watchdog)
         self.perform, self.local_write = pump.perform, pump.local_write
         self.forward, self.answer = pump.forward, pump.answer
         self._tunnel = tunnel
@@ -87,6 +91,7 @@ class Transport:
         self._on_resolve = on_resolve
         self._connections = pump.connections
         self._dials: dict[int, trio.CancelScope] = {}
+        self._monitoring: dict[int, trio.CancelScope] = {}  # by the connection that each one lasts as long as
         self._handshakes = 0
         self._counters: Counter[str] = Counter()
         self._tls_logged_at = float("-inf")
@@ -260,8 +265,18 @@ class Transport:
         match effect:
             case Dial(number, address):
                 nursery.start_soon(self._dial, number, address)
+            case DialMonitor(number, _) if number in self._connections:
+                self.watchdog.start(self.pump.descriptor)
+                self._monitoring[number] = trio.CancelScope()
+                identity = Identity(*peer_identity(self._connections[number].tls))
+                nursery.start_soon(self._monitor, effect, identity, self._monitoring[number])
+            case Monitored(number) if number in self._connections:
+                self.watchdog.start(self.pump.descriptor)
+                self.pump.stop_reading(self._connections[number])
+                nursery.start_soon(self._serve_monitor, self._connections[number])
             case Close(number, _):
                 if (connection := self._connections.get(number)) is not None:
+                    self.monitors.forget(connection.tls)
                     connection.close()
                 elif (scope := self._dials.get(number)) is not None:
                     scope.cancel()
@@ -320,6 +335,21 @@ class Transport:
             return None
         assert peer.node is not None, "the configuration names the peers behind Kafka"
         return await self._tunnel.dial(NodeName(peer.region, peer.node))
+
+    async def _monitor(self, dial: DialMonitor, identity: Identity, scope: trio.CancelScope) -> None:
+        def context() -> ssl.SSLContext:
+            assert self._client_context is not None, "the link was dialled with it"
+            return self._client_context
+
+        def busy() -> None:
+            self.perform(self.replicator.peer_busy(trio.current_time(), dial.connection))
+
+        with scope:
+            await self.monitors.watch(dial.address, identity, context, busy)
+
+    async def _serve_monitor(self, connection: PeerConnection) -> None:
+        await self.monitors.serve(connection.tls)
+        connection.end_input()
 
     async def _accept(self, tcp: trio.SocketStream) -> None:
         if self._handshakes >= HANDSHAKES_MAX:
@@ -391,6 +421,9 @@ class Transport:
                         nursery.start_soon(self._run_part, part, connection, nursery.cancel_scope, reasons)
         finally:
             self.pump.stop_reading(connection)
+            self.monitors.forget(tls)
+            if (monitoring := self._monitoring.pop(number, None)) is not None:
+                monitoring.cancel()
             del self._connections[number]
             self._connection_ended.set()
             tls.close()

@@ -368,6 +368,9 @@ cdef class Forwarder:
         cdef int64_t deadline_ns = c.deadline_ns if c.anew and c.deadline_ns else (
             monotonic_ns() + (c.limit_ns if c.limit_ns else self.levels.patience(c))
         )
+        # A sender that has set a timeout of its own may report the commands as failed after it.
+        cdef bint firm = c.expires_ns or 0 < c.timeout_ns < self.levels.timeout_ns
+        cdef int64_t latest_ns = deadline_ns if firm else self.levels.latest_deadline(c)
         cdef const Command* command
         cdef Slot* slot
         cdef int target, level, begun, partition, commands = 0, elsewhere = 0, first_target = 0, first_level = 0
@@ -441,7 +444,7 @@ cdef class Forwarder:
                 if slot == NULL or (begun != CACHED_HELD and not self._enter(slot, text.data, text.size, target)):
                     free(slot)
                     break
-                slot.lease = self.caching.lease
+                slot.lease, slot.latest_ns = self.caching.lease, latest_ns
                 add_slot(self.connections, c, slot)
                 if begun == CACHED_HELD:
                     deliver(self.connections, slot, self.caching.reply.data, self.caching.reply.size)
@@ -931,6 +934,8 @@ cdef class Forwarder:
         cdef const char* text
         for i in range(batch.count):
             slot = batch.slots[i]
+            if slot != NULL and now < self.levels.watchdog.grace_until_ns():
+                slot.deadline_ns = self.levels.watchdog.deferred(slot.deadline_ns, slot.latest_ns)
             if slot != NULL and slot.deadline_ns <= now:
                 batch.slots[i] = NULL
                 if self.caching.active and slot.writes and batch.state == BATCH_SENT:

@@ -46,6 +46,7 @@ cdef class HeldReplies:
     cdef Store store
     cdef Connections connections
     cdef Levels levels
+    cdef int64_t strict_until_ns        # until then no stall defers a timeout
     cdef Quorums quorums
     cdef Leaders leaders
     cdef Syncer syncer                  # None unless the durability is `always`: then rounds commit inline
@@ -76,6 +77,8 @@ cdef class HeldReplies:
     # Fail the replies whose tenure has ended, or whose deadline has come; `release` has to follow.
     cdef void depose(self) noexcept nogil
     cdef void expire(self, int64_t now) noexcept nogil
+    # Defer no timeout for a while. Call it before a change that may make a replica fill, which counts on the timeout.
+    cdef void end_grace(self) noexcept nogil
 
     cdef uint64_t _newest_write(self, Slice key) noexcept nogil
     cdef bint _is_durable(self, const Span* span) noexcept nogil

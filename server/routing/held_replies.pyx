@@ -117,6 +117,7 @@ cdef class HeldReplies:
                 failed |= put_bytes(&c.repeatable, text.data, text.size)
             if before == 0:
                 c.held_from = start
+                c.latest_ns = self.levels.latest_deadline(c)
                 # The deadline of the question that was before it, or its own.
                 c.held_deadline_ns = monotonic_ns() + c.limit_ns if c.limit_ns and not c.deadline_ns else c.deadline_ns
         if failed:
@@ -257,14 +258,25 @@ cdef class HeldReplies:
         cdef size_t i, at
         cdef Connection* c
         cdef Span* span
+        cdef bint deferred
         for i in range(self.connections.held.size):
             c = self.connections.held.items[i]
+            deferred = self.strict_until_ns <= now < self.levels.watchdog.deferred(c.held_deadline_ns, c.latest_ns)
             for at in range(c.spans_reached, _span_count(c) if c.held_deadline_ns <= now else 0):
                 span = _spans(c) + at
                 span.all_until_ns = 0
+                # Takeovers and fills count on the timeout of leaderless writes, and of those to a moving partition.
+                if deferred and span.leased and not self.quorums.placement(max(span.partition, 0)).joint:
+                    continue
                 # A commit on this node alone has no deadline.
                 if span.level > LEVEL_ONE and not self._is_due(span, now < self.leaders.until_ns):
                     self._fail(span, FAILURE_TIMEOUT)
+
+    cdef void end_grace(self) noexcept nogil:
+        cdef int64_t now = monotonic_ns()
+        self.strict_until_ns = now + self.levels.timeout_ns
+        if now < self.levels.watchdog.grace_until_ns():
+            self.expire(now)
 
     cdef void _fail(self, Span* span, int failure) noexcept nogil:
         if span.failure != FAILURE_NONE:

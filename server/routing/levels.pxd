@@ -4,9 +4,10 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.server.connections.connection cimport Connection, capped_wait
+from everwrite.server.connections.connection cimport Connection, capped_wait, monotonic_ns
 from everwrite.server.redis.dispatch cimport FAMILY_READ, Command, arity_fits, command_of
 from everwrite.server.redis.resp cimport Parser
+from everwrite.server.replicator.watchdog cimport Watchdog
 from everwrite.server.routing.leaders cimport Leaders
 from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE
 
@@ -27,6 +28,7 @@ cdef class Levels:
     cdef int home_count
     cdef int databases[16]              # the id that each database number has in this region
     cdef int64_t timeout_ns
+    cdef Watchdog watchdog
 
     cdef inline int level_of(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil:
         """The level of a command: the connection's, or the strongest of its keys' buckets, or the default.
@@ -64,6 +66,10 @@ cdef class Levels:
         """How long a command of the connection may wait that says nothing else."""
         cdef int64_t most = capped_wait(c, c.timeout_ns if c.timeout_ns else self.timeout_ns)
         return min(most, c.each_ns) if c.each_ns else most
+
+    cdef inline int64_t latest_deadline(self, const Connection* c) noexcept nogil:
+        """How far a stall may defer the timeout of a wait that begins now: not beyond a limit that its client set."""
+        return monotonic_ns() + (c.limit_ns or c.each_ns or self.timeout_ns + self.watchdog.limit_ns)
 
     cdef inline int shared_level(
         self, const Connection* c, const Command* command, const Parser* parsed

@@ -9,6 +9,7 @@ from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.server.redis.dispatch cimport FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.redis.resp cimport Parser
+from everwrite.server.replicator.watchdog cimport Watchdog
 from everwrite.server.routing.leaders cimport ROLE_CATCHING_UP, Leaders
 from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.util.arguments cimport bytes_slice
@@ -21,6 +22,7 @@ cdef class Levels:
 
     def __cinit__(self, Leaders leaders not None):
         self.leaders = leaders
+        self.watchdog = Watchdog()
         self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
         self.set_homes({})
         self.databases = list(range(16))

@@ -33,6 +33,15 @@ cdef enum:
     COMMAND_BYTES_MAX = 16 << 20    # of one command's keys; above it the command is refused
 
 
+cdef bint _asks_again(QuorumReads reads, Connection* c, int64_t now) noexcept nogil:
+    """Have a connection repeat a question that has timed out, if a stall defers its deadline."""
+    cdef int64_t deferred_ns = reads.levels.watchdog.deferred(c.deadline_ns, c.latest_ns)
+    if not c.deadline_ns <= now < deferred_ns:
+        return False
+    c.deadline_ns, c.credit, c.anew = deferred_ns, 0, True
+    return True
+
+
 @cython.final
 cdef class QuorumReads:
     """Gathers questions for `asker`; see `Frontend.set_levels`."""
@@ -70,7 +79,7 @@ cdef class QuorumReads:
                 kept += 1
                 continue
             c.asking = False
-            if received < required:
+            if received < required and not _asks_again(self, c, monotonic_ns()):
                 c.refusal = REFUSAL_READ_TIMEOUT
                 c.lack.received = received
                 c.lack.required = required
@@ -87,7 +96,8 @@ cdef class QuorumReads:
                 kept += 1
                 continue
             c.asking = False
-            c.refusal = REFUSAL_READ_TIMEOUT
+            if not _asks_again(self, c, now):
+                c.refusal = REFUSAL_READ_TIMEOUT
             self.connections.make_ready(c)
         self.connections.asking.size = kept
 
@@ -153,6 +163,7 @@ cdef class QuorumReads:
             self.commands_asked += asked
             if not c.anew:
                 c.deadline_ns = monotonic_ns() + (c.limit_ns if c.limit_ns else self.levels.patience(c))
+                c.latest_ns = self.levels.latest_deadline(c)
             self._await_answer(c, level)
         c.anew = False
         return ASK_UNDER_WAY
@@ -175,7 +186,7 @@ cdef class QuorumReads:
         c.lack.received = self.quorums.placement(partition).read & 1
         c.lack.required = required_of(level, self.quorums.placement(partition).read)
         c.credit = 1
-        c.deadline_ns = deadline_ns
+        c.deadline_ns = c.latest_ns = deadline_ns
         self._await_answer(c, level)
         return True
 

@@ -50,11 +50,17 @@ class Listings:
             return
         number, protocol, seconds = client.id, client.protocol, client.take_patience(self._timeout_seconds)
         text, flags = request_in(client.database, args)
-        with trio.move_on_after(seconds) as waiting:
-            caught_up = await self._fresh.catch_up()
+        began, reply = trio.current_time(), None
+        while reply is None:
+            with trio.move_on_after(seconds) as waiting:
+                caught_up = await self._fresh.catch_up()
+            if not waiting.cancelled_caught and caught_up:
+                reply = await self._fresh.list_here(text, protocol, seconds, flags)
+            if client.closed or not self._fresh.is_deferred(seconds, began):
+                break
         if waiting.cancelled_caught:
             self._reply(number, NO_LEADER)
-        elif caught_up and (reply := await self._fresh.list_here(text, protocol, seconds, flags)) is not None:
+        elif reply is not None:
             self._reply(number, reply or b"-ERR the node is stopping; nothing was done\r\n")
         else:
             self._at_leaders(client, args)

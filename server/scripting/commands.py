@@ -26,7 +26,6 @@ __all__ = [
     "function_load",
     "function_restore",
     "function_stats",
-    "kill",
     "script_debug",
     "script_exists",
     "script_flush",
@@ -45,11 +44,6 @@ def _syntax_error(call: StoreCall) -> CommandError:
 
 def _is_flush_mode(options: list[bytes]) -> bool:
     return [option.lower() for option in options] in ([], [b"sync"], [b"async"])
-
-
-def kill(call: StoreCall) -> object:
-    """SCRIPT KILL and FUNCTION KILL. While a script runs, reactor/busy_replies.pyx answers them instead."""
-    raise CommandError("NOTBUSY No scripts in execution right now.")
 
 
 def script_debug(call: StoreCall) -> object:

@@ -22,6 +22,7 @@ from everwrite.server.server_commands.keyspace_info import KeyspaceInfo
 from everwrite.server.server_commands.memory_commands import memory_commands
 from everwrite.server.server_commands.parameters import Parameters
 from everwrite.server.server_commands.replication_commands import ReplicationCommands
+from everwrite.server.server_commands.script_kills import ScriptKills
 from everwrite.server.server_commands.server_commands import ServerCommands
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class Control:
 
     Attributes:
         parameters: What CONFIG gets and sets.
+        kills: Where SCRIPT KILL goes.
         resets: Functions that RESET calls with the client.
         client_fields: Functions that give more fields of a client for CLIENT LIST; "flags" adds to its flags.
         info_fields: By section of INFO, functions that give more fields.
@@ -49,6 +51,7 @@ class Control:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.parameters = Parameters(host)
+        self.kills = ScriptKills(host)
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
@@ -67,6 +70,7 @@ class Control:
             **self.parameters.handlers(),
             **server.handlers(),
             **compaction.handlers(),
+            **self.kills.handlers(),
             **ClientCommands(host, self.client_fields).handlers(),
             **ConnectionCommands(host, self.resets).handlers(),
             **ReplicationCommands(host).handlers(),

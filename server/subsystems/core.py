@@ -39,6 +39,7 @@ class Core:
             settings=ReplicationSettings(
                 max_clock_drift_ms=config.max_clock_drift_ms,
                 request_timeout=config.request_timeout_ms / 1000,
+                busy_timeout=config.busy_timeout_ms / 1000,
                 reconcile_bytes_per_second=config.fill_bytes_per_second,
                 link_bytes_per_second=config.link_bytes_per_second,
                 anti_entropy_interval=config.anti_entropy_seconds,

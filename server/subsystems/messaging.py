@@ -40,6 +40,8 @@ class Messaging:
             on_resolve=self._resolved,
             tunnel=kafka_tunnel(config),
         )
+        redis.frontend.set_watchdog(self.transport.watchdog, self.transport.monitors.answer_kills)
+        redis.control.kills.request_kill = self.transport.monitors.request_kill
         self.arrivals = Arrivals(store, self.transport.admits_states)
         replicator.pubsub = router = Router(config.region, replicator.hubs)
         self.pubsub = PubSub(store, redis.frontend, config, router, self.transport.perform, core.other_data_nodes)

@@ -58,6 +58,7 @@ class Routing:
             node=config.node,
             name_of=self.coordination.name_of,
             choice=choice,
+            watchdog=transport.watchdog,
         )
 
         self.recovery: ReplyRecovery | None = None

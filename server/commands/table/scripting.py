@@ -13,7 +13,7 @@ READS = "readonly noscript stale skip_monitor no_mandatory_keys routed"
 WRITTEN_KEYS = (key_count(2, "RW access update"),)
 READ_KEYS = (key_count(2, "RO access"),)
 LIMITS = "A script that exceeds its memory limit, or a time limit if one is set, is stopped and rolled back."
-KILLS_HERE = "Send it to the node that runs the script; the others answer NOTBUSY."
+KILLS_IN_REGION = "It acts on a busy node of the region, from any node."
 LIBRARY_WINS = "For one library the last writer wins."
 
 ROWS = (
@@ -35,7 +35,7 @@ ROWS = (
     Row("script|flush", -2, "noscript may_replicate routed everywhere", "@scripting", "2.6.0", "Remove all scripts",
         run=commands.script_flush, merge=merges.REMOVES_SEEN),
     Row("script|kill", 2, "noscript allow_busy", "@scripting", "2.6.0", "Stop the running script",
-        run=commands.kill, differs=KILLS_HERE),
+        differs=KILLS_IN_REGION),
     Row("script|debug", 3, "noscript", "@scripting", "3.2.0", "Set the debug mode of scripts",
         run=commands.script_debug, differs="Only NO is accepted."),
     Row("function", -2, "", "", "7.0.0", "Manage function libraries"),
@@ -54,5 +54,5 @@ ROWS = (
     Row("function|stats", 2, "noscript allow_busy routed", "@scripting", "7.0.0", "Count the libraries and functions",
         run=commands.function_stats),
     Row("function|kill", 2, "noscript allow_busy", "@scripting", "7.0.0", "Stop the running function",
-        run=commands.kill, differs=KILLS_HERE),
+        differs=KILLS_IN_REGION),
 )  # fmt: skip

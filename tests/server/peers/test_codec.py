@@ -34,6 +34,7 @@ from everwrite.server.peers.messages import (
     LeaseGrant,
     LeaseRequest,
     Message,
+    Monitor,
     Probe,
     Published,
     PublishedAck,
@@ -274,6 +275,7 @@ EXAMPLES: list[Message] = [
     Backfilling([1], [2]),
     TenureNews([(Tenure(8, 2, "b", False, (Seal(1, 2, 5, 8),)), b"\5")], [], True),
     Commits([(2, 9, b"\5")]),
+    Monitor(),
 ]
 
 

@@ -30,6 +30,7 @@ from everwrite.server.quorum.rpc import (
     call_peers,
     everybody,
 )
+from everwrite.server.replicator.watchdog import Watchdog
 
 DONE, GARBAGE = Outcome(msgspec.msgpack.encode(7)), Outcome(b"\xc1")
 REFUSED, LOST = Outcome(None, "not here", sent=False), Outcome(None)
@@ -161,7 +162,7 @@ class Wakeups(trio.abc.Instrument):
 
 @virtual_time
 async def test_calls_time_out_at_their_deadline_without_polling() -> None:
-    pending, wakeups = PendingCalls(NodeChoice(dict)), Wakeups()
+    pending, wakeups = PendingCalls(NodeChoice(dict), Watchdog()), Wakeups()
     ended: list[tuple[float, Outcome]] = []
     trio.lowlevel.add_instrument(wakeups)
     async with trio.open_nursery() as nursery:

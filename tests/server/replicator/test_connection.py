@@ -13,6 +13,7 @@ from everwrite.server.peers.effects import SendFrame
 from everwrite.server.peers.outbox import OUTBOX_BYTES_MAX, WRITE_BYTES
 from everwrite.server.replicator.connection import SEND_SECONDS, PeerConnection
 from everwrite.server.replicator.tls_socket import TlsSocket
+from everwrite.server.replicator.watchdog import Watchdog
 
 STEP_SECONDS = 0.1
 LONG = WRITE_BYTES
@@ -49,7 +50,7 @@ class Peer:
     def __init__(self, rate: float = 0.0) -> None:
         self.socket = Socket(rate)
         self.signs = 0
-        self.connection = PeerConnection(1, cast(TlsSocket, self.socket), self._note, Mock())
+        self.connection = PeerConnection(1, cast(TlsSocket, self.socket), self._note, Mock(watchdog=Watchdog()))
         self.send(b"hello")
         self.connection.pump(0.0)
 
@@ -107,7 +108,7 @@ def test_the_goodbye_comes_last() -> None:
 @pytest.mark.trio
 async def test_nothing_gets_ahead_of_the_hello() -> None:
     socket = Socket()
-    connection = PeerConnection(1, cast(TlsSocket, socket), lambda: None, Mock())
+    connection = PeerConnection(1, cast(TlsSocket, socket), lambda: None, Mock(watchdog=Watchdog()))
     connection.outbox.put(SendFrame(1, b"hello"))
     connection.outbox.put(SendFrame(1, b"heartbeat", urgent=True))
     connection.pump(0.0)

@@ -13,6 +13,7 @@ import trio.testing
 from everwrite.errors import ProtocolError
 from everwrite.server.peers.effects import LeadersChanged
 from everwrite.server.quorum.rpc import Outcome
+from everwrite.server.replicator.watchdog import Watchdog
 from everwrite.server.scatter.fresh_listings import CATCH_UP_SECONDS, NO_LEADER, FreshListings
 from everwrite.server.scatter.listings import Listings
 from tests.support.leased import ALL, PARTITIONS, Leased
@@ -106,7 +107,9 @@ def fresh_listings(shown, positions=None, lag=0.0) -> FreshListings:
         SimpleNamespace(shown=shown),
         SimpleNamespace(members=list),
         SimpleNamespace(partitions=PARTITIONS, recovering=False, holds_all_keys=False),
-        SimpleNamespace(ask=ask, run_here=run_here, commits=SimpleNamespace(upto=upto, committed=committed)),
+        SimpleNamespace(
+            ask=ask, run_here=run_here, commits=SimpleNamespace(upto=upto, committed=committed), watchdog=Watchdog()
+        ),
         applied=lambda: positions,
         missed=SimpleNamespace(incomplete=int),
         arrivals=SimpleNamespace(reach=reach),
