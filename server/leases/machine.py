@@ -300,6 +300,9 @@ class Leases:
         holder, takeover = self._holder, self._takeover
         if begun := holder.evaluate(now):
             takeover.begin(begun, self._round + 1)
+            if begun & self._led_last():
+                # Grantors raise their floors only for another holder, and the seal cuts off what is above the floor.
+                holder.floor = max(holder.floor, self._store.last_timestamp)
             self._resigning &= ~begun
             self._changed_at = now
             self._counters["elections_won"] += 1
@@ -332,6 +335,11 @@ class Leases:
             lacking = reduce(or_, (tail.partitions for tail in self._tails), 0)
             takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()), lacking)
         return begun
+
+    def _led_last(self) -> int:
+        """The partitions whose newest tenure is this process's own."""
+        ledger = self._tenures.ledger.tenures if self._tenures is not None else {}
+        return sum(mask for tenure, mask in ledger.items() if tenure.origin == self._store.origin)
 
     def _seal(self, now: float, sets: ReplicaSets, tenures: Tenures) -> int:
         """Go on sealing the previous tenures. Returns the partitions in which that is done."""
