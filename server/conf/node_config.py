@@ -309,11 +309,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     script_time_limit_ms: Annotated[
         int,
         msgspec.Meta(
-            ge=0,
-            le=60_000,
-            description="How long a Lua script may run; 0: no limit. Above 600, or without one, it can cost the lease.",
+            ge=0, le=60_000, description="How long a Lua script may run until it is rolled back; 0: no limit."
         ),
-    ] = 300
+    ] = 0
     busy_reply_threshold_ms: Annotated[
         int,
         msgspec.Meta(

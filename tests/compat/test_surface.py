@@ -12,11 +12,19 @@ import pytest
 from tests.compat.surface import FOLDER, SECTIONS, Entries, accepts_same_calls, cli_commands, describe, parameters
 
 SNAPSHOTS = sorted(FOLDER.glob("surface-*.json"))
+# Released defaults that have changed on purpose, as the changelog says: their text in a snapshot, then and now.
+NEW_DEFAULTS = {
+    "script_time_limit_ms=300": "script_time_limit_ms=0",
+    '"EVERWRITE_SCRIPT_TIME_LIMIT_MS", "default": "300"': '"EVERWRITE_SCRIPT_TIME_LIMIT_MS", "default": "0"',
+}
 
 
 @pytest.fixture(params=SNAPSHOTS, ids=lambda path: path.stem)
 def released(request: pytest.FixtureRequest) -> dict[str, Entries]:
-    return json.loads(request.param.read_text(encoding="ascii"))
+    text = request.param.read_text(encoding="ascii")
+    for old, new in NEW_DEFAULTS.items():
+        text = text.replace(old, new)
+    return json.loads(text)
 
 
 def differences(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:

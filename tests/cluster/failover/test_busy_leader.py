@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 WRITE_AND_SPIN = "redis.call('incr', KEYS[1]) local t = os.clock() while os.clock() < t + ARGV[1] do end return 1"
 SPIN = "while true do end"
-OPTIONS = "--script-time-limit-ms=0", "--busy-reply-threshold-ms=100"
+OPTIONS = ("--busy-reply-threshold-ms=100",)
 
 
 def elections(region: Region) -> int:

@@ -32,10 +32,9 @@ def start(host: Serving, runner: Peer, *command: str | int) -> None:
     eventually(lambda: host.frontend.scripts.cached_scripts + (command[0] == "fcall") and host.frontend.scripts.busy)
 
 
-def test_a_time_limit_of_zero_lets_a_script_finish(tmp_path: Path) -> None:
+def test_there_is_no_time_limit_by_default(tmp_path: Path) -> None:
     script = "redis.call('set', 'k', 1) local t = os.clock() while os.clock() < t + 0.35 do end return 7"
     with served(tmp_path) as host, host.connect() as client:
-        host.frontend.scripts.time_limit_ms = 0
         assert client.ask("eval", script, 0) == b":7\r\n"
 
 
@@ -116,5 +115,4 @@ def test_killing_needs_a_login_and_the_right(host: Serving) -> None:
 
 def test_a_library_cannot_load_for_ever(tmp_path: Path) -> None:
     with served(tmp_path) as host, host.connect() as client:
-        host.frontend.scripts.time_limit_ms = 0
         assert client.ask("function", "load", f"#!lua name=l\n{SPIN}").startswith(b"-ERR FUNCTION LOAD timeout")
