@@ -16,7 +16,7 @@ import redis
 
 from tests.cluster.configuration.test_configuration import post_to
 from tests.cluster.consistency.test_regional_databases import make_regional, set_scope, stored_keys
-from tests.cluster.processes import HOST, REGIONS, Lab, client, everwrite, http_get, running_lab
+from tests.cluster.processes import HOST, REGIONS, Lab, Node, Region, client, everwrite, http_get, running_lab
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
@@ -257,3 +257,53 @@ def test_a_planned_move_loses_no_write_in_regions_of_three_nodes(tmp_path, opene
     numbers = writer.lrange("numbers", 0, -1)
     assert [each for each in numbers if each in {*acknowledged}] == acknowledged
     eventually(lambda: stored_keys(writer) == writer.dbsize() == 9)
+
+
+@pytest.mark.soak
+def test_a_sharded_region_takes_over_and_pages_through_late_writes(tmp_path, opened: ExitStack) -> None:
+    far = Region(tmp_path, 1, "--partitions=16", name="apac")
+    near = Region(tmp_path, 3, "--partitions=16", "--replication-factor=2", api=1, beside=[far])
+    opened.callback(far.end)
+    opened.callback(near.end)
+    (apac,), (api,), nodes = far.nodes, near.api, [*near.nodes, *near.api]
+
+    def command(*words: str, check: bool = True) -> Any:
+        return everwrite(*words, f"--node={HOST}:{api.http_port}", cwd=tmp_path, check=check)
+
+    def restart(*starting: Node) -> None:
+        for node in starting:
+            node.launch()
+        for node in starting:
+            node.wait_ready()
+
+    restart(apac, *nodes)
+    make_regional(apac.http_port)
+    with apac.client(db=1) as writer:
+        fill(writer)
+        replicated = content(writer)
+        writer.mset({f"key:{number}": number for number in range(6000)})
+        everwrite("region", "converged", f"--node={HOST}:{apac.http_port}", cwd=tmp_path)
+        for node in nodes:
+            node.end()
+        late = {f"key:{number}": "late" for number in range(0, 6000, 7)}
+        writer.mset(late)
+    apac.end()
+    restart(*nodes)
+    eventually(lambda: command("config", "lead", "local", "--force", check=False).returncode == 0)
+    eventually(lambda: command("database", "take-over", "1", "apac", "--as=9", check=False).returncode == 0)
+    restart(apac)
+
+    def listed() -> list[tuple[str, str]]:
+        lines = command("database", "unreplicated", "1", "apac", "--output=json").stdout.splitlines()
+        return [(each["key"]["text"], each["elements"][0]["value"]["text"]) for each in map(json.loads, lines)]
+
+    eventually(lambda: listed() == sorted(late.items()))
+    with api.client(db=9) as holder:
+        keys = [f"key:{number}" for number in range(6000)]
+        assert holder.mget(keys) == [b"%d" % number for number in range(6000)]
+        assert holder.delete(*keys) == len(keys)
+        assert content(holder) == replicated
+    assert "deleted 6008 sealed keys" in command("database", "discard", "1", "apac").stdout
+    command("database", "hand-back", "1", "apac")
+    with apac.client(db=1) as reader:
+        assert content(reader) == replicated
