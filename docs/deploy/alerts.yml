@@ -130,3 +130,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The configuration of {{ $labels.job }} cannot be changed: see everwrite status."
+      - alert: EverwriteUnsafeSharing
+        expr: max by (job, database, prefix, kind, setting) (everwrite_unsafe_sharing) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Regions of {{ $labels.job }} race on the keys {{ $labels.prefix }}* of database {{ $labels.database }}, so jobs or locks are duplicated: set {{ $labels.setting }}."

@@ -19,6 +19,7 @@ from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport KIND_LAST, MAX_KEY, SHOWN_BYTES, Element, Head, Sum
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.change_log cimport ChangeLog
+from everwrite.keys.claims cimport CLAIM_POP, Claims
 from everwrite.keys.error_state cimport ErrorState
 from everwrite.storage.lsm cimport Lsm, Pin
 from everwrite.storage.undo cimport Undo
@@ -168,10 +169,16 @@ cdef class Keyspace:
     cdef Buffer stream_record
     cdef char text[SHOWN_BYTES]         # a counter as decimal text
     cdef Notes notes                    # of what joins have discarded
+    cdef Claims claims                  # None: races are not detected
     cdef OrderState order
     cdef bint atomic                   # a group is open
     cdef Undo undo
     cdef Counts counts
+
+    cdef inline void claim_pop(self, Slice key) noexcept nogil:
+        """Note that a command has just popped from a key."""
+        if self.claims is not None:
+            self.claims.add(CLAIM_POP, key, self.clock.last)
 
     cdef inline void lock(self) noexcept nogil:
         pthread_mutex_lock(self.mutex)

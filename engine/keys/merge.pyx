@@ -1,6 +1,6 @@
 """Joining changes; see merge.pxd."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
@@ -16,8 +16,9 @@ from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_re
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, SPACE_USER, Collection, Replacement, Row, Sum,
     element_add_dot, element_clear, head_collection, head_context, head_count, head_deadline, head_decode, head_encode,
-    head_kind, head_row, put_expiry_key,
+    head_expired, head_kind, head_row, put_expiry_key,
 )
+from everwrite.keys.claims cimport CLAIM_NX, CLAIM_POP
 from everwrite.keys.conflicts cimport (
     Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
@@ -152,6 +153,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             else:
                 if keys.large.size and change.body.data == keys.delta.data:
                     part.value = keys.large
+                if not own and keys.claims is not None and not part.flags & REGISTER_TOMBSTONE:
+                    _check_nx_race(keys, change.dot, part.over)
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
                 status = join_register(&keys.head, came.dot, came.deleted, came.value, part.over)
@@ -262,6 +265,8 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     status = keys.load_element(part.kind, part.name)
     if status < 0:
         return status
+    if keys.claims is not None and not part.flags and part.dot_count and (status == 0 or keys.element.size == 0):
+        _check_pop_race(keys, change.dot, dot_at(part.dots, 0))
     status = merge_element(keys, part.kind, status == 1, seen)
     if status == Status.OK and part.kind == KIND_BOUNDED and part.name.size == CREATION_NAME:
         if keys.element.size == 0:
@@ -272,6 +277,25 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
             nothing.own.origin = nothing.own.timestamp = 0
             status = sweep_kinds(keys, 1 << KIND_BOUNDED, &nothing, NULL)
     return status
+
+
+cdef void _check_pop_race(Keyspace keys, Dot removal, Dot removed) noexcept nogil:
+    """A change removes an element that is gone already. That is a race if this store has popped since its write."""
+    if removal.origin != keys.own_origin and keys.claims.time_of(CLAIM_POP, keys.loaded_key()) > removed.timestamp:
+        keys.claims.report(CLAIM_POP, keys.loaded_key(), removal.origin)
+
+
+cdef void _check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil:
+    """A change writes a value in place of `over`. That is a race if this store has won the key since then."""
+    cdef uint64_t won = keys.claims.time_of(CLAIM_NX, keys.loaded_key())
+    if won <= over.timestamp or not keys.head.has_register:
+        return
+    # Without `over`, the writer may instead have seen the key end, and have collected it. That takes over a second.
+    if over.timestamp or write.timestamp < won + (<uint64_t>1000 << 16) or not (
+        keys.head.tombstone or head_expired(&keys.head, keys.clock.now_ms())
+    ):
+        keys.claims.report(CLAIM_NX, keys.loaded_key(), write.origin)
+        keys.claims.add(CLAIM_NX, keys.loaded_key(), 0)
 
 
 cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:

@@ -7,6 +7,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_deadline, rows_find
+from everwrite.keys.claims cimport CLAIM_NX
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
     put_large_register, put_removals, put_resets, sum_checked,
@@ -101,6 +102,8 @@ cdef int _set_by_delta(
         status = put_expiry(&keys.delta, deadline_ms)
     if status == Status.OK:
         status = delta_end(keys)
+    if status >= 0 and flags & SetFlag.SET_NX and keys.claims is not None:
+        keys.claims.add(CLAIM_NX, key, keys.head.dot.timestamp)
     return status if status < 0 else 1
 
 

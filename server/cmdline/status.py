@@ -23,7 +23,7 @@ __all__ = ["status"]
 
 POLL_SECONDS: Final = 1.0
 # A cluster serves despite these, so they must not stall a deployment that waits for it.
-ADVISORY_CHECKS: Final = ("errors", "disk", "memory", "backup")
+ADVISORY_CHECKS: Final = ("errors", "disk", "memory", "backup", "sharing", "takeover")
 
 
 @click.command()
@@ -37,7 +37,7 @@ ADVISORY_CHECKS: Final = ("errors", "disk", "memory", "backup")
     "--ignore", type=click.Choice(list(OPTIONAL_CHECKS)), multiple=True,
     help="Do not count problems of this kind; can be repeated.",
 )  # fmt: skip
-@click.option("--strict", is_flag=True, help="Make --wait also count errors, disk, memory and backup age.")
+@click.option("--strict", is_flag=True, help="Make --wait count every problem.")
 @click.pass_context
 def status(
     ctx: click.Context, address: str, output: str, wait: int | None, ignore: tuple[str, ...], strict: bool

@@ -40,6 +40,7 @@ __all__ = [
     "parse_pairs",
     "read_file",
     "regional_in",
+    "shared_prefixes_in",
     "switched_on",
     "taken",
     "topology_in",
@@ -137,6 +138,10 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("buckets", "max_age"): _Kind(
         "a duration from 0 to 1d, such as 5s", _max_age, "0s",
         "maximum age of a cached reply to a read at the default level; 0: no caching",
+    ),
+    ("buckets", "sharing"): _Kind(
+        "report or allow", _word("report", "allow"), "report",
+        "`allow`: it is not reported when regions pop the same element, or both win `SET NX`",
     ),
     ("databases", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",
@@ -352,6 +357,11 @@ def max_ages_in(settings: Settings) -> dict[bytes, int]:
     """The ages that buckets allow for cached reads, in milliseconds, by prefix."""
     named = {prefix: bucket.get("max_age") for prefix, bucket in _buckets(settings).items()}
     return {prefix: parse_duration(age, "ms") for prefix, age in named.items() if isinstance(age, str)}
+
+
+def shared_prefixes_in(settings: Settings) -> tuple[bytes, ...]:
+    """The prefixes whose unsafe sharing is allowed."""
+    return tuple(prefix for prefix, bucket in _buckets(settings).items() if bucket.get("sharing") == "allow")
 
 
 def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:

@@ -72,6 +72,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     peers: list[str] = []
     vitals: Vitals | None = None
     configuration_problem: str = ""
+    unsafe_sharing: list[str] = []
+    takeovers: list[str] = []
 
 
 def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, Link]:

@@ -17,6 +17,7 @@ import trio
 
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.conf.consistency import Level
+from everwrite.server.conf.instance_settings import instances_in
 from everwrite.server.conf.version import software_version
 from everwrite.server.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
 from everwrite.server.inspection.key_report import key_report
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from everwrite.server.cluster_config.config_agent import ConfigAgent
     from everwrite.server.conf.node_config import NodeConfig
     from everwrite.server.conf.policies import Policies
+    from everwrite.server.conflicts.unsafe_sharing import UnsafeSharing
     from everwrite.server.failover.health_agent import HealthAgent
     from everwrite.server.inspection.monitor import Monitor
     from everwrite.server.quorum.coordinator import Coordination
@@ -84,6 +86,8 @@ class InspectedNode(Protocol):
     def monitor(self) -> Monitor: ...
     @property
     def configuration(self) -> ConfigAgent: ...
+    @property
+    def sharing(self) -> UnsafeSharing: ...
     @property
     def state(self) -> str: ...
     @property
@@ -322,6 +326,8 @@ class Inspector:
             peers=self._peers(),
             vitals=node.monitor.vitals(),
             configuration_problem=node.configuration.problem(),
+            unsafe_sharing=[str(each) for each in node.sharing.active()],
+            takeovers=[text for each in instances_in(node.configuration.document.settings) if (text := each.problem())],
             **self._placement(),
         )
 

@@ -75,6 +75,11 @@ def _configuration(status: Any) -> Iterator[str]:
         yield f"the configuration cannot be changed: {problem}"
 
 
+def _reported(field: str) -> Callable[[Any], Iterator[str]]:
+    """The check for problems that nodes describe themselves, in a field of their reports."""
+    return lambda status: iter(sorted({text for node in status["nodes"] for text in node.get(field, ())}))
+
+
 def _errors(status: Any) -> Iterator[str]:
     for node, vitals in _vitals(status):
         ratio, errors = failures(vitals)
@@ -109,4 +114,6 @@ OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "disk": _disk,
     "memory": _memory,
     "backup": _backup,
+    "sharing": _reported("unsafe_sharing"),
+    "takeover": _reported("takeovers"),
 }

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
+from everwrite.crdt.buckets import Buckets
 from everwrite.server.backup.source import BackupSource
 from everwrite.server.conf.client_tls import ClientTls
+from everwrite.server.conflicts.unsafe_sharing import UnsafeSharing
 from everwrite.server.inspection.address_lookup import AddressLookup
 from everwrite.server.inspection.big_keys import BigKeys
 from everwrite.server.inspection.inspector import Inspector
@@ -74,6 +76,15 @@ class Web:
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.sessions, self.lab = events.feed, failover.health, sessions, lab
 
+        self.sharing = UnsafeSharing(
+            store,
+            place=(config.cluster, config.region),
+            settings=lambda: self.configuration.document.settings,
+            has_regions=lambda: bool(core.reachable()),
+            names=core.origin_names,
+            has_home=lambda key: Buckets(dict.fromkeys(self.homes.homed_prefixes(), 1)).level_of(key) > 0,
+            alert=self._alert,
+        )
         self.inspector: Inspector = Inspector(self)
         self.monitor: Monitor = Monitor(
             config, store, self.frontend, lambda: self.http.counters.data_responses(), messaging.transport.local_write
@@ -101,6 +112,10 @@ class Web:
             config.request_timeout_ms / 1000,
         )
         self.http: HttpServer = self._server(redis.tls, budget)
+
+    async def _alert(self, alert: Mapping[str, Any]) -> bool:
+        alerts = self.health.alerts
+        return (alerts.on or alert["status"] == "resolved") and await alerts.send(alert)
 
     def _server(self, tls: ClientTls | None, budget: ClientBudget) -> HttpServer:
         config = self.config

@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.version import software_version
+from everwrite.server.conflicts.unsafe_sharing import Sharing
 from everwrite.server.inspection.cluster_status import Vitals
 from everwrite.server.leases.leadership import Leadership
 from everwrite.server.web.adapter import HttpStatistics
@@ -107,6 +108,14 @@ class MeasuredMonitor(Protocol):
     def vitals(self) -> Vitals: ...
 
 
+class MeasuredSharing(Protocol):
+    """The part of `UnsafeSharing` that is measured."""
+
+    @property
+    def counts(self) -> Mapping[Sharing, int]: ...
+    def active(self) -> list[Sharing]: ...
+
+
 class MeasuredNode(Protocol):
     """The part of a node that is measured."""
 
@@ -121,6 +130,8 @@ class MeasuredNode(Protocol):
     def homes(self) -> MeasuredHomes: ...
     @property
     def journal(self) -> MeasuredJournal: ...
+    @property
+    def sharing(self) -> MeasuredSharing: ...
     @property
     def store(self) -> MeasuredStore: ...
     @property
@@ -300,6 +311,15 @@ REGION_MISSED = _counter(
     "region_missed_writes", "Writes that were unreplicated when a region failed, and arrived later.", "region"
 )
 
+_SHARING_LABELS: Final = ("database", "prefix", "kind", "setting")
+UNSAFE_SHARING = _counter(
+    "unsafe_sharing_races",
+    "Elements that another region also popped (`pop`), and keys that it also won with SET NX (`nx`).",
+    *_SHARING_LABELS,
+)
+UNSAFE_SHARING_ACTIVE = _gauge(
+    "unsafe_sharing", "1 if such a race happened in the last 15 minutes, and is not fixed or allowed.", *_SHARING_LABELS
+)
 CONFLICTS_KEPT = _counter(
     "conflicts_kept", "Conflicts that were written to the journal, by bucket (empty: none) and rule.", "bucket", "rule"
 )
@@ -519,6 +539,8 @@ FAMILIES: Final[tuple[Family, ...]] = (
     *STORE.values(),
     CONFLICTS,
     CONFLICTS_KEPT,
+    UNSAFE_SHARING,
+    UNSAFE_SHARING_ACTIVE,
     *REPLICATION.values(),
     REQUIRED,
     *LEADERSHIP.values(),
@@ -554,6 +576,7 @@ class _NodeCollector(Collector):
         missed = self.node.health.missed_writes
         yield from _labelled(REGION_MISSED, (((name,), count) for name, count in missed.items()))
         yield from _labelled(CONFLICTS_KEPT, self.node.journal.kept.items())
+        yield from _sharing(self.node.sharing)
         yield from _http(self.node.http.statistics())
         refusals = self.node.coordination.refusals
         yield from _labelled(REFUSALS, (((code,), count) for code, count in refusals.items()))
@@ -642,6 +665,13 @@ def _plain(families: Mapping[str, Family], figures: Mapping[str, Any]) -> Iterat
     for name, family in families.items():
         if figures.get(name) is not None:
             yield from _labelled(family, [((), figures[name] * _SCALE.get(name, 1))])
+
+
+def _sharing(sharing: MeasuredSharing) -> Iterator[Metric]:
+    labels = {each: (str(each.database), each.prefix, each.kind, each.setting) for each in sharing.counts}
+    active = sharing.active()
+    yield from _labelled(UNSAFE_SHARING, ((labels[each], count) for each, count in sharing.counts.items()))
+    yield from _labelled(UNSAFE_SHARING_ACTIVE, ((labels[each], each in active) for each in labels))
 
 
 def _labelled(family: Family, samples: Iterable[tuple[tuple[str, ...], float]]) -> Iterator[Metric]:

@@ -390,7 +390,9 @@ class Lab:
         regions: int = 3,
         base_port: int | None = None,
         topology: str = "mesh",
+        options: Sequence[str] = (),
     ) -> None:
+        self.options = options
         self.folder = folder
         self.data = folder / "lab"
         self.wan = wan
@@ -415,7 +417,7 @@ class Lab:
         """Start it and wait until all nodes are ready."""
         self.end()
         arguments = ["lab", f"--data={self.data}", f"--base-port={self.base_port}", f"--nodes={self.nodes}"]
-        arguments += [f"--regions={len(self.regions)}", f"--topology={self.topology}"]
+        arguments += [f"--regions={len(self.regions)}", f"--topology={self.topology}", *self.options]
         self._background = Background(arguments + ([] if self.wan else ["--no-wan"]), self.folder, "lab")
         self._background.wait_ready(
             [self.port(region, "http", node) for region in self.regions for node in range(self.nodes)]

@@ -85,6 +85,8 @@ tests:
       - {series: 'everwrite_backup_timestamp_seconds{job="good"}', values: 0+60x400}
       - {series: 'everwrite_configuration_changeable{job="stuck"}', values: 0+0x400}
       - {series: 'everwrite_configuration_changeable{job="good"}', values: 1+0x400}
+      - {series: 'everwrite_unsafe_sharing{job="shared"}', values: 1+0x400}
+      - {series: 'everwrite_unsafe_sharing{job="good"}', values: 0+0x400}
     promql_expr_test:
       - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
         eval_time: 390m
@@ -92,3 +94,4 @@ tests:
           - {labels: '{job="old",alertname="EverwriteBackupOld"}', value: 1}
           - {labels: '{job="never",alertname="EverwriteBackupMissing"}', value: 1}
           - {labels: '{job="stuck",alertname="EverwriteConfigurationStuck"}', value: 1}
+          - {labels: '{job="shared",alertname="EverwriteUnsafeSharing"}', value: 1}

@@ -10,6 +10,7 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.commands.windowed import run_windowed
 from everwrite.server.conf.consistency import Level
 from everwrite.server.conf.policies import Policies
+from everwrite.server.conflicts.unsafe_sharing import Sharing
 from everwrite.server.failover.health import State
 from everwrite.server.failover.plan import Action, Situation, plan
 from everwrite.server.homes.home_table import database_with
@@ -170,6 +171,16 @@ class FakeStandby:
         if not isinstance(order, Show):
             raise ConfigError(f"database {order.number} is not regional")
         return b"[]"
+
+
+class FakeSharing:
+    """One group of races, which has ended."""
+
+    def __init__(self) -> None:
+        self.counts = {Sharing(1, "bull:", "pop"): 3}
+
+    def active(self) -> list[Sharing]:
+        return []
 
 
 class FakeHomes:
@@ -399,6 +410,7 @@ class FakeNode:
         self.policies = Policies(open_store(1), {}, ("shop.carts:merge",), self.configuration.policies)
         self.configuration.followers.append(lambda _settings: self.policies.refresh())
         self.journal = no_journal(open_store(2))
+        self.sharing = FakeSharing()
         self.state = "ready"
         self.reasons: list[str] = []
         self.peers = [fake_peer()]

@@ -1,0 +1,45 @@
+"""The claims of a store; see claims.pxd."""
+
+cimport cython
+from libc.stdint cimport uint8_t, uint64_t
+from libc.stdlib cimport calloc, free
+
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_slice, put_u8, put_u64
+from everwrite.util.hashing cimport hash64
+
+cdef enum:
+    CLAIM_SLOTS = 1 << 14
+    RACES_BYTES_MAX = 1 << 20       # of races that nobody has taken yet; further ones are dropped
+    RACE_KEY_BYTES_MAX = 256
+
+
+@cython.final
+cdef class Claims:
+    """Recent claims, and the races that joins have found with them."""
+
+    def __cinit__(self):
+        buffer_init(&self.races)
+        self.slots = <ClaimSlot*>calloc(CLAIM_SLOTS, sizeof(ClaimSlot))
+        if self.slots == NULL:
+            raise MemoryError
+
+    def __dealloc__(self):
+        buffer_free(&self.races)
+        free(self.slots)
+
+    cdef void add(self, int kind, Slice key, uint64_t timestamp) noexcept nogil:
+        cdef uint64_t key_hash = hash64(key, kind)
+        self.slots[key_hash & (CLAIM_SLOTS - 1)] = ClaimSlot(key_hash, timestamp)
+
+    cdef uint64_t time_of(self, int kind, Slice key) noexcept nogil:
+        cdef uint64_t key_hash = hash64(key, kind)
+        cdef const ClaimSlot* slot = &self.slots[key_hash & (CLAIM_SLOTS - 1)]
+        return slot.timestamp if slot.key_hash == key_hash else 0
+
+    cdef void report(self, int kind, Slice key, uint64_t origin) noexcept nogil:
+        cdef size_t mark = self.races.size
+        key.size = min(key.size, <size_t>RACE_KEY_BYTES_MAX)
+        if mark < RACES_BYTES_MAX and (
+            put_slice(&self.races, key) or put_u8(&self.races, <uint8_t>kind) or put_u64(&self.races, origin)
+        ):
+            self.races.size = mark
