@@ -1,6 +1,6 @@
 """Commands on sets and hashes: arguments in, store operations, replies in Redis's shapes."""
 
-from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, SIZE_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.scores cimport element_score
@@ -10,7 +10,7 @@ from everwrite.keys.collections cimport (
 )
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open, elements_open_from
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.reply_sizes cimport measure_reply
+from everwrite.server.commands.reply_sizes cimport BULK_BYTES_MIN, measure_reply, reply_fits, reply_may_outgrow
 from everwrite.server.redis.counts cimport count_argument, least_argument
 from everwrite.server.redis.cursors cimport cursors_add, cursors_find
 from everwrite.server.redis.dispatch cimport Call, note_lookup, reply_value
@@ -58,6 +58,7 @@ cdef void _reply_elements(Store store, Call* call, int kind, bint names, bint va
     cdef Elements* it = NULL
     cdef Slice name, value
     cdef int64_t count = 0, sent = 0
+    cdef bint measured = False
     cdef size_t mark = call.reply.out.size
     cdef int status = op_cardinality(store.keyspace, call.args[1], kind, &count)
     if status >= 0:
@@ -83,6 +84,7 @@ cdef void _reply_elements(Store store, Call* call, int kind, bint names, bint va
         if values:
             reply_bulk(call.reply, value)
         sent += 1
+        measured = measured or measure_reply(store, call, mark, sent, count)
     elements_close(store.keyspace, it)
     if call.reply.failed:
         return
@@ -337,10 +339,22 @@ cdef bint _random_arguments(Call* call, int kind, int64_t* count, bint* paired) 
     return True
 
 
+cdef size_t _least_draw_bytes(Store store, Call* call, int64_t found, bint with_values) noexcept nogil:
+    """The size of the smallest of the sampler's elements in a reply."""
+    cdef Slice value = slice_of(NULL, 0)
+    cdef size_t least = SIZE_MAX
+    cdef int64_t i
+    for i in range(found):
+        if with_values and op_map_get(store.keyspace, call.args[1], store.sampler.names[i], &value) <= 0:
+            value.size = 0
+        least = min(least, store.sampler.names[i].size + value.size + BULK_BYTES_MIN)
+    return least
+
+
 cdef void random_elements(Store store, Call* call, int kind) noexcept nogil:
     cdef size_t mark = call.reply.out.size
-    cdef int64_t count = 1, size = 0, found = 0, used = 0, chosen, _
-    cdef bint paired = False, repeats
+    cdef int64_t count = 1, size = 0, found = 0, used = 0, chosen, i
+    cdef bint paired = False, measured = False, repeats
     cdef int status
     if not _random_arguments(call, kind, &count, &paired):
         return
@@ -355,7 +369,7 @@ cdef void random_elements(Store store, Call* call, int kind) noexcept nogil:
         reply_array(call.reply, 2 * count if paired and call.reply.protocol == 2 else count)
     elif count == 0:
         reply_null(call.reply)
-    for _ in range(count):
+    for i in range(count):
         # With repetition, a draw hits one of the `used` elements with probability used / size.
         chosen = store.sampler.below(size if used < found else found) if repeats else used
         if chosen >= used:
@@ -365,6 +379,11 @@ cdef void random_elements(Store store, Call* call, int kind) noexcept nogil:
             status = _reply_pair(store, call, kind, store.sampler.names[chosen])
         else:
             reply_bulk(call.reply, store.sampler.names[chosen])
+        if not measured and reply_may_outgrow(call.reply, mark, i + 1, count):
+            measured = True
+            reply_fits(
+                call.reply, (count - i - 1) * _least_draw_bytes(store, call, found, paired and kind == Kind.KIND_MAP)
+            )
         if status < 0 or call.reply.failed:
             break
     if status < 0:

@@ -8,6 +8,7 @@ from everwrite.keys.collections cimport op_cardinality, op_remove_elements
 from everwrite.keys.generic cimport op_delete
 from everwrite.keys.sequences cimport Items, Where
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.reply_sizes cimport BULK_BYTES_MIN, reply_fits, reply_may_outgrow
 from everwrite.server.redis.counts cimport count_argument, least_argument
 from everwrite.server.redis.dispatch cimport Call, client_key, note_lookup, reply_value
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity
@@ -73,16 +74,30 @@ cdef void run_rpushx(Store store, Call* call) noexcept nogil:
 # ---- popping ----
 
 
+cdef void _measure_peeked(Store store, Call* call, int64_t first, int64_t count) noexcept nogil:
+    """Fail the reply unless the peeked items from `first` on fit into it."""
+    cdef Slice value
+    cdef size_t total = 0
+    while first < count and reply_fits(call.reply, total) and store.deques.value(first, &value) >= 0:
+        total += value.size + BULK_BYTES_MIN
+        first += 1
+    reply_fits(call.reply, total)
+
+
 cdef void _reply_and_drop(Store store, Call* call, int64_t count, size_t mark) noexcept nogil:
     """Reply with the peeked items, and remove them unless the reply, which begins at `mark`, has failed."""
     cdef Slice value
     cdef int64_t i
+    cdef bint measured = False
     cdef int status = Status.OK
     for i in range(count):
         status = store.deques.value(i, &value)
         if status < 0 or call.reply.failed:
             break
         reply_bulk(call.reply, value)
+        if not measured and reply_may_outgrow(call.reply, mark, i + 1, count):
+            measured = True
+            _measure_peeked(store, call, i + 1, count)
     if status == Status.OK and not call.reply.failed:
         status = store.deques.drop()
         store.keyspace.claim_pop(store.keyspace.loaded_key())
@@ -240,12 +255,26 @@ cdef int64_t _range_arguments(Store store, Call* call, int64_t* start, int64_t* 
     return length
 
 
+cdef void _measure_items(Store store, Call* call, Slice after, int64_t count) noexcept nogil:
+    """Fail the reply unless the `count` items behind a position fit into it."""
+    cdef Items* it = NULL
+    cdef Slice position, value
+    cdef size_t total = 0
+    if store.sequences.items_open(call.args[1], False, &after, True, &it) <= 0:
+        return
+    while reply_fits(call.reply, total) and count and store.sequences.items_next(it, &position, &value) > 0:
+        total += value.size + BULK_BYTES_MIN
+        count -= 1
+    store.sequences.items_close(it)
+
+
 cdef void run_lrange(Store store, Call* call) noexcept nogil:
     cdef size_t mark = call.reply.out.size
     cdef int64_t start = 0, count = 0
-    cdef int64_t length = _range_arguments(store, call, &start, &count)
+    cdef int64_t length = _range_arguments(store, call, &start, &count), sent = 0
     cdef Items* it = NULL
     cdef Slice position, value
+    cdef bint measured = False
     cdef int status
     if length < 0:
         return
@@ -261,9 +290,12 @@ cdef void run_lrange(Store store, Call* call) noexcept nogil:
             status = store.sequences.items_next(it, &position, &value)
     while status > 0 and not call.reply.failed:
         reply_bulk(call.reply, value)
-        count -= 1
-        if count == 0:
+        sent += 1
+        if sent == count:
             break
+        if not measured and reply_may_outgrow(call.reply, mark, sent, count):
+            measured = True
+            _measure_items(store, call, position, count - sent)
         status = store.sequences.items_next(it, &position, &value)
     store.sequences.items_close(it)
     if status < 0:

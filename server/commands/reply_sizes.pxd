@@ -1,15 +1,17 @@
 """Finds out that a reply will exceed its limit before its values are copied.
 
-A short request can name one large value many times. Measuring costs a lookup per value, so it is done only once a
-reply grows at a rate that would take it past the limit.
+A short request can name one large value many times, or a whole collection. Measuring reads the values, so it
+is done only once a reply grows at a rate that would take it past the limit.
 """
 
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.dispatch cimport Call, Command
+from everwrite.server.redis.resp cimport Reply, ReplyFailure
 from everwrite.util.coding cimport Slice
 
 cdef enum:
     UNMEASURED_BYTES_MAX = 1 << 20
+    BULK_BYTES_MIN = 6              # around a value
 
 
 cdef inline bint may_outgrow(size_t used, size_t room, size_t done, size_t total) noexcept nogil:
@@ -17,7 +19,19 @@ cdef inline bint may_outgrow(size_t used, size_t room, size_t done, size_t total
     return used > UNMEASURED_BYTES_MAX and used // done * total > room
 
 
-# A lower bound of the reply to a command: the values that GET, MGET, HGET or HMGET would return, else 0. Counting stops
+cdef inline bint reply_may_outgrow(const Reply* reply, size_t mark, size_t done, size_t total) noexcept nogil:
+    """As `may_outgrow`, of a reply that began at `mark`."""
+    return not reply.failed and may_outgrow(reply.out.size - mark, reply.limit - mark, done, total)
+
+
+cdef inline bint reply_fits(Reply* reply, size_t more_bytes) noexcept nogil:
+    """Fail a reply unless it has room for so many more bytes."""
+    if not reply.failed and reply.out.size + more_bytes > reply.limit:
+        reply.failed = ReplyFailure.REPLY_TOO_LARGE
+    return not reply.failed
+
+
+# A lower bound of the reply to a command that reads strings, fields, or a whole hash or set; else 0. Counting stops
 # beyond `room`. `database` is 0 if the keys are in stored form.
 cdef size_t least_reply_bytes(
     Store store, const Command* command, const Slice* args, size_t count, int database, size_t room

@@ -3,7 +3,7 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memchr, memcpy, memmove, memset
 
-from everwrite.crdt.state cimport KIND_STREAM
+from everwrite.crdt.state cimport KIND_STREAM, head_count
 from everwrite.crdt.stream_format cimport (
     STREAM_ID_BYTES, StreamId, id_decrement, id_equal, id_increment, id_less, id_max, load_id, store_id, stream_id,
 )
@@ -13,10 +13,11 @@ from everwrite.keys.streams cimport (
     op_stream_add, op_stream_load, op_stream_trim,
 )
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.reply_sizes cimport reply_may_outgrow
 from everwrite.server.redis.dispatch cimport Call, client_key, note_lookup, require_types
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity
 from everwrite.server.redis.resp cimport (
-    REPLY_BYTES_MAX, Reply, reply_array, reply_bulk, reply_error, reply_header, reply_null,
+    REPLY_BYTES_MAX, Reply, ReplyFailure, reply_array, reply_bulk, reply_error, reply_header, reply_null,
 )
 from everwrite.server.redis.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
@@ -288,6 +289,20 @@ cdef int reply_entry(Reply* reply, const EntryWalk* walk) noexcept nogil:
     return fault_corrupt(b"key state", 0, b"an entry of a stream cannot be decoded") if r.failed else Status.OK
 
 
+cdef size_t _entry_range_bytes(
+    Keyspace keys, StreamId low, StreamId high, uint64_t count, bint reverse, size_t room
+) noexcept nogil:
+    """A lower bound of the reply to a range of the loaded stream. Counting stops beyond `room`."""
+    cdef EntryWalk walk
+    cdef size_t total = 0
+    if entries_open(keys, &walk, low, high, count, reverse) >= 0:
+        while total <= room and entries_next(keys, &walk) > 0:
+            total += walk.body.size
+            entries_take(&walk)
+    walk_free(&walk.walk, keys.lsm)
+    return total
+
+
 cdef int64_t _reply_entry_range(
     Keyspace keys, Reply* reply, StreamId low, StreamId high, uint64_t count, bint reverse
 ) noexcept nogil:
@@ -295,6 +310,8 @@ cdef int64_t _reply_entry_range(
     cdef EntryWalk walk
     cdef size_t start = reply.out.size
     cdef int64_t sent = 0
+    cdef uint64_t most = min(count, head_count(&keys.head, KIND_STREAM))
+    cdef bint measured = False
     cdef int status = entries_open(keys, &walk, low, high, count, reverse)
     while status >= 0 and not reply.failed:
         status = entries_next(keys, &walk)
@@ -303,6 +320,10 @@ cdef int64_t _reply_entry_range(
         status = reply_entry(reply, &walk)
         entries_take(&walk)
         sent += 1
+        if not measured and reply_may_outgrow(reply, start, sent, most):
+            measured = True
+            if _entry_range_bytes(keys, low, high, count, reverse, reply.limit - start) > reply.limit - start:
+                reply.failed = ReplyFailure.REPLY_TOO_LARGE
     walk_free(&walk.walk, keys.lsm)
     insert_header(reply, start, c'*', sent)
     return status if status < 0 else sent

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from tests.support.differential import decode
 from tests.support.serving import Peer, Serving, request, served
 
 VALUE = b"v" * (2 << 20)
@@ -48,10 +50,59 @@ def test_repeated_reads_are_refused_after_the_first_value(host: Serving, peer: P
 
 
 def test_a_reply_that_overflows_unforeseen_discards_its_transaction(peer: Peer) -> None:
-    reply = transact(peer, ("INCR", "n"), *[("HVALS", "h")] * 100)
+    reply = transact(peer, ("INCR", "n"), *[("GETRANGE", "k", 0, -1)] * 100)
     assert reply.startswith(b"-EXECABORT")
     assert reply.endswith(TOO_LARGE)
     assert peer.ask("EXISTS", "n") == b":0\r\n"
+
+
+def peak_bytes_of(action: Callable[[], object]) -> int:
+    """How far the process's resident memory rises during `action`."""
+
+    def peak() -> int:
+        return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) << 10
+
+    try:
+        Path("/proc/self/clear_refs").write_text("5")
+    except OSError:
+        pytest.skip("this kernel cannot reset the peak of resident memory")
+    before = peak()
+    action()
+    return peak() - before
+
+
+@pytest.mark.slow
+def test_reads_of_a_large_collection_are_refused_before_it_is_copied(tmp_path: Path) -> None:
+    reads = [
+        ("HVALS", "h"), ("HGETALL", "h"), ("HRANDFIELD", "one", -1000, "WITHVALUES"), ("LRANGE", "l", 0, -1),
+        ("LRANGE", "l", 1, 38), ("LPOP", "l", 40), ("XRANGE", "x", "-", "+"), ("XREVRANGE", "x", "+", "-"),
+    ]  # fmt: skip
+    with served(tmp_path, buffer_bytes_max=64 << 20) as host, host.connect() as peer:
+        peer.ask("HSET", "one", "f", VALUE)
+        for number in range(40):
+            peer.ask("HSET", "h", number, VALUE)
+            peer.ask("RPUSH", "l", VALUE)
+            peer.ask("XADD", "x", "*", "f", VALUE)
+        host.store.compact()
+
+        def refused(read: tuple[str | int, ...]) -> None:
+            assert peer.ask(*read) == b"-ERR " + TOO_LARGE
+
+        for read in reads:
+            refused(read)  # fills the block cache
+            assert peak_bytes_of(partial(refused, read)) < 32 << 20, read
+        assert peer.ask("LLEN", "l") == b":40\r\n"
+
+
+def test_a_large_first_element_is_not_taken_for_all(peer: Peer) -> None:
+    small = [b"%d" % number for number in range(99)]
+    peer.ask("HSET", "h", *[word for each in small for word in (b"g" + each, each)])
+    peer.ask("RPUSH", "l", VALUE, *small)
+    for value in (VALUE, *small):
+        peer.ask("XADD", "x", "*", "f", value)
+    assert decode(peer.ask("HVALS", "h")) == [VALUE, *sorted(small)]
+    assert [fields[1] for _, fields in decode(peer.ask("XRANGE", "x", "-", "+"))] == [VALUE, *small]
+    assert decode(peer.ask("LRANGE", "l", 0, -1)) == decode(peer.ask("LPOP", "l", 100)) == [VALUE, *small]
 
 
 def test_a_large_first_value_is_not_taken_for_all(peer: Peer) -> None:
