@@ -58,6 +58,7 @@ __all__ = ["Node", "run_node"]
 logger = logging.getLogger("everwrite.node")
 
 REAP_KEYS_MAX: Final = 1000
+FREED_ENTRIES_MAX: Final = 2000
 # Together with DRAIN_HTTP_SECONDS, below the ten seconds that a service manager is promised.
 HANDOVER_SECONDS: Final = 2.0
 DRAIN_CLIENTS_SECONDS: Final = 3.0
@@ -261,6 +262,7 @@ class Node:
     async def _run_upkeep(self) -> None:
         """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""
         store, changes = self.store, -1
+        store.defer_freeing()
         while True:
             busy = (
                 (store.user_changes != changes and store.may_have_ttls)
@@ -277,12 +279,17 @@ class Node:
             self.messaging.sweep_waits()
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             with suppress(ReadOnlyError):
-                while not self.core.clock.write_refusal() and self._remove_expired() >= REAP_KEYS_MAX:
+                while self._remove_dead():
                     await trio.lowlevel.checkpoint()
                     self.core.clock.check()
 
-    def _remove_expired(self) -> int:
-        return self.messaging.transport.expire(REAP_KEYS_MAX, self.messaging.pubsub.reported_expiry_ms())
+    def _remove_dead(self) -> bool:
+        """One step of freeing deleted collections and removing expired keys. Returns whether more are left."""
+        more = self.store.free_deleted(FREED_ENTRIES_MAX) >= FREED_ENTRIES_MAX
+        if self.core.clock.write_refusal():
+            return more
+        until_ms = self.messaging.pubsub.reported_expiry_ms()
+        return self.messaging.transport.expire(REAP_KEYS_MAX, until_ms) >= REAP_KEYS_MAX or more
 
     def _raise_failure(self) -> None:
         self.state = "failed"

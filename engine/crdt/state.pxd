@@ -25,6 +25,7 @@ cdef enum Space:
     SPACE_ORDER = 5       # + u32 big-endian length of the key + key + score + member: local index, no value
     SPACE_RANK = 6        # + u32 big-endian length of the key + key + kind + level + place: local index; see ranks.pxd
     SPACE_FIELD_EXPIRY = 7  # + u32 big-endian length of the key + key + u64 big-endian deadline + field: local index
+    SPACE_FREEING = 8     # + kind + key: a cleared collection with entries left, local; see keys/freeing.pxd
 
 # What a key can hold. Every kind but the string consists of elements: one join serves them all.
 cdef enum Kind:
@@ -55,6 +56,7 @@ cdef enum Limit:
     USED_NAME = 24
     GIVEN_NAME = 32
     RANK_LEVELS_MAX = 16
+    LEVELS_CLEARED = 255      # in place of a collection's levels: its entries are void
     REGISTERS_BYTES = 48      # an element of a HyperLogLog: 64 registers of six bits
     SHOWN_BYTES = 40          # the text of a counter
     MAX_KEY = 65536
@@ -182,6 +184,16 @@ cdef bint head_string_live(const Head* head) noexcept nogil
 cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expiry isn't looked at
 cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil
 cdef int64_t head_deadline(const Head* head) noexcept nogil      # the effective one; 0: none
+
+
+cdef inline bint head_is_cleared(const Head* head, int kind) noexcept nogil:
+    """Whether a collection has been deleted, but its entries are not all freed yet."""
+    cdef int i
+    for i in range(head.collection_count):
+        if head.collections[i].kind == kind:
+            return head.collections[i].levels == Limit.LEVELS_CLEARED
+    return False
+
 
 cdef void element_init(Element* element) noexcept nogil
 cdef void element_free(Element* element) noexcept nogil

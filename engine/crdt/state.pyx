@@ -338,7 +338,10 @@ cdef int _decode_collections(Head* head, Reader* r) noexcept nogil:
             head.field_deadline = <int64_t>get_u64(r)
         if head.collections[i].kind <= previous or not is_element_kind(head.collections[i].kind):
             return Status.ERR_DECODE
-        if ranked & HeadFlag.HAS_RANKS and not 0 < head.collections[i].levels <= Limit.RANK_LEVELS_MAX:
+        if ranked & HeadFlag.HAS_RANKS and not (
+            0 < head.collections[i].levels <= Limit.RANK_LEVELS_MAX
+            or (head.collections[i].levels == Limit.LEVELS_CLEARED and head.collections[i].count == 0)
+        ):
             return Status.ERR_DECODE
         previous = head.collections[i].kind
     head.collection_count = count

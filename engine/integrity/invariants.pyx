@@ -19,6 +19,7 @@ from everwrite.crdt.state cimport (
     SPACE_ELEMENT,
     SPACE_EXPIRY,
     SPACE_FIELD_EXPIRY,
+    SPACE_FREEING,
     SPACE_ORDER,
     SPACE_RANK,
     SPACE_SYSTEM,
@@ -39,6 +40,7 @@ from everwrite.crdt.state cimport (
     head_find,
     head_free,
     head_init,
+    head_is_cleared,
     head_kind,
     is_element_kind,
 )
@@ -257,6 +259,8 @@ cdef class _Census:
     cdef uint64_t indexed_field_ttls
     cdef uint64_t claimed_levels      # of indexes of ranks, by the heads
     cdef uint64_t levels              # ... and by the entries
+    cdef uint64_t cleared             # collections, by the heads
+    cdef uint64_t queued              # ... and by the entries that have them freed
     cdef _Level level                 # the one that is being checked
 
     def __cinit__(self, FrozenStore store not None):
@@ -286,7 +290,10 @@ cdef class _Census:
             return Status.OK
         for i in range(self.head.collection_count):
             self.claimed += self.head.collections[i].count
-            self.claimed_levels += self.head.collections[i].levels
+            if head_is_cleared(&self.head, self.head.collections[i].kind):
+                self.cleared += 1
+            else:
+                self.claimed_levels += self.head.collections[i].levels
         if key.data[0] == SPACE_USER and head_kind(&self.head):
             self.keys += 1
             self.deadlines += head_deadline(&self.head) != 0
@@ -332,6 +339,9 @@ cdef class _Census:
             self.blame(key, Fault.NO_HEAD)
         elif status == 1 and head_find(&self.store.keyspace.head, kind) == NULL:
             self.blame(key, Fault.NO_COLLECTION)
+        elif status == 1 and head_is_cleared(&self.store.keyspace.head, kind):
+            self.live -= self.group_live
+            self.members -= self.group_live if kind == KIND_SORTED_SET else 0
         elif status == 1 and head_count(&self.store.keyspace.head, kind) != self.group_live:
             self.blame(key, Fault.WRONG_COUNT)
         return status if status < 0 else Status.OK
@@ -394,8 +404,10 @@ cdef class _Census:
         for i in range(8):
             score = score << 8 | key.data[5 + size + i]
         name = slice_of(key.data + 5, size)
-        self.ordered += 1
         status = self.store.keyspace.load(SPACE_USER, name)
+        if status == 1 and head_is_cleared(&self.store.keyspace.head, KIND_SORTED_SET):
+            return Status.OK
+        self.ordered += 1
         if status == 1:
             status = self.store.keyspace.load_element(
                 KIND_SORTED_SET, slice_of(key.data + 13 + size, key.size - 13 - size)
@@ -483,6 +495,10 @@ cdef class _Census:
             return self.check_span(key, value)
         if key.data[0] == SPACE_FIELD_EXPIRY:
             return self.check_field_ttl(key)
+        if key.data[0] == SPACE_FREEING and key.size >= 2:
+            status = self.store.keyspace.load(SPACE_USER, slice_of(key.data + 2, key.size - 2))
+            self.queued += status == 1 and head_is_cleared(&self.store.keyspace.head, key.data[1])
+            return min(status, 0)
         self.blame(key, Fault.UNKNOWN_SPACE)
         return Status.OK
 
@@ -547,6 +563,7 @@ def check_entries(FrozenStore store not None):
             ("live elements", census.live, census.claimed),
             ("entries of the order of sorted sets", census.ordered, census.members),
             ("levels of indexes of ranks", census.levels, census.claimed_levels),
+            ("cleared collections that are queued for freeing", census.queued, census.cleared),
         ):
             if found != counted:
                 census.faults.append(f"{what}: there are {found}, but {counted} are counted")

@@ -11,9 +11,10 @@ from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KIND_COUNT, KIND_BOUNDED, KIND_SORTED_SET, MAX_STATE, SHOWN_BYTES, Collection, Element, Kind,
     Row, Sum, element_clear, element_counts, element_decode, element_encode, element_key, element_live, head_collection,
-    head_encode, head_find, head_row, show_element,
+    head_encode, head_find, head_is_cleared, head_row, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.freeing cimport defer_clear, finish_clear
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator, Pin, pin_init, pin_release
@@ -216,6 +217,8 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         # Nothing to keep: the context of the key tells that the element was removed.
         status = keys.lsm.remove(buffer_slice(&keys.element_key)) if present else Status.OK
     else:
+        if head_is_cleared(&keys.head, kind) and (status := finish_clear(keys, kind)) < 0:
+            return status
         keys.encoded.size = 0
         if element_encode(&keys.element, &keys.encoded) < 0:
             return Status.ERR_MEMORY
@@ -264,10 +267,26 @@ cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* par
         if mask >> kind & 1 and (
             head_find(&keys.head, kind) != NULL or (parts != NULL and head_find(&keys.theirs, kind) != NULL)
         ):
-            status = _sweep(keys, kind, seen, parts)
+            status = _skips_sweep(keys, kind, seen, parts)
+            if status == 0:
+                status = _sweep(keys, kind, seen, parts)
             if status < 0:
                 return status
     return Status.OK
+
+
+cdef int _skips_sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) noexcept nogil:
+    """1 if the collection is cleared and stays so, 0 if it is ready for `_sweep`, or an error."""
+    cdef Reader r
+    cdef Part part
+    cdef int status
+    if not head_is_cleared(&keys.head, kind):
+        return defer_clear(keys, kind, seen) if parts == NULL else 0
+    if parts == NULL:
+        return 1
+    r = reader_of(parts[0])
+    status = _next_of_kind(&r, kind, &part)
+    return finish_clear(keys, kind) if status > 0 else status or 1
 
 
 cdef int _sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) noexcept nogil:

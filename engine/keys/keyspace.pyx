@@ -13,7 +13,8 @@ from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
     MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init, element_key,
-    put_entry_key, head_clear, head_context, head_decode, head_expired, head_free, head_init, head_kind, show,
+    put_entry_key, head_clear, head_context, head_decode, head_expired, head_free, head_init, head_is_cleared,
+    head_kind, show,
 )
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.change_log cimport ChangeLog
@@ -149,7 +150,9 @@ cdef class Keyspace:
         pin_release(&self.element_pin)
         if element_key(&self.element_key, self.loaded_key(), kind, name) != 0:
             return Status.ERR_MEMORY
-        found = self.lsm.get(buffer_slice(&self.element_key), &self.element_pin, &stored)
+        found = 0
+        if not head_is_cleared(&self.head, kind):
+            found = self.lsm.get(buffer_slice(&self.element_key), &self.element_pin, &stored)
         if found <= 0:
             element_clear(&self.element)
             return found
@@ -164,6 +167,8 @@ cdef class Keyspace:
 
     cdef int walk_elements(self, int kind, Walk* walk) noexcept nogil:
         cdef int failed = walk_init(walk, self.lsm)
+        if head_is_cleared(&self.head, kind):
+            kind = Kind.KIND_NONE   # which has no entries
         failed |= element_key(&walk.prefix, self.loaded_key(), kind, slice_of(NULL, 0))
         failed |= put_bytes(&walk.edge, walk.prefix.data, walk.prefix.size)
         return Status.ERR_MEMORY if failed else Status.OK

@@ -5,7 +5,8 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.field_expiry cimport put_field_index_key, ttl_deadline
 from everwrite.crdt.scores cimport element_score, sortable, store_sortable
 from everwrite.crdt.state cimport (
-    KIND_FIELD_TTL, KIND_SEQUENCE, KIND_SORTED_SET, SPACE_ORDER, Collection, collection_key, element_decode, head_find,
+    KIND_FIELD_TTL, KIND_SEQUENCE, KIND_SORTED_SET, LEVELS_CLEARED, SPACE_ORDER, Collection, collection_key,
+    element_decode, head_find,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_drop, rank_note
@@ -101,7 +102,7 @@ cdef int before_clear(Keyspace keys, int mask) noexcept nogil:
     # A clear goes through all elements: the counts would be written for each of them.
     for kind in range(KIND_SORTED_SET, KIND_SEQUENCE + 1):
         held = head_find(&keys.head, kind)
-        if mask >> kind & 1 and held != NULL and held.levels:
+        if mask >> kind & 1 and held != NULL and 0 < held.levels < LEVELS_CLEARED:
             status = rank_drop(keys, kind)
             if status < 0:
                 return status

@@ -16,6 +16,7 @@ from everwrite.crdt.state cimport (
     head_decode,
     head_free,
     head_init,
+    head_is_cleared,
 )
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
@@ -81,6 +82,8 @@ cdef int _rebuild_some(Keyspace keyspace, Buffer* start, Sum* leaves) noexcept n
         head.sum = no_sum()
         # Of all kinds that have entries: a bounded counter's cells are alive without being counted.
         for i in range(head.collection_count):
+            if head_is_cleared(&head, head.collections[i].kind):
+                continue
             status = _sum_elements(
                 keyspace.lsm, elements, slice_of(stored.data + 1, stored.size - 1), head.collections[i].kind, &prefix,
                 &head.sum,

@@ -25,6 +25,7 @@ from everwrite.keys.deques cimport Deques
 from everwrite.keys.error_state cimport NO_SPACE_FOR_IDENTITY, ErrorState
 from everwrite.keys.expiry cimport ReapBound, op_next_expiry, op_reap, reap_due
 from everwrite.keys.hyperloglog cimport Sketches
+from everwrite.keys.freeing cimport op_free
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.sampling cimport Sampler
 from everwrite.keys.sequences cimport Sequences
@@ -344,6 +345,23 @@ cdef class Store:
         Raises StorageError when that fails; the store serves nothing from then on.
         """
         self.committer.checked_commit(0)
+
+    # ---- large deletes ----
+
+    def defer_freeing(self):
+        """From now on, deleting a large collection only hides its entries. The caller has to call `free_deleted`."""
+        self.keyspace.defers_clears = True
+
+    def free_deleted(self, int limit=1000):
+        """Free about `limit` entries of deleted collections. Returns how many: fewer than `limit` when done."""
+        cdef int status
+        if self.errors.closed or self.keyspace.all_freed:
+            return 0
+        with nogil:
+            self.lock()
+            status = op_free(self.keyspace, limit)
+            self.unlock()
+        return self._check(status)
 
     # ---- expiry ----
 

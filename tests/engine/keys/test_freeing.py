@@ -1,0 +1,146 @@
+"""A store that defers freeing behaves like one that does not, at every point of the freeing."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import pytest
+
+import everwrite
+from everwrite.api.database import Database
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.replica.digest_rebuild import rebuild
+from tests.support.sampling import seeds
+from tests.support.stores import exchange, open_store, send_changes
+
+SIZE = 1000
+
+
+class Kind(NamedTuple):
+    add: Callable[[Database, list[bytes]], object]
+    read: Callable[[Any], list[bytes]]
+    entries: int = SIZE
+
+
+KINDS = {
+    "set": Kind(lambda db, names: db.set(b"k").add(*names), lambda db: list(db.set(b"k"))),
+    "map": Kind(lambda db, names: db.map(b"k").set(dict.fromkeys(names, b"1")), lambda db: list(db.map(b"k"))),
+    "sorted set": Kind(
+        lambda db, names: db.sorted_set(b"k").update(dict.fromkeys(names, 1.0)),
+        lambda db: list(db.sorted_set(b"k")),
+        2 * SIZE,
+    ),
+    "sequence": Kind(lambda db, names: db.sequence(b"k").extend(names), lambda db: list(db.sequence(b"k"))),
+}
+NAMES = [b"%04d" % number for number in range(SIZE)]
+
+
+def deferring(number: int, **options: Any) -> Database:
+    db = open_store(number, **options)
+    db.defer_freeing()
+    return db
+
+
+def assert_sound(db: Database) -> None:
+    report = db.verify()
+    assert report.ok, str(report)
+    assert db.digest_leaves() == rebuild(db)
+
+
+@pytest.fixture(params=KINDS)
+def kind(request: pytest.FixtureRequest) -> Kind:
+    return KINDS[request.param]
+
+
+@pytest.fixture
+def db(kind: Kind) -> Iterator[Database]:
+    with deferring(1) as db:
+        kind.add(db, NAMES)
+        yield db
+
+
+def test_a_delete_hides_the_entries_and_steps_free_them(db: Database, kind: Kind) -> None:
+    del db[b"k"]
+    assert (db.key_count(), kind.read(db)) == (0, [])
+    for _ in range(kind.entries // 500):
+        assert_sound(db)
+        assert db.free_deleted(500) == 500
+    assert db.free_deleted(500) == 1
+    assert db.free_deleted(500) == 0
+    assert db.verify().entries == 1
+
+
+def test_a_key_that_is_written_anew_has_only_its_new_elements(db: Database, kind: Kind) -> None:
+    del db[b"k"]
+    db.free_deleted(10)
+    kind.add(db, [b"0500", b"new"])
+    assert kind.read(db) == [b"0500", b"new"]
+    assert db.free_deleted() == 0
+    assert_sound(db)
+
+
+def test_replicas_defer_too_and_a_concurrent_write_survives(db: Database, kind: Kind) -> None:
+    with deferring(2) as follower, deferring(3) as writer:
+        exchange(db, follower, writer)
+        kind.add(writer, [b"concurrent"])
+        del db[b"k"]
+        send_changes(db, follower)
+        assert follower.free_deleted(10) == 10
+        exchange(db, follower, writer)
+        for each in (db, follower, writer):
+            assert kind.read(each) == [b"concurrent"]
+            assert_sound(each)
+
+
+def test_expiry_defers(db: Database, kind: Kind) -> None:
+    db.expire(b"k", 10)
+    db.set_time(db.wall_ms() + 20_000)
+    db.reap_expired()
+    assert (db.key_count(), db.free_deleted(3 * SIZE)) == (0, kind.entries)
+
+
+def test_freeing_goes_on_after_a_restart(kind: Kind) -> None:
+    files = MemoryFiles()
+    with deferring(1, files=files) as db:
+        kind.add(db, NAMES)
+        del db[b"k"]
+        db.free_deleted(300)
+        db.compact()
+    with everwrite.open("/data", "os", background=False, files=files) as db:
+        assert kind.read(db) == []
+        assert db.free_deleted(3 * SIZE) == kind.entries - 300
+        assert_sound(db)
+
+
+@pytest.mark.parametrize("seed", seeds(40, 1))
+def test_random_histories_match_stores_that_free_at_once(kind: Kind, seed: int) -> None:
+    chance = random.Random(seed)
+    lazy, eager = [deferring(1), deferring(2)], [open_store(1), open_store(2)]
+    for step in range(24):
+        at, action, names = chance.randrange(2), chance.randrange(8), chance.sample(NAMES, 3)
+        for stores in (lazy, eager):
+            for each in stores:
+                each.set_time(4 * 10**12 + step)
+            db, other = stores[at], stores[1 - at]
+            if action < 2:
+                kind.add(db, NAMES if action else names)
+            elif action < 4 and db.kind(b"k") != "none":
+                del db[b"k"]
+            elif action == 4:
+                send_changes(other, db)
+            elif action == 5:
+                db.join_states(other.answer(db.question([b"k"])))
+            elif action == 6 and kind is KINDS["map"]:
+                db.map(b"k").increment(names[0])
+        lazy[at].free_deleted(chance.choice((1, 700, 5000)))
+        assert [kind.read(each) for each in lazy] == [kind.read(each) for each in eager]
+        if kind is not KINDS["sequence"]:
+            assert [each.digest() for each in lazy] == [each.digest() for each in eager]
+    exchange(*lazy)
+    assert lazy[0].digest() == lazy[1].digest()
+    for each in lazy:
+        assert_sound(each)
+    for each in (*lazy, *eager):
+        each.close()
