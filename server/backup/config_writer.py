@@ -60,7 +60,10 @@ def add_homes(image: Image, nodes: Nodes, target: Layout) -> list[str]:
     added = []
     for move, _ in HomeTable(image.stores[0], "", {}).moves():
         if move.region in target.regions and (prefix := move.prefix.decode()) not in present:
-            nodes.fetch("POST", "/v1/homes", json.dumps({"prefix": prefix, "region": move.region}).encode())
+            body = {"prefix": prefix, "region": move.region}
+            if move.voters and {*move.voters} <= {*target.regions}:
+                body["failover"] = "automatic"
+            nodes.fetch("POST", "/v1/homes", json.dumps(body).encode())
             added.append(name_of(move.prefix))
     return added
 

@@ -36,13 +36,21 @@ def show(address: str, output: str) -> None:
 @output_option
 @_database_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
-def move(prefix: str, region: str, address: str, output: str, database: bool, force: bool) -> None:
+@click.option(
+    "--failover",
+    type=click.Choice(["manual", "automatic"]),
+    help="Whether a majority of the regions elects another home when this one fails. Default: as before, or manual.",
+)
+def move(
+    prefix: str, region: str, address: str, output: str, *, database: bool, force: bool, failover: str | None
+) -> None:
     """Make REGION the home of the keys with PREFIX.
 
     No write is lost: writes wait, up to their deadline, until the new home has all writes of the old one. Every node of
     every region must acknowledge the move.
     """
-    _tell(_move(address, _keys(prefix, database=database), region, force=force), output)
+    fields = _keys(prefix, database=database) | ({"failover": failover} if failover else {})
+    _tell(_move(address, fields, region, force=force), output)
 
 
 @home.command()
@@ -64,8 +72,8 @@ def _keys(prefix: str, *, database: bool) -> dict[str, object]:
     return {"database": int(prefix)}
 
 
-def _move(address: str, keys: dict[str, object], region: str | None, *, force: bool) -> Any:
-    body = json.dumps({**keys, "region": region, "force": force}).encode()
+def _move(address: str, fields: dict[str, object], region: str | None, *, force: bool) -> Any:
+    body = json.dumps({**fields, "region": region, "force": force}).encode()
     return call_node(address, "POST", "/v1/homes", body)
 
 
@@ -75,10 +83,10 @@ def _tell(homes: Any, output: str) -> None:
     if output == "json":
         click.echo(json.dumps(homes, indent=2))
         return
-    rows = [("prefix", "home", "since")]
+    rows = [("prefix", "home", "since", "failover")]
     for each in homes:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
         since = "not finished: move it again" if each["moving"] else since
         name = f"database {each['database']}" if each.get("database") else each["prefix"]
-        rows.append((name, each["region"] or "any region", since))
+        rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
     click.echo(columns(rows))

@@ -151,6 +151,10 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "a region", _of_node, "none",
         "the region that executes all writes of this Redis database; a change moves its home",
     ),
+    ("databases", "failover"): _Kind(
+        "manual or automatic", _word("manual", "automatic"), "manual",
+        "`automatic`: when the database's home fails, a majority of the regions elects another; needs three regions",
+    ),
     ("instances", "generation"): _Kind("a number", _share, "read-only", "generation of the keys that clients use"),
     ("instances", "holder"): _Kind("a region", _of_node, "read-only", "the region that has taken the instance over"),
     ("instances", "alias"): _Kind("a number", _share, "read-only", "its database number in that region"),
@@ -307,6 +311,10 @@ def check(settings: Settings, before: Settings, *, regions: Collection[str], res
     if topology is not None and (unknown := sorted({*topology.regions} - {*regions})):
         raise ConfigError(f"replication.topology names {', '.join(unknown)}: there are {', '.join(sorted(regions))}")
     for number in range(1, DATABASES):
+        if settings.get(f"databases.{number}.failover") == "automatic" and f"databases.{number}.home" not in settings:
+            raise ConfigError(
+                f"databases.{number}.failover = automatic needs databases.{number}.home: set or remove both"
+            )
         if (home := new.get(f"databases.{number}.home")) is not None and home not in regions:
             raise ConfigError(
                 f"databases.{number}.home = {str(home)[:100]}: there is no such region: there are "

@@ -16,10 +16,11 @@ from everwrite.server.quorum.rpc import Hedge, Hedged, Request, call_peers, ever
 if TYPE_CHECKING:
     from everwrite.server.quorum.remote import Remote
 
-__all__ = ["MOVES", "Answers", "Broadcast"]
+__all__ = ["LEASES", "MOVES", "Answers", "Broadcast"]
 
 # Topics.
 MOVES: Final = 1
+LEASES: Final = 2
 
 
 class _Envelope(msgspec.Struct, array_like=True, frozen=True):

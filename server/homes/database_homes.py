@@ -1,6 +1,7 @@
-"""The setting `databases.N.home`. The home of a database is that of its stored prefix, so a change of it is a move.
+"""The settings `databases.N.home` and `databases.N.failover`.
 
-The move runs before the change is decided, and refuses the change if it fails. Later moves override the setting.
+The home of a database is that of its stored prefix, so a change of either setting is a move.
+The move runs before the change is decided, and refuses the change if it fails. Later moves override the settings.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.database_keys import DATABASES, database_prefix
-from everwrite.errors import Unavailable
+from everwrite.errors import ConfigError, Unavailable
 
 if TYPE_CHECKING:
     from everwrite.server.conf.global_settings import Settings
@@ -18,19 +19,27 @@ __all__ = ["move_databases"]
 
 
 async def move_databases(homes: Homes, before: Settings, after: Settings) -> None:
-    """Move each database whose `home` differs between two versions of the settings. Raises `Unavailable`."""
+    """Move each database whose settings differ between two versions. Raises `ConfigError` or `Unavailable`."""
     moved: list[str] = []
     for number in range(1, DATABASES):
-        path, prefix = f"databases.{number}.home", database_prefix(number)
-        if before.get(path) == after.get(path):
+        home, failover = f"databases.{number}.home", f"databases.{number}.failover"
+        if not (changed := [path for path in (home, failover) if before.get(path) != after.get(path)]):
             continue
         homes.refresh()
-        current, region = homes.table.newest(prefix), str(after.get(path, ""))
+        path, prefix = changed[0], database_prefix(number)
+        current = homes.table.newest(prefix)
+        # The setting that stays must not undo a later move.
+        region = str(after.get(home, "")) if home in changed or not current.region else current.region
+        automatic = after.get(failover) == "automatic"
+        if failover not in changed and current.region and region:
+            automatic = bool(current.voters)
         # After a forced move the setting can follow while the old home is still down.
-        if (current.region or "") == region and current.cut is not None:
+        if (current.region or "", bool(current.voters)) == (region, automatic) and current.cut is not None:
             continue
         try:
-            await homes.move(prefix, region)
+            await homes.move(prefix, region, automatic=automatic)
+        except ConfigError as error:
+            raise ConfigError(f"{path} was not changed: {error}") from None
         except Unavailable as error:
             done = f"; repeat the change, since database {', '.join(moved)} has moved already" if moved else ""
             raise Unavailable(

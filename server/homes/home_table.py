@@ -5,6 +5,9 @@ without a *cut*, from when on no region takes writes of these keys; then, when e
 all had come by then. The new home takes writes once it has applied as much. So at no time two regions do, whoever else
 moves the same keys meanwhile, and the new one begins with all that the old one has written.
 
+A move with `voters` is *automatic*: its region writes only under a lease from a majority of them, and another region
+takes over when that expires (lease_holder.py).
+
 A region that is drained writes nothing any more: what its clients write goes to another region, whatever the key.
 
 Each node keeps what it was told in its own entries of the log, so that it counts after a restart, and whoever missed it
@@ -13,7 +16,9 @@ gets it that way, or sooner from move_sync.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -24,7 +29,7 @@ from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.peers.replicated_store import ReplicatedStore
 
-__all__ = ["ARRIVING", "HERE", "HomeTable", "Move", "database_with", "name_of"]
+__all__ = ["ARRIVING", "HERE", "HomeTable", "Move", "Order", "database_with", "name_of"]
 
 _ENTRIES: Final = b"home/"
 _DRAINS: Final = b"drain/"
@@ -32,13 +37,16 @@ _DRAINS: Final = b"drain/"
 HERE: Final = 1
 ARRIVING: Final = 2
 
+Order = tuple[int, int, bool]
+
 
 class Move(msgspec.Struct, array_like=True, frozen=True):
     """The home of the keys that begin with `prefix` is `region`, once `cut` is applied.
 
     An empty region: they have none; None: that of the next shorter prefix. `by`: the store whose node moves it, since
     two may do so in the same moment. `drained`: a region; then this is about what its clients write alone, the prefix
-    is empty, and with `region` None it is as others again.
+    is empty, and with `region` None it is as others again. `voters`: the regions that grant its leases, if it is
+    automatic. `acknowledged`: every node has stopped writing under earlier moves.
     """
 
     prefix: bytes
@@ -47,9 +55,11 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     region: str | None
     cut: dict[int, int] | None = None
     drained: str = ""
+    voters: tuple[str, ...] = ()
+    acknowledged: bool = False
 
     @property
-    def order(self) -> tuple[int, int, bool]:
+    def order(self) -> Order:
         """The highest one counts."""
         return self.epoch, self.by, self.cut is not None
 
@@ -67,9 +77,16 @@ def name_of(prefix: bytes) -> str:
 
 
 class HomeTable:
-    """See the module. `configured`: region by prefix."""
+    """See the module. `configured`: region by prefix. `clock` times the leases, in seconds."""
 
-    def __init__(self, store: ReplicatedStore, region: str, configured: Mapping[bytes, str]) -> None:
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        region: str,
+        configured: Mapping[bytes, str],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._clock = clock
         self._store = store
         self._region = region
         self._moves = {prefix: Move(prefix, 0, 0, name, {}) for prefix, name in configured.items()}
@@ -78,7 +95,15 @@ class HomeTable:
         self.assigned: dict[bytes, Move] = {}
         self._entries: dict[bytes, bytes] = {}
         self._names: list[str] = []
-        self._buckets = Buckets({})
+        self._buckets = self._lapsed = Buckets({})
+        # By prefix: the move that this node has a lease for, and its end. They apply from the next `refresh`.
+        self.leases: dict[bytes, tuple[Order, float]] = {}
+        # False on a node that executes no writes.
+        self.needs_leases = True
+        # The prefixes that are written here under a lease, and the end of the first of these leases.
+        self._leased: list[bytes] = []
+        self.expires_at = math.inf
+        self._automatic: list[Move] = []
         # False while the node may have missed a move. It is then the home only of the `forced` prefixes.
         self.confirmed = True
         self.forced: set[bytes] = set()
@@ -88,7 +113,8 @@ class HomeTable:
 
     def home_of(self, key: bytes) -> str | None:
         """The region that writes of a key have to wait for, or go to; None: they are for this one to carry out."""
-        number = self._buckets.level_of(key)
+        lapsed = self._leased and self._clock() >= self.expires_at
+        number = (self._lapsed if lapsed else self._buckets).level_of(key)
         return self._names[number] if number > HERE else None
 
     def home_of_all(self, keys: Iterable[bytes]) -> str | None:
@@ -112,6 +138,15 @@ class HomeTable:
         """The newest move of each prefix and drain of each region, without the configured homes."""
         return [move for move in (*self._moves.values(), *self._drains.values()) if move.epoch]
 
+    def automatic(self) -> list[Move]:
+        """The newest moves that are automatic, as of the last `refresh`."""
+        return self._automatic
+
+    def holds_lease(self, move: Move) -> bool:
+        """Whether this node has an unexpired lease for a move."""
+        order, until = self.leases.get(move.prefix, (None, 0.0))
+        return order == move.order and self._clock() < until
+
     def is_fenced(self) -> bool:
         """Whether writes of some prefix wait for the table to be confirmed."""
         return any(self._is_unconfirmed(move) for move in self._moves.values())
@@ -122,7 +157,10 @@ class HomeTable:
         if any(key.startswith(tuple(self.assigned)) for key in keys):
             return "the database is being moved or changing its scope, or this node has just started"
         places = Buckets({move.prefix: at for at, move in enumerate(moves, 1) if move.prefix in self.numbers})
-        if any(self._is_unconfirmed(moves[at - 1]) for key in keys if (at := places.level_of(key))):
+        homes = [moves[at - 1] for key in keys if (at := places.level_of(key))]
+        if any(move.region == self._region and self._lacks_lease(move) for move in homes):
+            return f"{self._region}, the home of the key, has no lease from a majority of the regions"
+        if any(map(self._is_unconfirmed, homes)):
             return (
                 f"{self._region} has restarted, and too few regions have confirmed that it is still the home of the "
                 "key (`everwrite home move --force` overrides this)"
@@ -188,10 +226,13 @@ class HomeTable:
         numbers = {prefix: self._number(move, stand_in) for prefix, move in named.items()}
         if stand_in:
             numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
-        if numbers == self.numbers:
+        automatic = [move for move in self._moves.values() if move.voters]
+        leased = [move.prefix for move in automatic if numbers[move.prefix] == HERE and self.needs_leases]
+        expires_at = min((self.leases[prefix][1] for prefix in leased), default=math.inf)
+        if (numbers, automatic, expires_at) == (self.numbers, self._automatic, self.expires_at):
             return False
-        self.numbers = numbers
-        self._buckets = Buckets(self.routes())
+        self.numbers, self._automatic, self._leased, self.expires_at = numbers, automatic, leased, expires_at
+        self._buckets, self._lapsed = Buckets(self.routes()), Buckets(self.lapsed_routes())
         return True
 
     def routes(self) -> dict[bytes, int]:
@@ -202,19 +243,28 @@ class HomeTable:
         number = self._names.index(stand_in, ARRIVING + 1) if stand_in else HERE
         return {instances_prefix(database): number for database in range(1, DATABASES)} | self.numbers
 
+    def lapsed_routes(self) -> dict[bytes, int]:
+        """What replaces `routes` at `expires_at`."""
+        return self.routes() | dict.fromkeys(self._leased, ARRIVING)
+
     def _number(self, move: Move, stand_in: str) -> int:
         region = move.region or stand_in
         if region and region != self._region:
             return self._names.index(region, ARRIVING + 1)
-        return HERE if self._has_arrived(move) and not self._is_unconfirmed(move) else ARRIVING
+        fenced = self._is_unconfirmed(move) or self._lacks_lease(move)
+        return HERE if self._has_arrived(move) and not fenced else ARRIVING
+
+    def _lacks_lease(self, move: Move) -> bool:
+        return bool(move.voters) and self.needs_leases and not self.holds_lease(move)
 
     def _has_arrived(self, move: Move) -> bool:
         return move.cut is not None and lack_of(self._store.applied, move.cut) is None
 
     def _is_unconfirmed(self, move: Move) -> bool:
-        exempt = move.prefix in self.forced or move.prefix in self.assigned
+        # The voters of an automatic move tell of newer ones when they refuse its lease.
+        exempt = bool(move.voters) or move.prefix in self.forced or move.prefix in self.assigned
         return not self.confirmed and move.region == self._region and not exempt
 
 
-def _order(move: Move) -> tuple[int, int, bool]:
+def _order(move: Move) -> Order:
     return move.order

@@ -11,8 +11,10 @@ writes go to another one.
 
 from __future__ import annotations
 
+import math
+import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -104,8 +106,12 @@ class Homes:
         self._tunnelled = tunnelled
         # What carries requests out, by kind, at whichever nodes of this region answer for their keys.
         self.carriers: dict[int, Server] = {}
+        # Gives the voters of an automatic home; see `LeaseAgent.electorate`.
+        self.electorate: Callable[[], Awaitable[tuple[str, ...]]] | None = None
+        # Gets `HomeTable.lapsed_routes`, and the `time.monotonic_ns` from which they apply; 0: never.
+        self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
         self.is_regional: Callable[[int], bool] = lambda _database: False
-        self.table = HomeTable(store, region, configured)
+        self.table = HomeTable(store, region, configured, trio.current_time)
         self.home_of = self.table.home_of
         self.home_of_all = self.table.home_of_all
         self.has_own = self.table.has_own
@@ -128,8 +134,23 @@ class Homes:
         if self.table.refresh():
             self._tell_changed()
 
+    def apply_stored(self) -> None:
+        """Apply and replicate what was written to the table or the store."""
+        self.table.refresh()
+        self._tell_changed()
+        self._joined()
+
+    async def table_changed(self) -> None:
+        """Wait for the next change of the table."""
+        await self._moved.wait()
+
     def _tell_changed(self) -> None:
         self._changed(self.table.routes())
+        until_ns = 0
+        if self.table.expires_at < math.inf:
+            # In this order a pause between the two readings shortens the lease.
+            until_ns = max(1, time.monotonic_ns() + int((self.table.expires_at - trio.current_time()) * 1e9))
+        self.leases_changed(self.table.lapsed_routes(), until_ns)
         self._moved.set()
         self._moved = trio.Event()
 
@@ -260,6 +281,7 @@ class Homes:
                 "database": database_with(move.prefix),
                 "region": move.region or None,
                 "moved_ms": move.epoch >> 16 or None,
+                "failover": "automatic" if move.voters else "manual",
                 "moving": move.cut is None,
                 "written_here": here,
             }
@@ -281,12 +303,13 @@ class Homes:
         self.refresh()
         return [move.prefix for move, _ in self.table.moves() if move.region]
 
-    async def move(self, prefix: bytes, region: str, *, force: bool = False) -> None:
+    async def move(self, prefix: bytes, region: str, *, force: bool = False, automatic: bool | None = None) -> None:
         """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
 
         Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
         then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
-        Raises `ConfigError` for keys of a regional database.
+        `automatic`: whether the home fails over by itself; None: as before. Raises `ConfigError` if it cannot, and for
+        keys of a regional database.
         """
         if region and self.is_regional(number := database_of(prefix)):
             raise ConfigError(
@@ -299,6 +322,7 @@ class Homes:
         # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
         if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
             raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
+        voters = await self._voters(prefix, region, force=force, automatic=automatic)
         before = self.table.newest(prefix)
         epoch = max(take_timestamp(self._store), before.epoch + 1)
         # In a database without a home, the homes of buckets apply again.
@@ -310,12 +334,29 @@ class Homes:
             # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
             # old home has written these keys. That isn't known when somebody else's move wasn't finished.
             if before.cut is not None:
+                undone = replace(move, region=before.region, cut=before.cut, voters=before.voters)
                 with trio.CancelScope(shield=True):
-                    await self._tell_all(replace(move, region=before.region, cut=before.cut), known, {}, force=True)
+                    await self._tell_all(undone, known, {}, force=True)
             raise
-        await self._tell_all(replace(move, cut=cut), known, {}, force=True)
+        # Only this step has voters: no election may begin while a node can still write under a manual move.
+        await self._tell_all(replace(move, cut=cut, voters=voters, acknowledged=not force), known, {}, force=True)
         if self.table.newest(prefix).order[:2] != move.order[:2]:
             raise _refused("the same home was moved concurrently")
+
+    async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
+        voters = self.table.newest(prefix).voters
+        if not (bool(voters and region) if automatic is None else automatic):
+            return ()
+        if not region or self.electorate is None:
+            raise ConfigError("automatic failover needs a home region")
+        if not force:
+            return await self.electorate()
+        if region not in voters:
+            raise ConfigError(
+                f"{region} does not vote on this home yet, and every node must acknowledge new voters: leave out "
+                "--force, or choose manual failover"
+            )
+        return voters
 
     async def drain(self, region: str, to: str | None, *, force: bool = False) -> Move:
         """Have all that clients of a region write carried out in the region `to` from now on; None: in their own again.

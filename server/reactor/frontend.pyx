@@ -389,6 +389,10 @@ cdef class Frontend:
         """Say which keys are written in which region; see `Levels.set_homes`."""
         self.levels.set_homes(homes)
 
+    def set_home_leases(self, lapsed, until_ns):
+        """Say when the leases of this region's homes end; see `Levels.set_home_leases`."""
+        self.levels.set_home_leases(lapsed, until_ns)
+
     @property
     def databases(self):
         """The id that each of the 16 database numbers has in this region, a list; see crdt/databases.pxd."""

@@ -10,6 +10,7 @@ from everwrite.server.redis.resp cimport Parser
 from everwrite.server.replicator.watchdog cimport Watchdog
 from everwrite.server.routing.leaders cimport Leaders
 from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE
+from everwrite.util.coding cimport Slice
 
 
 cdef inline bint is_data_command(const Command* command, const Parser* parsed) noexcept nogil:
@@ -26,6 +27,8 @@ cdef class Levels:
     cdef int bucket_count
     cdef Buckets homes                  # prefixes with a home region: 1 this one, above it another
     cdef int home_count
+    cdef Buckets lapsed_homes           # the same once the leases of automatic homes have ended
+    cdef int64_t homes_until_ns         # that moment, monotonic; 0: there are no such leases
     cdef int databases[16]              # the id that each database number has in this region
     cdef int64_t timeout_ns
     cdef Watchdog watchdog
@@ -45,6 +48,12 @@ cdef class Levels:
             # It has to share the fate of that write.
             return LEVEL_LOCAL_QUORUM
         return level
+
+    cdef inline bint is_away(self, Slice key) noexcept nogil:
+        """Whether this node may not write a key now, because of its home."""
+        if self.homes_until_ns and monotonic_ns() >= self.homes_until_ns:
+            return self.lapsed_homes.level(key) > 1
+        return self.homes.level(key) > 1
 
     cdef inline bint wants_regions(self, const Connection* c) noexcept nogil:
         """Whether the command that a connection's parser holds has a level of regions, by its keys, or writes some

@@ -43,6 +43,11 @@ cdef class Levels:
         self.homes = Buckets(homes)
         self.home_count = self.homes.count
 
+    def set_home_leases(self, lapsed, int64_t until_ns):
+        """Use `lapsed` instead of the homes from `until_ns` on, a time of `time.monotonic_ns`; 0: never."""
+        self.lapsed_homes = Buckets(lapsed)
+        self.homes_until_ns = until_ns
+
     def level_of_keys(self, keys):
         """The level of a command on these keys that names none: the strongest that one of them asks for."""
         cdef int strongest = 0
@@ -77,7 +82,7 @@ cdef class Levels:
             return False
         walk = keys_begin(command, parsed.args, parsed.count)
         while keys_next(&walk):
-            if self.homes.level(walk.key) > 1:
+            if self.is_away(walk.key):
                 return True
         return False
 

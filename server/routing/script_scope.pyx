@@ -73,7 +73,7 @@ cdef class ScriptScope(KeyScope):
                 )
         if not shares_reads:
             return OTHER_SET
-        if writes and self.levels.home_count and self.levels.homes.level(key) > 1:
+        if writes and self.levels.home_count and self.levels.is_away(key):
             return OTHER_HOME
         if self.levels.bucket_count and self.levels.buckets.level(key) > max(level, self.levels.default_level):
             return OTHER_LEVEL

@@ -9,6 +9,7 @@ from everwrite.server.failover.drains import Drains
 from everwrite.server.homes.broadcast import Broadcast
 from everwrite.server.homes.database_homes import move_databases
 from everwrite.server.homes.homes import Homes
+from everwrite.server.homes.lease_agent import LeaseAgent
 from everwrite.server.homes.move_sync import MoveSync
 from everwrite.server.homes.regional_databases import RegionalDatabases, check_peer
 from everwrite.server.peers.request_kinds import CONFIG, INSTANCES, POSITIONS, PROVE
@@ -76,6 +77,17 @@ class Regions:
             broadcast,
             met=lambda: {region for region, _ in core.origin_names().values()},
             stores="data" in config.roles,
+        )
+        self.homes.leases_changed = redis.frontend.set_home_leases
+        self.home_leases = LeaseAgent(
+            store,
+            self.homes,
+            broadcast,
+            self.move_sync,
+            stores="data" in config.roles,
+            data_nodes=lambda: () if membership.ring is None else membership.ring.data_nodes(),
+            living=coordination.living_neighbours,
+            tunnelled=transport.is_tunnelled,
         )
         self.rights = Rights(
             store,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 from starlette.requests import Request
@@ -24,7 +24,7 @@ class HomesHost(Protocol):
         """Every bucket that has a home, see docs/reference/http.md."""
         ...
 
-    async def move(self, prefix: bytes, region: str, *, force: bool) -> None:
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> None:
         """Move a home; see `homes.Homes.move`."""
         ...
 
@@ -36,6 +36,7 @@ class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
     database: Annotated[int, msgspec.Meta(ge=1, lt=DATABASES)] | None = None
     region: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     force: bool = False
+    failover: Literal["manual", "automatic"] | None = None
 
     def __post_init__(self) -> None:
         if (self.prefix is None) == (self.database is None):
@@ -58,7 +59,8 @@ def home_routes(host: HomesHost) -> list[Route]:
     async def move(request: Request) -> Response:
         """Move the home region of a bucket or database."""
         body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
-        await host.move(body.stored_prefix, body.region or "", force=body.force)
+        automatic = None if body.failover is None else body.failover == "automatic"
+        await host.move(body.stored_prefix, body.region or "", force=body.force, automatic=automatic)
         return json_response(host.shown())
 
     return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from tests.cluster.configuration.test_configuration import post_to
 from tests.cluster.links import Links, running_links
 from tests.cluster.processes import HOST, Node, Region, http_get
 from tests.support import eventually
+from tests.support.serving import Peer, request
 
 pytestmark = pytest.mark.slow
 
@@ -46,8 +48,8 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, links: Links) -> Iterator[li
 
 def move(node: Node, **body: object) -> None:
     url = f"http://{HOST}:{node.http_port}/v1/homes"
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
-    urllib.request.urlopen(request).close()
+    post = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    urllib.request.urlopen(post).close()
 
 
 def home_at(node: Node, name: str | int) -> str | None:
@@ -117,3 +119,56 @@ def test_a_database_has_a_home_unless_it_is_regional(nodes: list[Node]) -> None:
     assert [home_at(node, 2) for node in nodes] == ["c"] * 3
     assert configure(b, {"databases.2.home": None}) == ""
     assert [home_at(node, 2) for node in nodes] == [None] * 3
+
+
+def make_automatic(nodes: list[Node], database: int) -> None:
+    """Give a database the home `a`, and a queue of 100 jobs that all regions have."""
+    settings: dict[str, str | None] = {f"databases.{database}.home": "a", f"databases.{database}.failover": "automatic"}
+    assert configure(nodes[0], settings) == ""
+    assert reply_of(nodes[0], "RPUSH", "q", *range(100), database=database) == 100
+    eventually(lambda: [reply_of(node, "LLEN", "q", database=database) for node in nodes] == [100] * 3)
+
+
+def test_a_paused_home_is_replaced_and_pops_nothing_when_it_resumes(nodes: list[Node]) -> None:
+    a, b, _ = nodes
+    make_automatic(nodes, 5)
+    with Peer(a.redis_port) as worker:
+        worker.send(request("SELECT", 5))
+        worker.reply()
+        a.process.send_signal(signal.SIGSTOP)
+        try:
+            eventually(lambda: home_at(b, 5) != "a", seconds=60, what="another region takes over")
+            assert len(reply_of(b, "LPOP", "q", 100, database=5)) == 100
+            # The node finds these in its socket before it hears from any peer.
+            worker.send(request("LPOP", "q") + request("EVAL", "return redis.call('lpop', 'q')", 0))
+        finally:
+            a.process.send_signal(signal.SIGCONT)
+        assert worker.reply().startswith((b"$-1", b"-UNAVAILABLE"))
+        assert b"CROSSSLOT" in worker.reply()
+    assert reply_of(a, "INCR", "after", database=5) == 1
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("fault", ["cut", "kill"])
+def test_a_lost_home_is_replaced_and_forwards_when_it_is_back(nodes: list[Node], links: Links, fault: str) -> None:
+    a, b, c = nodes
+    database = 6 + (fault == "kill")
+    make_automatic(nodes, database)
+    # Only `c` gets these pops directly.
+    links.cut(a.name, b.name)
+    assert len(reply_of(a, "LPOP", "q", 10, database=database)) == 10
+    eventually(lambda: reply_of(c, "LLEN", "q", database=database) == 90)
+    if fault == "cut":
+        links.cut(a.name, c.name)
+    else:
+        a.end()
+    eventually(lambda: home_at(b, database) != "a", seconds=60, what="another region takes over")
+    assert reply_of(b, "LPOP", "q", database=database) == b"10"
+    if fault == "cut":
+        with a.client(db=database) as client, pytest.raises(redis.ResponseError, match="has no lease from a majority"):
+            client.lpop("q")
+    else:
+        a.launch()
+    links.heal()
+    assert reply_of(a, "LPOP", "q", database=database) == b"11"
+    assert [reply_of(node, "LPOP", "q", database=database) for node in (b, c)] == [b"12", b"13"]

@@ -1,4 +1,4 @@
-"""The home subsystem of several regions in virtual time. No log replicates, so nodes learn only by requests."""
+"""The home subsystem of several regions in virtual time. Logs replicate only when a test says so."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ import trio.testing
 from everwrite.errors import EverwriteError
 from everwrite.server.homes.broadcast import Broadcast
 from everwrite.server.homes.homes import Homes
+from everwrite.server.homes.lease_agent import LeaseAgent
 from everwrite.server.homes.move_sync import MoveSync
 from everwrite.server.peers.request_kinds import HOME_BROADCAST
 from everwrite.server.quorum.rpc import Outcome, Server
 from everwrite.server.replicator.arrivals import Arrivals
-from tests.support.stores import open_store
+from tests.support.stores import exchange, open_store
 
 KEY = b"jobs:1"
 
@@ -45,12 +46,17 @@ class Node:
         )  # fmt: skip
         self.broadcast = Broadcast(remote, place=(region, name), regions=regions, neighbours=neighbours)
         self.sync = MoveSync(self.homes, self.broadcast, met=lambda: world.met, stores=True)
+        self.leases = LeaseAgent(
+            store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
+            living=lambda: [other for other in neighbours() if other in world.nodes], tunnelled=lambda _region: False,
+        )  # fmt: skip
 
     async def run(self) -> None:
         with self.scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.homes.run)
                 nursery.start_soon(self.sync.run)
+                nursery.start_soon(self.leases.run)
 
 
 class World:
@@ -86,6 +92,10 @@ class World:
     def kill(self, *names: str) -> None:
         for name in names:
             self.nodes.pop(name).scope.cancel()
+
+    def replicate(self) -> None:
+        """Bring every node that runs the logs of the others."""
+        exchange(*(self.stores[name] for name in self.nodes))
 
     def writers(self, key: bytes = KEY) -> list[str]:
         """The nodes that would execute a write of a key."""

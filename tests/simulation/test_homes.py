@@ -1,0 +1,117 @@
+"""Home leases in the simulator: random storms, scripted faults, and planted bugs that the checks must find."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from everwrite.server.homes.home_table import Move
+from everwrite.server.homes.lease_grantor import HomeGrantor
+from everwrite.server.homes.lease_holder import HomeHolder, Round
+from tests.simulation.home_world import FAILOVER_SECONDS, PREFIX, World, storm
+
+
+def served(seed: int = 1) -> World:
+    world = World(seed)
+    world.run(7)
+    assert world.home() == "a"
+    return world
+
+
+@pytest.mark.slow
+def test_storms() -> None:
+    assert sum(len(storm(seed).elections) for seed in range(4)) > 4
+
+
+def test_a_home_that_reaches_a_majority_stays() -> None:
+    world = served()
+    world.cut(world.regions["a"], world.regions["b"])
+    world.run(15, until=lambda: world.home() != "a")
+    for node in world.regions["c"]:
+        node.start()
+    world.run(10, until=lambda: world.home() != "a")
+    assert (world.home(), world.elections) == ("a", [])
+
+
+def test_without_a_majority_nobody_writes_and_the_home_resumes_afterwards() -> None:
+    world = served()
+    for nodes in world.regions.values():
+        world.isolate(nodes)
+    world.run(15)
+    assert world.home() is None
+    world.heal()
+    world.run(5)
+    assert (world.home(), world.elections) == ("a", [])
+
+
+def test_an_acknowledged_move_does_not_wait_for_the_old_lease() -> None:
+    world = served()
+    world.move("b", force=False)
+    for node in world.regions["b"]:
+        node.grantor.adopt(max((each.table.newest(PREFIX) for each in world.nodes), key=lambda move: move.order))
+    world.run(2)
+    assert world.home() == "b"
+
+
+def test_a_home_whose_cut_never_arrives_is_replaced() -> None:
+    world = served()
+    for node in world.nodes:
+        node.grantor.adopt(Move(PREFIX, 2, 0, "b", {0xDEAD: 1}, voters=tuple(world.regions)))
+    world.run(10 + FAILOVER_SECONDS)
+    assert (world.home() is not None, len(world.elections) > 0) == (True, True)
+
+
+def test_voters_that_restart_honour_their_promises(monkeypatch: pytest.MonkeyPatch) -> None:
+    def force_a_move_past_the_home() -> World:
+        world = served()
+        world.isolate(world.regions["a"])
+        for node in world.nodes:
+            if node.region != "a":
+                node.start()
+                node.grantor.adopt(Move(PREFIX, 2, 0, "b", {}, voters=tuple(world.regions)))
+        world.run(7)
+        return world
+
+    assert force_a_move_past_the_home().home() == "b"
+    init = HomeGrantor.__init__
+    monkeypatch.setattr(
+        HomeGrantor, "__init__", lambda self, store, table, now, f: init(self, store, table, now - 9, f)
+    )
+    with pytest.raises(AssertionError, match="two homes"):
+        force_a_move_past_the_home()
+
+
+def ignore_promises(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(HomeGrantor, "_may_follow", lambda *_: True)
+
+
+def alter_won_rounds(patch: pytest.MonkeyPatch, alter: Callable[[float, Round], Round]) -> None:
+    won = HomeHolder._won
+    patch.setattr(HomeHolder, "_won", lambda self, now, sent, move: won(self, now, alter(now, sent), move))
+
+
+def count_a_lease_from_its_votes(patch: pytest.MonkeyPatch) -> None:
+    alter_won_rounds(patch, lambda now, sent: replace(sent, sent_at=now))
+
+
+def skip_the_cut(patch: pytest.MonkeyPatch) -> None:
+    alter_won_rounds(patch, lambda _now, sent: replace(sent, applied={}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("plant", "first_seed", "finding"),
+    [
+        (ignore_promises, 12, "two homes"),
+        (count_a_lease_from_its_votes, 5, "two homes"),
+        (skip_the_cut, 1, "lacks writes"),
+    ],
+)
+def test_a_planted_bug_is_found(
+    plant: Callable[[pytest.MonkeyPatch], None], first_seed: int, finding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=finding):
+        list(map(storm, range(first_seed, first_seed + 100)))
