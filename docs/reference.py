@@ -40,6 +40,7 @@ GROUP_TITLES = {
     "blocking": "Blocking commands",
     "pubsub": "Pub/sub",
     "acl": "Access control",
+    "cluster": "Redis Cluster",
     "everwrite": "Everwrite's own commands",
 }
 LOGIN_OPTIONS = click.command("login")(login_options(lambda: None)).params

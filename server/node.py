@@ -37,6 +37,7 @@ from everwrite.server.subsystems.client_limits import descriptor_budget
 from everwrite.server.subsystems.conflicts import Conflicts
 from everwrite.server.subsystems.core import Core
 from everwrite.server.subsystems.credentials import Credentials
+from everwrite.server.subsystems.discovery import assemble_discovery
 from everwrite.server.subsystems.events import Events
 from everwrite.server.subsystems.failover import Failover
 from everwrite.server.subsystems.messaging import Messaging
@@ -93,6 +94,7 @@ class Node:
         conflicts.follow_policies()
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         self.sessions = sessions = assemble_sessions(core, redis, messaging, routing, multi_node, regions)
+        self.locator = assemble_discovery(core, redis, messaging, routing, failover)
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, sessions,
@@ -255,7 +257,7 @@ class Node:
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
-            self.web.sharing,
+            self.web.sharing, self.locator,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 
@@ -330,6 +332,7 @@ class Node:
         self.messaging.transport.review_leases()
         with trio.move_on_after(HANDOVER_SECONDS if self.routing.coordination.living_neighbours() else 0):
             await self.routing.coordination.leadership.handed_over()
+        self.locator.update()  # publishes +switch-master before the subscribers are disconnected
         self.redis.frontend.drain()
         self._nursery.start_soon(self._drain_http)
         with trio.move_on_after(DRAIN_HTTP_SECONDS):

@@ -32,6 +32,8 @@ FAMILIES: Final = {
     "connection": "connection",
     "server": "server",
     "acl": "acl",
+    "sentinel": "sentinel",
+    "cluster": "cluster",
     "extensions": "everwrite",
 }
 # As in Redis, HELP has one of these categories if all other subcommands have it.

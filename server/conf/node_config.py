@@ -466,6 +466,28 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             extra={"allowed": "HOST:PORT, or [IPv6]:PORT", "default": "<host>:<redis_port>"},
         ),
     ] = ""
+    sentinel_master_name: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=r"^[A-Za-z0-9._-]{1,63}\Z",
+            description="Master name for which Sentinel clients get the leader. Give all nodes the same.",
+            extra={"allowed": "1 to 63 letters, digits, '.', '_' and '-'"},
+        ),
+    ] = "mymaster"
+    sentinel_region_failover: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Send Sentinel clients to another region while theirs is drained or unhealthy. Give all nodes "
+            "the same."
+        ),
+    ] = False
+    follower_role: Annotated[
+        Literal["master", "replica"],
+        msgspec.Meta(description="Role that a follower reports in ROLE, HELLO and INFO. It accepts writes with both."),
+    ] = "master"
+    redis_cluster: Annotated[
+        bool, msgspec.Meta(description="Answer the commands of Redis Cluster clients. Give all nodes the same.")
+    ] = False
     partitions: Annotated[
         int,
         msgspec.Meta(

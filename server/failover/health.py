@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from everwrite.server.failover.listeners import Listeners
+from everwrite.server.failover.listeners import Listeners, Roster
 from everwrite.server.peers.failure_detector import SILENT_SECONDS, WINDOW, FailureDetector
 
 __all__ = [
@@ -115,6 +115,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     regions that were down and say so of themselves, or that they are behind; `recovering`: the other regions that count
     as that for it; `comparing`: it is yet to compare what it holds with the others, as its own region does for them.
     `bootstrapping`: its store is new and still copying other regions' data. `fsync_seconds`: its typical fsync latency.
+    `rosters`: with Sentinel's region failover, the regions that it can describe.
     Earlier versions omit trailing fields."""
 
     region: str
@@ -135,6 +136,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     comparing: bool = False
     bootstrapping: bool = False
     fsync_seconds: float | None = None
+    rosters: dict[str, Roster] = {}
 
     @property
     def awaits(self) -> str:

@@ -40,7 +40,7 @@ from everwrite.server.failover.health import (
     State,
     Transition,
 )
-from everwrite.server.failover.listeners import AddressBook
+from everwrite.server.failover.listeners import AddressBook, Roster
 from everwrite.server.leases.slow_disk import SlowDisk
 from everwrite.server.peers.failure_detector import SILENT_SECONDS
 from everwrite.server.peers.request_kinds import HEALTH
@@ -240,6 +240,8 @@ class HealthAgent:
         self.unwell: Callable[[bool], object] = lambda _unwell: None
         self.ended: Callable[[str], object] = lambda _region: None
         self.bootstrapping: Callable[[float], bool] = lambda _now: False
+        # Gives `Report.rosters`; its argument says whether to include the other regions.
+        self.rosters: Callable[[bool], dict[str, Roster]] = lambda _elsewhere: {}
         self.health = Health(region, node, trio.current_time())
         self.addresses = AddressBook(region, node)
         self.share = 1.0  # what part of its clients its operator lets the node have, until it is started again
@@ -331,7 +333,7 @@ class HealthAgent:
             self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
             self._evidence.away(), self._elsewhere(now) if elsewhere else {}, self._lacks,
             self.health.returning(now), self.health.recovering(), self._comparing, self.bootstrapping(now),
-            self._disk.fsync_seconds(),
+            self._disk.fsync_seconds(), self.rosters(elsewhere),
         )  # fmt: skip
 
     def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:

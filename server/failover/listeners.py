@@ -15,7 +15,7 @@ import msgspec
 
 from everwrite.server.util.addresses import ANY_HOST
 
-__all__ = ["AddressBook", "Listeners", "listeners_of"]
+__all__ = ["AddressBook", "Listeners", "Roster", "listeners_of"]
 
 # Far more than a cluster has; others must not be able to fill the memory with names.
 NODES_MAX: Final = 10_000
@@ -31,6 +31,16 @@ class Listeners(msgspec.Struct, array_like=True, frozen=True):
     http: str = ""
     agent_check: str = ""
     clients: str = ""
+
+
+class Roster(msgspec.Struct, array_like=True, frozen=True):
+    """A region as Sentinel clients are told of it: its leader (empty: none), and its data nodes.
+
+    `nodes` has the host, the Redis port and the liveness of each. A node that does not know its host leaves it empty.
+    """
+
+    leader: str
+    nodes: dict[str, tuple[str, int, bool]]
 
 
 class _Announcement(msgspec.Struct, array_like=True, frozen=True):
@@ -68,6 +78,10 @@ class AddressBook:
     @own.setter
     def own(self, listeners: Listeners) -> None:
         self._known[self._own] = listeners
+
+    def of(self, region: str, node: str) -> Listeners | None:
+        """A node's listeners, as it last announced them; None if it has not."""
+        return self._known.get((region, node))
 
     def announcement(self, *, stores: bool = True) -> bytes:
         """What a node that asks another one says of itself; `stores`: whether it holds data."""

@@ -215,6 +215,11 @@ class PubSub:
         self._deliver_here(effect.messages)
         self._advance()
 
+    def announce(self, channel: bytes, payload: bytes) -> None:
+        """Publish an event of this node to its own subscribers only."""
+        self.channels.deliver([(CHANNEL, channel, payload)])
+        self.pushes.flush()
+
     def log_grew(self) -> None:
         """The store may have committed changes."""
         if self._polling or not self._changes.is_open:

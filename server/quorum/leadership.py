@@ -58,6 +58,10 @@ class Leadership:
             return self._members[0]
         return next((node for node, partitions in self.shown.leaders if partitions >> partition & 1), None)
 
+    async def wait_change(self) -> None:
+        """Wait for the next change of a role or a route."""
+        await self._changed.wait()
+
     async def handed_over(self) -> None:
         """Wait until this node leads nothing, and knows a leader for all that it led."""
         led = self.shown.tenure

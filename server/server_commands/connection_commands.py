@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import DATABASES
@@ -30,9 +30,15 @@ HELLO_WITHOUT_LOGIN: Final = Error(
 
 
 class ConnectionCommands:
-    """`resets` are called with a client that sends RESET."""
+    """`resets` are called with a client that sends RESET. `hello_fields` give fields that replace HELLO's own."""
 
-    def __init__(self, host: Host, resets: Sequence[Callable[[Client], object]]) -> None:
+    def __init__(
+        self,
+        host: Host,
+        resets: Sequence[Callable[[Client], object]],
+        hello_fields: Sequence[Callable[[], Mapping[str, object]]],
+    ) -> None:
+        self._hello_fields = hello_fields
         self._host = host
         self._resets = resets
 
@@ -77,7 +83,7 @@ class ConnectionCommands:
         client.protocol = version
         if name is not None:
             client.name = name
-        return {
+        greeting: dict[str, object] = {
             "server": "redis",  # redis-py refuses client-side caching with any other name
             "version": REDIS_VERSION,
             "proto": version,
@@ -86,6 +92,9 @@ class ConnectionCommands:
             "role": "master",
             "modules": [],
         }
+        for fields in self._hello_fields:
+            greeting |= fields()
+        return greeting
 
     def _auth(self, client: Client, args: list[bytes]) -> object:
         if len(args) > 3:

@@ -45,6 +45,7 @@ class Control:
         kills: Where SCRIPT KILL goes.
         resets: Functions that RESET calls with the client.
         client_fields: Functions that give more fields of a client for CLIENT LIST; "flags" adds to its flags.
+        hello_fields: Functions that give fields of the reply to HELLO.
         info_fields: By section of INFO, functions that give more fields.
     """
 
@@ -54,6 +55,7 @@ class Control:
         self.kills = ScriptKills(host)
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
+        self.hello_fields: list[Callable[[], Mapping[str, object]]] = []
         self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
         self._diagnostics: Diagnostics | None = None
         self._totals = Totals(host)
@@ -72,13 +74,17 @@ class Control:
             **compaction.handlers(),
             **self.kills.handlers(),
             **ClientCommands(host, self.client_fields).handlers(),
-            **ConnectionCommands(host, self.resets).handlers(),
+            **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
             **ReplicationCommands(host).handlers(),
         }
 
     def add(self, commands: Handlers) -> None:
         """Register handlers by row name. Each returns a value for `encode` or `LATER`, or raises `CommandError`."""
         self._commands.update(commands)
+
+    def remove(self, name: str) -> None:
+        """Unregister a handler, such as the refusal of a command that a setting enables."""
+        del self._commands[name]
 
     def start_diagnostics(self, push: Callable[[Client, bytes], object]) -> None:
         """Add SLOWLOG, LATENCY, MONITOR and per-command statistics, once the host has its frontend.

@@ -200,6 +200,10 @@ class Node:
     def start(self) -> Self:
         """Start it and wait until it listens. Without a quorum of its region it is not ready then."""
         self.launch()
+        return self.wait_started()
+
+    def wait_started(self) -> Self:
+        """Wait until it listens."""
         self.background.wait_ready([self.http_port], "/v1/status")
         eventually(lambda: json.loads(http_get(self.http_port, "/v1/status")[1])["state"] != "starting")
         return self
@@ -301,10 +305,14 @@ class Region:
 
     def join(self, name: str) -> Node:
         """Start another node that is to be added to the ring; it takes requests."""
+        return self.launch_joining(name).wait_started()
+
+    def launch_joining(self, name: str, *options: str) -> Node:
+        """Like `join`, with more options, and without waiting."""
         node = self._make(name)
-        node.options += [*self._peers_of(node), "--join=true"]
-        node.start()
+        node.options += [*self._peers_of(node), "--join=true", *options]
         self.nodes = [*self.nodes, node]
+        node.launch()
         return node
 
     def leave(self, node: Node) -> None:

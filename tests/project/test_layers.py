@@ -13,7 +13,7 @@ ENGINE = "_extensions _moved errors util fs wal storage crdt keys replica bindin
 SERVER = (
     "util placement dns conf peers leases replicator rdb redis commands auth scripting connections routing reactor "
     "pubsub quorum homes conflicts scatter sessions feed failover cluster_config standby ring_control inspection "
-    "server_commands backup traffic process web subsystems node transfer sink labs cmdline"
+    "server_commands discovery backup traffic process web subsystems node transfer sink labs cmdline"
 )
 LAYERS = [
     *(f"everwrite.{name}" for name in ENGINE.split()),

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 # Matching a pattern takes up to the product of the two lengths. A channel has room for the longest key.
 CHANNEL_BYTES_MAX: Final = 66 << 10
 PATTERN_BYTES_MAX: Final = 1 << 10
+# Sentinel clients connect to the address in such a message, and log in there.
+SWITCH_MASTER: Final = b"+switch-master"
 
 
 def check_length(name: bytes, *, pattern: bool = False) -> bytes:
@@ -30,6 +32,8 @@ def check_length(name: bytes, *, pattern: bool = False) -> bytes:
 def _publish(call: StoreCall) -> object:
     name, channel, payload = call.args
     shard = len(name) > len("publish")
+    if channel == SWITCH_MASTER and not shard:
+        raise CommandError("ERR the channel +switch-master is reserved for the node's own Sentinel events")
     return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=is_instance(call.database))
 
 

@@ -1,0 +1,38 @@
+"""The Sentinel and Redis Cluster commands, by which stock clients find the leader."""
+
+from __future__ import annotations
+
+from everwrite.server.discovery.cluster import RedisCluster
+from everwrite.server.discovery.locator import Locator
+from everwrite.server.discovery.roles import Roles
+from everwrite.server.discovery.sentinel import Sentinel
+from everwrite.server.subsystems.core import Core
+from everwrite.server.subsystems.failover import Failover
+from everwrite.server.subsystems.messaging import Messaging
+from everwrite.server.subsystems.redis_server import RedisServer
+from everwrite.server.subsystems.routing import Routing
+
+__all__ = ["assemble_discovery"]
+
+
+def assemble_discovery(
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover
+) -> Locator:
+    """Register the discovery commands that the settings enable. The node has to run the returned locator."""
+    config, control = core.config, redis.control
+    locator = Locator(config, core.membership, routing.coordination, failover.health, redis.access.later)
+    if config.sentinel_region_failover:
+        failover.health.rosters = locator.rosters
+    control.add(Sentinel(config, locator, messaging.pubsub.announce).handlers())
+    if config.follower_role == "replica":
+        roles = Roles(config.region, locator)
+        control.add({"role": roles.role})
+        control.hello_fields.append(roles.hello_fields)
+        control.info_fields["replication"].append(roles.info_fields)
+    if config.redis_cluster:
+        control.remove("cluster")
+        control.add(RedisCluster(config, locator).handlers())
+        control.hello_fields.append(lambda: {"mode": "cluster"})
+        control.info_fields["server"].append(lambda: {"redis_mode": "cluster"})
+        control.info_fields["cluster"].append(lambda: {"cluster_enabled": 1})
+    return locator
