@@ -315,15 +315,15 @@ cdef class Maintenance:
 
     def _flush_committed(self):
         """Flush all that was written so far, once it is committed. False if that takes too long."""
-        # Another frozen table would only queue behind the one that waits.
-        if self.flush_waits:
-            return False
-        self.freeze()
-        cdef uint64_t position = self.frozen_at
         deadline = time.monotonic() + MaintenanceTuning.COMMIT_WAIT_MS / 1000.0
+        position = None
         while True:
+            # Another frozen table would only queue behind one that waits.
+            if position is None and not self.flush_waits:
+                self.freeze()
+                position = self.frozen_at
             self.flush_frozen()
-            if flushed_position(self.keys) >= position:
+            if position is not None and flushed_position(self.keys) >= position:
                 return True
             if self.keys.errors.closed or time.monotonic() > deadline:
                 return False

@@ -1,5 +1,7 @@
 """Uncommitted writes stay in their store's log, and void ones leave no effect anywhere."""
 
+import threading
+
 import pytest
 
 import everwrite
@@ -216,3 +218,15 @@ def test_a_store_verifies_after_a_rollback(tmp_path):
     with everwrite.open(tmp_path) as db:
         assert db[b"counter"] == b"1"
         assert db.verify().ok
+
+
+def test_a_forced_compaction_waits_for_a_flush_that_waits_for_its_commit():
+    db, writes, _ = leader(memtable_bytes=1 << 16)
+    db[b"large"] = bytes(1 << 18)
+    db.maintain()
+    assert db.stats()["frozen"] > 0
+    commit = threading.Timer(0.05, writes.set_uncommitted, ([], BITS))
+    commit.start()
+    assert db.reclaim_space()
+    commit.join()
+    assert (db.stats()["frozen"], db.stats()["tables"]) == (0, 1)
