@@ -1,6 +1,6 @@
 """Merging sorted sources into one table file, and the choice of what to merge."""
 
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 import os
 
@@ -9,7 +9,9 @@ from everwrite.storage.block_cache cimport BlockCache
 from everwrite.storage.merge_iterator cimport merge_free, merge_key, merge_next, merge_removed, merge_seek, merge_value
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, slice_of
+from everwrite.util.pins cimport ew_load, ew_store
 from everwrite.util.status cimport check
+from everwrite.util.threads cimport ew_monotonic_ns
 
 from everwrite.errors import StorageError
 from everwrite.storage.manifest import TableInfo
@@ -19,6 +21,50 @@ TABLES_MAX = 8
 WINDOW = 4
 # What is kept in memory of the entries of a table that is being written; 16 bytes each, twice.
 INDEX_ENTRIES = 1 << 20
+
+
+cdef extern from "<sched.h>" nogil:
+    int sched_yield()
+
+cdef enum Yielding:
+    YIELD_EVERY_BYTES = 32 << 10       # some tens of microseconds of work
+    YIELD_ENTRY_BYTES = 128            # what an entry costs beside its bytes
+    # Other threads get at most so many times the time that the merge has worked:
+    YIELD_FACTOR = 8
+    YIELD_FACTOR_URGENT = 2            # in a flush, and in a compaction that flushes are adding work to
+    YIELD_CREDIT_NS = 20000000
+
+
+cdef struct Pace:
+    size_t bytes                       # since the last check
+    uint64_t resumed_ns
+    int64_t credit_ns                  # time that may still be given away
+    unsigned long long flushes         # `flushes_begun` before the merge
+
+
+cdef unsigned long long flushes_begun = 0  # by all stores of the process; only its changes matter
+
+
+cdef inline void _yield_cpu(Pace* pace, size_t entry_bytes) noexcept nogil:
+    """Let a runnable thread have the core, instead of making a request wait for the end of a time slice.
+
+    A lower priority would do the same, but could starve the merge, also while it holds the GIL or the store's lock.
+    """
+    cdef uint64_t now
+    cdef int64_t factor = YIELD_FACTOR
+    pace.bytes += entry_bytes + YIELD_ENTRY_BYTES
+    if pace.bytes < YIELD_EVERY_BYTES:
+        return
+    pace.bytes = 0
+    now = ew_monotonic_ns()
+    if ew_load(&flushes_begun) != pace.flushes:
+        factor = YIELD_FACTOR_URGENT
+    pace.credit_ns = min(pace.credit_ns + factor * <int64_t>(now - pace.resumed_ns), <int64_t>YIELD_CREDIT_NS)
+    pace.resumed_ns = now
+    if pace.credit_ns > 0:
+        sched_yield()
+        pace.resumed_ns = ew_monotonic_ns()
+        pace.credit_ns -= <int64_t>(pace.resumed_ns - now)
 
 
 def pick_run(tables):
@@ -78,7 +124,11 @@ cdef int _copy(
     cdef int looked = Collected.KEPT
     cdef int written
     cdef Slice value
+    cdef Pace pace = Pace(bytes=0, resumed_ns=ew_monotonic_ns(), credit_ns=0, flushes=ew_load(&flushes_begun))
+    if m.count and m.sources[0].file.table == NULL:
+        ew_store(&flushes_begun, pace.flushes + 1)
     while status == 1:
+        _yield_cpu(&pace, merge_key(m).size + merge_value(m).size)
         removed = merge_removed(m)
         if collects:
             looked = Collected.KEPT if removed else collector.looks(m, cache)
