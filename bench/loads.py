@@ -85,14 +85,14 @@ def run(target: Target, command: str, pipeline: int, requests: int, keys: int) -
     before = [cpu_seconds(pid) for pid in target.pids]
     with ThreadPoolExecutor(len(target.servers)) as pool:
         rates, latencies = zip(*pool.map(drive, target.servers), strict=True)
-    _settle([*target.pids, *target.downstream])
+    settle([*target.pids, *target.downstream])
     total = each * len(target.servers)
     cpu_us = [(cpu_seconds(pid) - was) / total * 1e6 for pid, was in zip(target.pids, before, strict=True)]
     # All drivers send the same number of requests, so the slowest one ends the run.
     return Sample(min(rates) * len(rates), max(latencies), sum(cpu_us), cpu_us)
 
 
-def _settle(pids: Sequence[int]) -> None:
+def settle(pids: Sequence[int]) -> None:
     """Wait for asynchronous replicas, whose work belongs to this run and would slow down the next."""
     deadline = time.monotonic() + SETTLE_SECONDS_MAX
     while time.monotonic() < deadline:

@@ -30,6 +30,7 @@ __all__ = [
     "cpu_seconds",
     "environment",
     "everwrite",
+    "peer_server",
     "program",
     "redis_server",
     "replicated_redis",
@@ -56,7 +57,7 @@ def program(name: str, packages: str = "redis-server, redis-tools") -> str:
     # Servers lie where only administrators look for them.
     path = shutil.which(name) or shutil.which(name, path="/usr/local/sbin:/usr/sbin")
     if path is None:
-        sys.exit(f"{name} is not installed (Debian: {packages})")
+        sys.exit(f"{name} is not installed (package: {packages})")
     return path
 
 
@@ -75,12 +76,19 @@ def _answers(port: int, tls: ssl.SSLContext | None = None) -> bool:
 @contextmanager
 def redis_server(folder: Path, *options: str) -> Iterator[Server]:
     """redis-server with its data in `folder`."""
-    port = free_port()
-    command = [program("redis-server"), "--bind", HOST, "--port", str(port), "--dir", str(folder), *options]
-    with (folder / "redis.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+    with peer_server("redis-server", folder, *options) as server:
+        yield server
+
+
+@contextmanager
+def peer_server(command_name: str, folder: Path, *options: str) -> Iterator[Server]:
+    """redis-server, valkey-server or kvrocks with its data in `folder`."""
+    port, name = free_port(), command_name.removesuffix("-server")
+    command = [program(command_name, command_name), "--bind", HOST, "--port", str(port), "--dir", str(folder), *options]
+    with (folder / f"{name}.log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
-            eventually(lambda: _answers(port), what="redis-server answers")
-            yield Server("redis", port, process.pid)
+            eventually(lambda: _answers(port), what=f"{command_name} answers")
+            yield Server(name, port, process.pid)
         finally:
             process.send_signal(signal.SIGTERM)
 

@@ -375,6 +375,18 @@ def table_line(row: Row) -> str:
     return f"| {' | '.join([row.figure, amount(row.value), amount(row.baseline), ratio, required, met, row.note])} |"
 
 
+def print_rows(rows: Sequence[Row], about: dict[str, str], arguments: argparse.Namespace) -> None:
+    """Print the figures and the environment, in the format `arguments.output`."""
+    if arguments.output == "json":
+        shown = [asdict(row) | {"ratio": row.ratio, "met": row.met} for row in rows]
+        print(json.dumps({"environment": about, "rows": shown}, indent=2))
+    else:
+        print("; ".join(f"{name}: {value}" for name, value in about.items()))
+        print(f"{CLIENTS} clients, {VALUE_BYTES}-byte values; medians of {arguments.rounds} interleaved rounds\n")
+        print("| Figure | Measured | Baseline | Ratio | Required | Met | Notes |\n|---|---|---|---|---|---|---|")
+        print("\n".join(map(table_line, rows)))
+
+
 def some_of(choices: Sequence[Any]) -> Callable[[str], list[Any]]:
     """An argument type: a comma-separated list of `choices`, in any case."""
     by_name = {str(choice).lower(): choice for choice in choices}
@@ -421,14 +433,7 @@ def main() -> None:
                 rows.extend(SECTIONS[name](Bench(arguments, stack)))
     finally:
         # A section that fails must not discard the earlier figures.
-        if arguments.output == "json":
-            shown = [asdict(row) | {"ratio": row.ratio, "met": row.met} for row in rows]
-            print(json.dumps({"environment": about, "rows": shown}, indent=2))
-        else:
-            print("; ".join(f"{name}: {value}" for name, value in about.items()))
-            print(f"{CLIENTS} clients, {VALUE_BYTES}-byte values; medians of {arguments.rounds} interleaved rounds\n")
-            print("| Figure | Measured | Baseline | Ratio | Required | Met | Notes |\n|---|---|---|---|---|---|---|")
-            print("\n".join(map(table_line, rows)))
+        print_rows(rows, about, arguments)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,186 @@
+"""Ten million keys with incompressible values, beside Valkey and Kvrocks. bench/README.md describes the sections.
+
+python bench/large_data.py
+python bench/large_data.py --keys 1000000 --sections reads --everwrite-options=--memtable-bytes=26MB
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from bulk_writes import KEY_DIGITS, load, overwrite
+from loads import Target, run, settle
+from page_cache import limited_memory
+from processes import Server, cpu_seconds, environment, everwrite, peer_server
+from region import Bench, Row, depth, leader_first, pids, print_rows, some_of
+from servers import VALUE_BYTES
+
+from tests.cluster.processes import client
+
+# Required ratios: of GET to Valkey by pipeline depth, of the p99 after the load, and of SET to a tenth of the keys.
+GET_MIN = {1: 0.9, 16: 0.6}
+FIRST_P99_MAX = 3.0
+SET_MIN = 0.5
+
+FIRST_REQUESTS = 200_000
+DATA_TO_MEMORY = 4
+# What a key takes in a table file, beside its name and value.
+ENTRY_OVERHEAD_BYTES = 25
+BYSTANDER_PAUSE_SECONDS = 0.001
+
+
+def target_of(server: Server) -> Target:
+    """One server, which is charged its own CPU."""
+    return Target(server.name, [server], [server.pid])
+
+
+def reads(bench: Bench, stack: ExitStack) -> Iterator[Row]:
+    """GET on one node: the p99 right after each server's load, then interleaved rounds."""
+    arguments = bench.arguments
+    launches = {
+        "everwrite": lambda: everwrite(bench.directory(), "--durability=os", *arguments.everwrite_options),
+        "valkey": lambda: peer_server("valkey-server", bench.directory(), "--save", "", "--appendonly", "no"),
+        "kvrocks": lambda: peer_server("kvrocks", bench.directory()),
+    }
+    names = ["everwrite", *arguments.peers]
+    targets, load_rates, firsts = [], [], []
+    for name in names:
+        server = stack.enter_context(launches[name]())
+        targets.append(target_of(server))
+        load_rates.append(load(server.port, arguments.keys))
+        firsts.append(run(targets[-1], "GET", 1, min(FIRST_REQUESTS, arguments.keys), arguments.keys))
+    rounds = {pipeline: bench.compare(targets, "GET", pipeline) for pipeline in GET_MIN}
+    for number, name in enumerate(arguments.peers, 1):
+        judged = name == "valkey"
+        yield Row(f"load, to {name}", "/s", load_rates[0], load_rates[number])
+        ours, theirs = firsts[0], firsts[number]
+        yield Row(f"GET after the load, to {name}", "/s", ours.requests_per_second, theirs.requests_per_second)
+        yield Row(f"its p99, to {name}", "ms", ours.p99_ms, theirs.p99_ms, at_most=FIRST_P99_MAX if judged else None)
+        for pipeline, samples in rounds.items():
+            ours, theirs = samples[0], samples[number]
+            yield Row(
+                f"GET {depth(pipeline)}, to {name}", "/s", ours.requests_per_second, theirs.requests_per_second,
+                at_least=GET_MIN[pipeline] if judged else None, note=f"CPU {ours.cpu_us:.1f} / {theirs.cpu_us:.1f} us",
+            )  # fmt: skip
+
+
+def writes(bench: Bench, stack: ExitStack) -> Iterator[Row]:
+    """SET at depth 16 on three nodes with their defaults, against three nodes with a tenth of the keys."""
+    arguments = bench.arguments
+    regions = {keys: leader_first(bench.region(3)) for keys in (arguments.keys // 10, arguments.keys)}
+    requests = arguments.keys // 10
+    seconds, cpu = dict.fromkeys(regions, 0.0), dict.fromkeys(regions, 0.0)
+    for keys, nodes in regions.items():
+        load(nodes[0].redis_port, keys)
+        settle(pids(nodes))
+    # Totals instead of medians: flushes and compactions fall into some rounds only.
+    for number in range(arguments.rounds):
+        for keys in sorted(regions, reverse=number % 2 == 0):
+            processes = pids(regions[keys])
+            cpu[keys] -= sum(map(cpu_seconds, processes))
+            rate = overwrite(regions[keys][0].redis_port, keys, requests, 16)
+            settle(processes)
+            cpu[keys] += sum(map(cpu_seconds, processes))
+            seconds[keys] += requests / rate
+            print(f"SET -P 16, {keys:,} keys: {rate:,.0f}/s", file=sys.stderr)
+    total, (few, many) = requests * arguments.rounds, regions
+    yield Row(
+        f"SET depth 16, {many:,} keys to {few:,}", "/s", total / seconds[many], total / seconds[few], at_least=SET_MIN,
+        note=f"CPU {cpu[many] / total * 1e6:.1f} / {cpu[few] / total * 1e6:.1f} us",
+    )  # fmt: skip
+
+
+def bystander_p99_ms(target: Target, keys: int, requests: int) -> float:
+    """The p99 of a client that reads one key again and again, while the others read random keys 16 deep."""
+    latencies = []
+    with client(target.servers[0].port) as bystander, ThreadPoolExecutor(1) as pool:
+        bystander.set("bystander", "value")
+        others = pool.submit(run, target, "GET", 16, requests, keys)
+        while len(latencies) < 2 or not others.done():
+            began = time.perf_counter()
+            bystander.get("bystander")
+            latencies.append(time.perf_counter() - began)
+            time.sleep(BYSTANDER_PAUSE_SECONDS)
+        others.result()
+    return statistics.quantiles(latencies, n=100, method="inclusive")[-1] * 1000
+
+
+def cold(bench: Bench, stack: ExitStack) -> Iterator[Row]:
+    """GET on one node whose data is four times its memory, beside Kvrocks with the same memory."""
+    arguments = bench.arguments
+    memory_bytes = arguments.keys * (len("key:") + KEY_DIGITS + VALUE_BYTES + ENTRY_OVERHEAD_BYTES) // DATA_TO_MEMORY
+    # A node's defaults under a cgroup with this limit.
+    memtable_mib, cache_mib = (max(1, memory_bytes // share >> 20) for share in (16, 8))
+    ours = f"--memtable-bytes={memtable_mib}MiB", f"--block-cache-bytes={cache_mib}MiB", *arguments.everwrite_options
+    theirs = "--rocksdb.write_buffer_size", str(memtable_mib), "--rocksdb.block_cache_size", str(cache_mib)
+    directories = bench.directory(), bench.directory()
+    servers = [stack.enter_context(everwrite(directories[0], "--durability=os", *ours))]
+    if "kvrocks" in arguments.peers:
+        servers.append(stack.enter_context(peer_server("kvrocks", directories[1], *theirs)))
+    for server in servers:
+        load(server.port, arguments.keys)
+        settle([server.pid])
+    for server, directory in zip(servers, directories, strict=False):
+        stack.enter_context(limited_memory(server.pid, directory, memory_bytes))
+    targets = [target_of(server) for server in servers]
+
+    def row(figure: str, unit: str, values: Sequence[float], note: str = "") -> Row:
+        return Row(f"{memory_bytes >> 20} MiB of memory: {figure}", unit, values[0], [*values, None][1], note=note)
+
+    for pipeline in GET_MIN:
+        samples = bench.compare(targets, "GET", pipeline)
+        cpu = " / ".join(f"{sample.cpu_us:.1f}" for sample in samples)
+        yield row(f"GET {depth(pipeline)}", "/s", [each.requests_per_second for each in samples], f"CPU {cpu} us")
+        yield row("its p99", "ms", [each.p99_ms for each in samples])
+    requests = min(FIRST_REQUESTS, arguments.keys)
+    yield row(
+        "p99 of a hot key meanwhile", "ms", [bystander_p99_ms(each, arguments.keys, requests) for each in targets]
+    )
+
+
+SECTIONS: dict[str, Callable[[Bench, ExitStack], Iterator[Row]]] = {
+    section.__name__: section for section in (reads, writes, cold)
+}
+
+
+def parse_arguments() -> argparse.Namespace:
+    """The command line."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--sections", type=some_of([*SECTIONS]), default=[*SECTIONS], help=",".join(SECTIONS))
+    parser.add_argument("--peers", type=some_of(["valkey", "kvrocks"]), default=["valkey", "kvrocks"])
+    parser.add_argument("--keys", type=int, default=10_000_000, help="number of keys, at least 1,000")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=2.0, help="approximate length of one GET measurement")
+    parser.add_argument("--data", type=Path, default=None, help="directory for the data (default: temporary)")
+    parser.add_argument("--everwrite-options", type=str.split, default=[], help="more options for everwrite serve")
+    parser.add_argument("--output", choices=["table", "json"], default="table")
+    arguments = parser.parse_args()
+    if arguments.keys < 1000 or arguments.rounds < 1:
+        parser.error("--keys must be at least 1,000, and --rounds at least 1")
+    return arguments
+
+
+def main() -> None:
+    """Measure and print."""
+    arguments = parse_arguments()
+    about = environment(arguments.data or Path(tempfile.gettempdir())) | {"keys": f"{arguments.keys:,}"}
+    rows: list[Row] = []
+    try:
+        for name in arguments.sections:
+            print(f"-- {name}", file=sys.stderr)
+            with ExitStack() as stack:
+                rows.extend(SECTIONS[name](Bench(arguments, stack), stack))
+    finally:
+        print_rows(rows, about, arguments)
+
+
+if __name__ == "__main__":
+    main()
