@@ -4,7 +4,7 @@ Everything that the engine stores goes through a `Files`. The twin in memory, wh
 crash and fail on demand, is `everwrite.fs.memory_files`.
 """
 
-from libc.errno cimport EDQUOT, EINTR, EIO, EMFILE, ENFILE, ENOSPC, ENOSYS, EOPNOTSUPP, errno
+from libc.errno cimport EAGAIN, EDQUOT, EINTR, EIO, EMFILE, ENFILE, ENOSPC, ENOSYS, EOPNOTSUPP, errno
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 from posix.fcntl cimport O_RDONLY
@@ -66,6 +66,14 @@ cdef extern from *:
     #endif
     }
 
+    static void ew_read_ahead(int handle, long long offset, long long size) {
+    #ifdef POSIX_FADV_WILLNEED
+        posix_fadvise(handle, offset, size, POSIX_FADV_WILLNEED);
+    #else
+        (void)handle; (void)offset; (void)size;
+    #endif
+    }
+
     static void ew_set_errno(int number) { errno = number; }
 
     /* Only for error messages. */
@@ -85,6 +93,7 @@ cdef extern from *:
         return preadv2(handle, &place, 1, (off_t)offset, RWF_NOWAIT);
     #else
         (void)handle; (void)data; (void)size; (void)offset;
+        errno = EOPNOTSUPP;
         return -1;
     #endif
     }
@@ -92,6 +101,7 @@ cdef extern from *:
     int O_RDWR, O_CREAT, O_TRUNC, O_DIRECTORY
     void ew_set_errno(int number) noexcept nogil
     void ew_evict(int handle, int64_t size) noexcept nogil
+    void ew_read_ahead(int handle, int64_t offset, int64_t size) noexcept nogil
     int ew_fdatasync(int handle) noexcept nogil
     long long ew_file_size(int handle) noexcept nogil
     void ew_handle_path(int handle, char* path, size_t size) noexcept nogil
@@ -450,9 +460,15 @@ cdef class PosixFiles(Files):
         return <int64_t>done
 
     cdef int read_resident(self, int handle, uint64_t offset, void* data, size_t size) noexcept nogil:
-        if self._sys_preadv2(handle, data, size, <int64_t>offset) != <int64_t>size:
-            return Status.WOULD_BLOCK
-        return Status.OK
+        """With WOULD_BLOCK, errno is EAGAIN if the device has been asked, so that a later call will succeed."""
+        cdef int64_t got = self._sys_preadv2(handle, data, size, <int64_t>offset)
+        if got == <int64_t>size:
+            return Status.OK
+        if got > 0 or (got < 0 and errno == EAGAIN):
+            # Only some kernels start the read by themselves.
+            ew_read_ahead(handle, <int64_t>offset, <int64_t>size)
+            set_errno(EAGAIN)
+        return Status.WOULD_BLOCK
 
     cdef int write(self, int handle, uint64_t offset, const void* data, size_t size) noexcept nogil:
         cdef size_t done = 0

@@ -26,11 +26,14 @@ from everwrite.replica.foreign_ranges cimport ForeignRange, foreign_add
 from everwrite.replica.frames cimport join_begin, log_pieces, log_vector, note_gap
 from everwrite.replica.horizon cimport Settler
 from everwrite.replica.staging cimport Staging, context_of
+from everwrite.storage.lsm cimport Pin, pin_init, pin_release
+from everwrite.storage.memtable cimport Entry
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
     slice_of,
 )
+from everwrite.util.pins cimport ew_load
 from everwrite.util.status cimport Status
 from everwrite.wal.format cimport WAL_HEADER_BYTES
 
@@ -562,15 +565,34 @@ cdef void _prefetch_groups(Keyspace keys, Reader* r, uint64_t* hashes) noexcept 
     """Overlap the cache misses of looking up the first keys of the next groups of a valid body."""
     cdef Reader group
     cdef Change change
+    cdef Slice names[PREFETCHED_GROUPS]
+    cdef Slice stored
+    cdef Entry* entry
+    cdef Pin pin
+    cdef unsigned long long hits
     cdef int count = 0
     cdef int i
     while count < PREFETCHED_GROUPS and reader_left(r):
         group = reader_of(get_slice(r))
         change_parse(get_slice(&group), &change)
+        names[count] = change.key
         hashes[count] = keys.lsm.prefetch(change.key)
         count += 1
     for i in range(count):
         keys.lsm.prefetch_entry(hashes[i])
+    if count == 1 or keys.lsm.is_hot() or keys.lsm.empty_epoch == ew_load(&keys.lsm.versions.epoch):
+        return
+    # A lookup in memory starts the disk read that it lacks, so these reads overlap too.
+    hits = keys.lsm.cache.hits
+    pin_init(&pin)
+    keys.lsm.set_cached_only(True)
+    keys.lsm.set_overwriting(True)
+    for i in range(count):
+        keys.lsm.find(names[i], hashes[i], 0, &entry, &pin, &stored)
+    keys.lsm.set_overwriting(False)
+    keys.lsm.set_cached_only(False)
+    pin_release(&pin)
+    keys.lsm.cache.hits = hits
 
 
 cdef object _live_write(const Head* head):

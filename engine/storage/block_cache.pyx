@@ -1,10 +1,11 @@
 """Blocks from file to memory: read, check, decompress, cache."""
 
+from libc.errno cimport EAGAIN, errno
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t, uintptr_t
-from libc.stdlib cimport calloc, free, realloc
+from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy
 
-from everwrite.fs.files cimport Files
+from everwrite.fs.files cimport Files, set_errno
 from everwrite.storage.block_pool cimport block_new, block_pool_new, block_weight
 from everwrite.storage.table_format cimport (
     BLOCK_STORED,
@@ -41,6 +42,17 @@ from everwrite.util.status cimport Status, fault_corrupt
 cdef enum:
     LOOK_AHEAD = 8                     # slots that the hand asks the processor for
     RESERVE_SHARE = 2                  # open tables push out at most this part of the cache
+    SWEEP_STEPS = 4                    # per insert: blocks of closed tables settle at a quarter of a cache with room
+    LARGE_READ_STEP = 128 << 10        # the most that every kernel reads ahead for one hint
+    LARGE_READS_MAX = 32
+
+cdef extern from *:
+    """
+    #define ew_slots_mark_closed(count) __atomic_store_n(count, 0, __ATOMIC_RELAXED)
+    #define ew_slots_are_closed(count) (__atomic_load_n(count, __ATOMIC_RELAXED) == 0)
+    """
+    void ew_slots_mark_closed(size_t* count) noexcept nogil
+    bint ew_slots_are_closed(size_t* count) noexcept nogil
 
 
 cdef void _slots_drop(void* memory) noexcept nogil:
@@ -58,7 +70,8 @@ cdef TableSlots* slots_new(size_t count) noexcept nogil:
 
 
 cdef void slots_close(TableSlots* slots) noexcept nogil:
-    # What is cached goes when the hand of the cache has come by twice: it isn't for this thread to touch.
+    # What is cached goes when the hand of the cache comes by: it isn't for this thread to touch.
+    ew_slots_mark_closed(&slots.count)
     counted_release(&slots.counted)
 
 
@@ -90,6 +103,46 @@ cdef int entries_check(
     entries_size[0] = size - 2 - 2 * found
     count[0] = found
     return Status.OK
+
+
+cdef void _start_large_read(Files files, int file, uint64_t offset, size_t size) noexcept nogil:
+    """Have the device fetch the parts of a block that are not in memory. errno is EAGAIN if there are any."""
+    cdef uint64_t end = offset + size
+    cdef void* scratch = NULL
+    cdef uint8_t byte
+    cdef int started = 0
+    while offset < end and started < LARGE_READS_MAX:
+        size = min(end - offset, <uint64_t>LARGE_READ_STEP)
+        set_errno(0)
+        # From the middle, because the outer pages may be there for a neighbouring block.
+        if files.read_resident(file, offset + size // 2, &byte, 1) != Status.OK:
+            if errno != EAGAIN:
+                break
+            if scratch == NULL:
+                scratch = malloc(LARGE_READ_STEP)
+            if scratch != NULL:
+                files.read_resident(file, offset, scratch, size)
+            started += 1
+        offset += size
+    free(scratch)
+    set_errno(EAGAIN if started else 0)
+
+
+cdef inline void _sweep_closed(BlockCache cache) noexcept nogil:
+    """Evict some blocks of closed tables, or compactions would fill a large cache however small the data is."""
+    cdef Resident* at
+    cdef int _i
+    for _i in range(SWEEP_STEPS):
+        if cache.count == 0:
+            return
+        if cache.hand >= cache.count:
+            cache.hand = 0
+        at = &cache.ring[cache.hand]
+        if ew_slots_are_closed(&at.block.owner.count):
+            at.slot[0] &= ~<Slot>SLOT_USED
+            cache._evict()
+        else:
+            cache.hand += 1
 
 
 cdef class BlockCache:
@@ -167,7 +220,11 @@ cdef class BlockCache:
             if not checked:
                 # A block lies on two pages or more: the device fetches them at once.
                 self.files.will_need(table.mapping, offset, size)
-        elif size > 2 * BLOCK_TARGET or not self.is_resident(table, offset, size):
+        elif size > 2 * BLOCK_TARGET:
+            return Status.WOULD_BLOCK
+        elif not self.is_resident(table, offset, size):
+            self.files.will_need(table.mapping, offset, size)
+            set_errno(EAGAIN)   # as `read_resident`
             return Status.WOULD_BLOCK
         if stored[size - BLOCK_TRAILER] == BLOCK_STORED and not checked:
             return self.check_mapped(table, number, out)
@@ -230,6 +287,7 @@ cdef class BlockCache:
         out[0] = NULL
         # The usual block that the system has in memory is copied faster than a caller could let the GIL go for it.
         if self.cached_only and size > 2 * BLOCK_TARGET:
+            _start_large_read(self.files, table.file, offset, size)
             return Status.WOULD_BLOCK
         block = block_new(self.pool, offset, size)
         if block == NULL:
@@ -331,6 +389,8 @@ cdef class BlockCache:
         cdef size_t weight = block_weight(block.size)
         if self.count == self.capacity and self._grow() < 0:
             return
+        if self.has_room():
+            _sweep_closed(self)
         while self.count > 0 and self.bytes + self.reserved + weight > self.limit:
             self._evict()
         if self.bytes + self.reserved + weight > self.limit:

@@ -310,6 +310,7 @@ cdef void table_prefetch_entry(const Table* table, uint64_t key_hash) noexcept n
         if packed & 15 == (fraction >> 52) & 15 and packed >> (4 + OFFSET_BITS) < table.block_count:
             slot = table.cached[packed >> (4 + OFFSET_BITS)]
             if slot == 0:
+                prefetch_line(&table.offsets[packed >> (4 + OFFSET_BITS)])
                 continue
             entry = table.mapped + (slot >> SLOT_OFFSET_SHIFT)
             if not slot & SLOT_MAPPED:

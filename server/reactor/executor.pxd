@@ -10,6 +10,7 @@ from everwrite.server.connections.connection cimport Connection
 from everwrite.server.connections.connections cimport Connections
 from everwrite.server.peers.reply_log cimport ReplyLog
 from everwrite.server.reactor.command_stats cimport CommandStats
+from everwrite.server.reactor.disk_waits cimport DiskWaits
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.python_commands cimport PythonCommands
 from everwrite.server.reactor.shedding cimport Shedding
@@ -54,6 +55,7 @@ cdef class Executor:
     cdef CommandStats stats
     cdef Transactions transactions
     cdef Blocking blocking
+    cdef DiskWaits disk_waits
     cdef Buffer retry                   # of `call`
     cdef bint waking                    # it runs the attempts of woken clients
     cdef bint resolves                  # reads of keys with several values go up to Python

@@ -21,6 +21,7 @@ from everwrite.server.connections.context cimport adopt_context, carries_context
 from everwrite.server.connections.databases cimport call_database, key_database, store_keys
 from everwrite.server.connections.subscriptions cimport is_subscription, may_chain
 from everwrite.server.reactor.command_stats cimport CommandStats
+from everwrite.server.reactor.disk_waits cimport DiskWaits
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.lookahead cimport look_ahead
 from everwrite.server.reactor.python_commands cimport PythonCommands
@@ -97,6 +98,18 @@ cdef inline bint _counts_in_steps(Executor executor, const Connection* c, const 
     return keys_in(executor.store.keyspace, c.database) > UNSWEPT_KEYS_MAX
 
 
+cdef inline bint _waits_for_disk(
+    Executor executor, Connection* c, const Command* command, Slice following
+) noexcept nogil:
+    """Park the connection if its parsed command needs blocks that are not in memory."""
+    if command == NULL or not command.keyed or not executor.disk_waits.readahead.has_files():
+        return False
+    if c.ticket and executor.blocking.may_block[command.index]:
+        return False    # a woken client must get its element before any other command runs
+    executor._lock()
+    return executor.disk_waits.park(c, command, following)
+
+
 cdef inline bint _leads_all(Executor executor) noexcept nogil:
     return executor.leaders.least_role == ROLE_LEADER and executor.leaders.live
 
@@ -131,6 +144,7 @@ cdef class Executor:
         self.call.policy = <void*>self.policy
         self.call.authorize = authorize_nested
         self.stats = CommandStats(self.connections)
+        self.disk_waits = DiskWaits(self.store, self.connections)
         self.events = Events(replies)
         self.events.call = &self.call
         self.transactions = forwarder.transactions
@@ -248,6 +262,7 @@ cdef class Executor:
                 if taken == 0:
                     break
                 c.readmitted = False
+                c.disk_wait_ns = 0
                 at += taken
             if self.blocking.signals.size and not self.waking:
                 self._run_woken(c)
@@ -275,7 +290,7 @@ cdef class Executor:
         """
         cdef const Command* command
         cdef const char* refusal
-        cdef size_t start = c.output.size
+        cdef size_t start = c.output.size, credit = c.credit
         cdef bint ran = False
         cdef int level
         c.ahead = 0
@@ -328,6 +343,9 @@ cdef class Executor:
         elif self.quorums.alone or self._may_run(c, command, level, text.data, available):
             if self.prefetched <= 0 and available > text.size and self.locked and c.database == 0:
                 self.prefetched = look_ahead(self.store, text.data, available)
+            if _waits_for_disk(self, c, command, slice_of(text.data + text.size, available - text.size)):
+                c.credit = credit
+                return 0
             if level == 0 and _is_listing(self, c, command) and _leads_all(self):
                 level = LEVEL_LOCAL_QUORUM  # like a read, it waits until a majority holds the writes that it shows
             self._execute(c, command, level, text)
@@ -385,6 +403,7 @@ cdef class Executor:
             c.request.size = request.size
             return 0
         buffer_reset(&c.request)
+        c.disk_wait_ns = 0
         return taken - request.size
 
     cdef void _run_woken(self, Connection* running) noexcept nogil:
@@ -456,8 +475,8 @@ cdef class Executor:
         """Refuse the command that the connection's parser holds if its user may not run it."""
         cdef Denial denial = judge_command(self.policy, c, command, &c.parser)
         cdef const char* context = b"toplevel"
-        if denial.verdict == ALLOWED or (denial.verdict == AUDITED and c.transaction.results.size):
-            return False    # a queued command is already in the audit log
+        if denial.verdict == ALLOWED or (denial.verdict == AUDITED and (c.transaction.results.size or c.disk_wait_ns)):
+            return False    # a queued or parked command is already in the audit log
         if c.transaction.open or c.transaction.results.size:
             context = b"multi"
         self.policy.report(denial, buffer_slice(&c.user), c.id, context, self.connections.begin_reply(c))

@@ -193,7 +193,7 @@ cdef class Frontend:
         if self.expire_ns == 0 and self._waiting():
             self.expire_ns = now + EXPIRE_INTERVAL_NS
         at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.due_ns))
-        at = _earlier(at, self.connections.recheck_ns)
+        at = _earlier(at, _earlier(self.connections.recheck_ns, self.executor.disk_waits.due_ns))
         # An alarm that comes too early costs less than setting it each time.
         if at and (at < self.alarm_ns or self.alarm_ns <= now):
             self.alarm_ns = at
@@ -656,6 +656,7 @@ cdef class Frontend:
             "region_alive": count_bits(self.quorums.alive),
             "clients_asking": connections.asking.size,
             "clients_held": connections.held.size,
+            "disk_waits": executor.disk_waits.commands_parked,
             "questions": self.reads.questions_sent,
             "commands_asked": self.reads.commands_asked,
             "replies_held": self.replies.replies_held,

@@ -113,6 +113,8 @@ cdef class Rounds:
         cdef int count, more, gathered = 0
         cdef size_t r, resumed
         cdef Connection* c
+        if self.executor.disk_waits.due_ns:
+            self.executor.disk_waits.resume()
         count = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
         count = max(count, 0)
         resumed = self.connections.ready.size

@@ -353,3 +353,17 @@ def test_lookups_reach_every_level_after_a_run_of_memtable_hits() -> None:
     assert b"removed" not in lsm
     assert b"absent" not in lsm
     lsm.close()
+
+
+def test_blocks_of_merged_tables_leave_a_cache_that_has_room() -> None:
+    lsm = Lsm(MemoryFiles(), "lsm", block_cache_bytes=1 << 30, mapped_reads=False)
+    names = [b"%d" % number for number in range(200)]
+    for generation in range(8):
+        for name in names:
+            lsm[name] = b"%d" % generation * 3000
+        lsm.freeze(b"")
+        lsm.flush_frozen()
+        lsm.compact_all()
+        assert all(lsm[name] == b"%d" % generation * 3000 for name in names)
+    assert len(names) * 3000 < lsm.statistics()["cache_bytes"] < 2 * len(names) * 4224
+    lsm.close()
