@@ -13,10 +13,11 @@ from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace
 from everwrite.crdt.field_expiry cimport first_indexed
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
+from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, SPACE_USER, Collection, Replacement, Row, Sum,
-    element_add_dot, element_clear, head_collection, head_context, head_count, head_deadline, head_decode, head_encode,
-    head_expired, head_kind, head_row, put_expiry_key,
+    CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, Collection, Replacement,
+    Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
+    head_decode, head_encode, head_expired, head_kind, head_row, put_expiry_key,
 )
 from everwrite.keys.claims cimport CLAIM_NX, CLAIM_POP
 from everwrite.keys.conflicts cimport (
@@ -24,11 +25,17 @@ from everwrite.keys.conflicts cimport (
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.replacements cimport discard_replacement
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
+
+
+cdef enum:
+    PREFETCHED_PARTS = 16
+    PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
 
 
 cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil:
@@ -124,6 +131,7 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
 
 cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef Reader r = reader_of(change.parts)
+    cdef Reader ahead = r
     cdef Part part
     cdef Seen seen
     cdef Row row
@@ -190,6 +198,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         elif part.tag == PART_CLEAR:
             status = clear_kinds(&keys.notes, keys, part.kind, &seen, keys.clock.now_ms(), change.dot)
         elif part.tag == PART_ELEMENT:
+            if ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
+                ahead = _prefetch_elements(keys, r)
             status = _delta_element(keys, change, &part, &seen)
         elif part.tag == PART_EDIT:
             # Only a point-in-time replay gets here without the base.
@@ -200,6 +210,22 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             status = _delta_replacement(keys, change, &part)
         if status < 0:
             return status
+
+
+cdef Reader _prefetch_elements(Keyspace keys, Reader r) noexcept nogil:
+    """Overlap the cache misses of merging the next parts. Returns where those end."""
+    cdef Part part
+    cdef int _i
+    for _i in range(PREFETCHED_PARTS):
+        if part_next(&r, &part) != 1:
+            break
+        if part.tag != PART_ELEMENT or element_key(&keys.element_key, keys.loaded_key(), part.kind, part.name) != 0:
+            continue
+        keys.lsm.prefetch(buffer_slice(&keys.element_key))
+        if part.kind == KIND_SORTED_SET and part.flags & ELEMENT_WRITE:
+            if make_order_key(keys, score_of(part.value), part.name) == 0:
+                keys.lsm.prefetch(buffer_slice(&keys.order.order_key))
+    return r
 
 
 cdef int _patch_register(Keyspace keys, Reader patches) noexcept nogil:
