@@ -363,6 +363,9 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
             return status
     held, came = written_in(&keys.head), written_in(&keys.theirs)
     status = join_head(&keys.head, &keys.theirs)
+    if status >= 0 and keys.theirs.has_lost and dot_compare(keys.theirs.lost, held.dot) == 0:
+        # The sender has resolved the conflict already. If an edit lost, it may never have had that value.
+        status |= CONFLICT if dot_compare(keys.head.dot, came.dot) == 0 else 0
     return _note_lost(keys, &held, &came) if status >= 0 and status & CONFLICT else status
 
 

@@ -42,6 +42,7 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, TooLargeError
 from everwrite.replica.staging import STATE_BYTES_MAX
+from everwrite.replica.whole_writes import edits_as_writes
 
 FRAME_STATES_BYTES = 240 << 20
 """States, and the changes that need them, that go into one frame of the log; more go in pieces before it."""
@@ -361,12 +362,16 @@ cdef class Receiver:
         cdef Reader r = reader_of(slice_of(data, size))
         cdef Slice body
         cdef int status
+        edited = {}
         while True:
             with nogil:
                 status = self._apply_fitting(&r, &body)
             if status != Status.ERR_GUARD:
                 self.keys.errors.check(status)
                 return None
+            if self.staging.kept or edited:
+                group = edits_as_writes(slice_bytes(body), self.staging.kept, edited)
+                body = bytes_slice(group)
             used = set()
             needs = self._group_needs(body, set(), used)
             if needs:

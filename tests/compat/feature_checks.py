@@ -41,6 +41,7 @@ class FeatureChecks:
             for cursor in self._cursors:
                 self._check_feed(node, cursor, {f"{prefix}:db{FEED_DATABASE}:stream" for prefix in prefixes})
         self._released, self._cursors = self._released or written, cursors
+        self._check_edits_and_replacements()
         self._check_pubsub()
         # Incremental: it builds on the backups of the earlier stages.
         run_cli("backup", f"--node={HOST}:{self._nodes[0].http_port}", "repository", "--verify", cwd=self._folder)
@@ -60,6 +61,24 @@ class FeatureChecks:
     def _check_feed(self, node: Node, cursor: str, keys: set[str]) -> None:
         what = f"{node.name} delivers {keys} after {cursor}"
         eventually(lambda: keys <= set(changed_keys(node, FEED_DATABASE, cursor)[0]), what=what)
+
+    def _check_edits_and_replacements(self) -> None:
+        """Upgraded nodes log these in a new format, but only once the others can decode it."""
+
+        def has(client: redis.Redis, name: str, text: bytes) -> bool:
+            return client.get(f"{name}:text") == text and client.smembers(f"{{{name}}}:swapped") == {text[-9:]}
+
+        with ExitStack() as stack:
+            clients = {node: stack.enter_context(node.client()) for node in self._nodes}
+            for number, writer in enumerate(clients.values()):
+                name = f"edited{self._stages}_{number}"
+                text = name.encode() * 500
+                writer.set(f"{name}:text", text[:-9])
+                writer.append(f"{name}:text", text[-9:])
+                writer.sadd(f"{{{name}}}:new", text[-9:])
+                writer.rename(f"{{{name}}}:new", f"{{{name}}}:swapped")
+                for node, reader in clients.items():
+                    eventually(partial(has, reader, name, text), what=f"{node.name} has {name}")
 
     def _check_pubsub(self) -> None:
         def delivered(publisher: redis.Redis, subscriber: redis.client.PubSub, text: bytes) -> bool:

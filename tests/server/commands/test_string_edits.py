@@ -1,5 +1,6 @@
 """Edits of large strings: they log only their patches, and conflict as writes of the whole value."""
 
+from contextlib import closing
 from itertools import permutations
 from random import Random
 
@@ -8,6 +9,7 @@ import pytest
 
 from everwrite.bindings import discarded
 from everwrite.crdt.batch import decode_batch, encode_batch
+from everwrite.crdt.need import Prerequisite
 from everwrite.errors import ProtocolError
 from everwrite.server.peers.features import Feature
 from tests.support.differential import random_commands
@@ -138,6 +140,35 @@ def test_the_newest_write_wins_the_whole_value(three, transport, older, newer, k
     assert [(note.value, note.loser_value) for note in discarded.take_notes(west.store)[0]] == [(kept, lost)]
 
 
+def test_the_loser_is_journaled_where_it_was_written_even_if_the_winner_has_merged_first(three):
+    east, west, _ = three
+    discarded.keep_notes(east.store)
+    discarded.take_notes(east.store)
+    east.run("append k a")
+    west.after(east).run("append k b")
+    stream_changes(east.store, west.store)
+    stream_changes(west.store, east.store)
+    assert [note.loser_value for note in discarded.take_notes(east.store)[0]] == [LARGE + b"a"]
+
+
+@pytest.mark.parametrize("edits_win", [False, True])
+@pytest.mark.parametrize("script", [EDITS, f"multi / {EDITS} / exec / append k 1", f"multi / {EDITS} / del k / exec"])
+def test_the_state_from_before_the_edits_is_enough_after_a_concurrent_write(three, script, edits_win):
+    leader, follower, _ = three
+    before = leader.store.key_state(b"\2k")
+    steps = [(leader, script), (follower, "set k concurrent")]
+    for region, commands in reversed(steps) if edits_win else steps:
+        region.after(*three).run(commands)
+    winner = leader("get", "k") if edits_win else b"concurrent"
+    leader.store.commit()
+    with closing(leader.store.open_stream(follower.store.applied, {leader.store.store_id})) as stream:
+        batch = stream.next_batch()
+    follower.store.supply_state(Prerequisite(*follower.store.apply_batch(batch)), before)
+    assert follower.store.apply_batch(batch) is None
+    assert follower("get", "k") == winner
+    converge(three)
+
+
 @pytest.mark.parametrize("seed", seeds(100, 2))
 def test_random_histories_converge_to_the_newest_write(tmp_path, seed):
     random = Random(seed)
@@ -177,9 +208,8 @@ def test_a_patch_beyond_the_largest_value_is_malformed(tmp_path):
         stream_changes(region.store, receiver)
         region("setrange", "k", 1 << 21, "!")
         region.store.commit()
-        stream = region.store.open_stream(receiver.applied, {region.store.store_id})
-        batch = decode_batch(stream.next_batch())
-        stream.close()
+        with closing(region.store.open_stream(receiver.applied, {region.store.store_id})) as stream:
+            batch = decode_batch(stream.next_batch())
         body = bytes(batch.body)
         assert body.endswith(b"\x80\x80\x80\x01\x01!")
         with pytest.raises(ProtocolError, match="can't be decoded"):
