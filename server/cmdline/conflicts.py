@@ -130,7 +130,7 @@ def show_conflicts(address: str, output: str, **filters: Any) -> None:
         rows.append(
             (
                 each["id"], _shown(each["key"]), each["rule"], _lost(each), _place(loser), shown_time(loser["at_ms"]),
-                f"{_shown(winner['value'])} in {_place(winner)}",
+                f"{'a replacement' if each['rule'] == 'replace' else _shown(winner['value'])} in {_place(winner)}",
             )
         )  # fmt: skip
     click.echo(columns(rows))
@@ -168,14 +168,15 @@ def restore(names: tuple[str, ...], address: str) -> None:
         key = _bytes(found["key"])
         value = found["loser"]["value"]
         path = f"/v1/keys/{quote(key, safe='')}"
+        replaces = found["rule"] == "replace"
+        if found["value_left_out"] and (replaces or found["type"] == "string"):
+            raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
         if found["type"] != "string":
             # Even without its content: the key may still have it, beside what shows.
             content = json.dumps(found.get("content") or []).encode()
-            call_node(address, "PUT", f"{path}?type={quote(found['type'])}", content)
+            call_node(address, "PUT", f"{path}?type={quote(found['type'])}{'&replace=true' * replaces}", content)
             echo_line(f"{_shown(found['key'])} is a {found['type']}")
             continue
-        if found["value_left_out"]:
-            raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
         call_node(address, "DELETE" if value is None else "PUT", path, None if value is None else _bytes(value))
         echo_line(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
 

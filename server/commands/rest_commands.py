@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgpack
@@ -11,7 +12,8 @@ import msgspec
 
 from everwrite.bindings import contents, explain
 from everwrite.errors import ProtocolError
-from everwrite.server.redis.arguments import CommandError
+from everwrite.server.commands.replacing import Replacing
+from everwrite.server.redis.arguments import SYNTAX, CommandError
 from everwrite.server.redis.resp import Raw
 
 if TYPE_CHECKING:
@@ -74,10 +76,18 @@ def batch_failure(index: int, error: str) -> str:
 
 
 def reinstate(call: StoreCall) -> object:
-    """EW.REINSTATE key type content: `Database.reinstate`, with the pairs of `content` in MessagePack. 1 or 0."""
+    """EW.REINSTATE key type content [REPLACE]: `Database.reinstate`, with `content` in MessagePack. 1 or 0.
+
+    With REPLACE, the content also replaces the key's elements of that type, unless it is empty.
+    """
+    if call.args[4:] not in ([], [b"REPLACE"]):
+        raise CommandError(SYNTAX)
     try:
         content = msgspec.msgpack.decode(call.args[3], type=list[tuple[bytes, bytes]])
-        return int(contents.reinstate(call.store, call.stored(call.args[1]), call.args[2].decode(), content))
+        if call.args[4:] and not content:
+            return 0
+        with Replacing(call, call.args[1]) if call.args[4:] else nullcontext():
+            return int(contents.reinstate(call.store, call.stored(call.args[1]), call.args[2].decode(), content))
     except (ProtocolError, ValueError, msgspec.DecodeError) as error:
         call.abort()
         raise CommandError(f"ERR {error}") from None

@@ -15,7 +15,7 @@ from everwrite.server.conf.consistency import Level
 from everwrite.server.web.conflict_routes import content_of
 from everwrite.server.web.error_responses import ApiError, bad_request
 from everwrite.server.web.operations import Call, Command, Steps, json_reply, no_content, operation, raw_reply
-from everwrite.server.web.specs import Parameter, duration
+from everwrite.server.web.specs import Parameter, duration, switch
 from everwrite.server.web.text import Reply
 from everwrite.util.json_bytes import shown_bytes
 
@@ -34,6 +34,7 @@ _TYPE: Final = Parameter(
     "Restore the key's hidden value of this type. The body is the `content` of a conflict, or empty.",
     {"type": "string", "enum": list(RESTORABLE_KINDS)},
 )
+_REPLACE: Final = switch("replace", "With `type`: the body replaces the key's content, instead of adding to it.")
 _IF_MATCH: Final = Parameter("If-Match", "At SERIAL: only if the key has this entity tag, or with `*` if it exists.")
 _IF_ABSENT: Final = Parameter("If-None-Match", "At SERIAL, `*`: only if the key does not exist.")
 _CONTEXT: Final = Parameter("X-Everwrite-Context", "Replace only the siblings that this context has seen.")
@@ -112,7 +113,11 @@ def _without_value(call: Call, error: WrongTypeError) -> Generator[Command, Any,
 
 
 @operation(
-    "PUT /v1/keys/{key}", "SET {} value", query=[_TTL, _TYPE], headers=[_IF_MATCH, _IF_ABSENT, _CONTEXT], body=bytes
+    "PUT /v1/keys/{key}",
+    "SET {} value",
+    query=[_TTL, _TYPE, _REPLACE],
+    headers=[_IF_MATCH, _IF_ABSENT, _CONTEXT],
+    body=bytes,
 )
 def put_value(call: Call) -> Steps:
     """Write a string value, replacing whatever the key holds."""
@@ -140,7 +145,9 @@ def _reinstate(call: Call) -> Steps:
         raise bad_request("type cannot be combined with ttl, X-Everwrite-Context or the consistency SERIAL")
     _refuse_conditions(call)
     kind = call.query["type"]
-    if not (yield b"EW.REINSTATE", call.key, kind.encode(), msgspec.msgpack.encode(content_of(kind, call.body))):
+    content = msgspec.msgpack.encode(content_of(kind, call.body))
+    options = (b"REPLACE",) if call.query.get("replace") else ()
+    if not (yield b"EW.REINSTATE", call.key, kind.encode(), content, *options):
         raise ApiError(409, "nothing_left", f"the key has no {kind} any more, and the body has none")
     return no_content()
 

@@ -60,7 +60,7 @@ ROWS: tuple[Row, ...] = (
         "Internal: EW.ONCE for an EW.BATCH",
         keys=(key(3, "RW access update"), key_range(5, -1, 1, "RW access update")),
         run=Native("once_commands", "run_once"), merge=merges.AS_ENCLOSED),
-    Row("ew.reinstate", 4, "write denyoom noscript no_multi internal", "", "0.2.0",
+    Row("ew.reinstate", -4, "write denyoom noscript no_multi internal", "", "0.2.0",
         "Internal: PUT /v1/keys/{key}?type=",
         keys=(key(1, "RW access update"),), run=rest_commands.reinstate,
         merge="Replaces the other types that it has seen."),

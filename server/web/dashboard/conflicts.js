@@ -55,7 +55,8 @@ function reason({ rule, winner, loser }) {
 
 /** Why a conflict cannot be restored from here, or null. */
 function obstacle(conflict) {
-  if (conflict.type === "string" && conflict.value_left_out) return "The discarded value was not kept.";
+  const gone = conflict.type === "string" || conflict.rule === "replace";
+  if (gone && conflict.value_left_out) return "The discarded value was not kept.";
   // Browsers remove these path segments, even when they are percent-encoded.
   const dots = [".", ".."].includes(conflict.key.text);
   return dots ? "A browser cannot address this key: use everwrite conflicts restore." : null;
@@ -94,7 +95,8 @@ async function restore() {
   try {
     if (conflict.type !== "string") {
       const body = JSON.stringify(conflict.content ?? []);
-      await request(`${path}?type=${encodeURIComponent(conflict.type)}`, { method: "PUT", body });
+      const query = `type=${encodeURIComponent(conflict.type)}${conflict.rule === "replace" ? "&replace=true" : ""}`;
+      await request(`${path}?${query}`, { method: "PUT", body });
     } else {
       await request(path, value ? { method: "PUT", body: fromJson(value) } : { method: "DELETE" });
     }

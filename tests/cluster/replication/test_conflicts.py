@@ -446,6 +446,31 @@ def test_a_quota_holds_for_all_regions_together(regions: Regions) -> None:
         assert 0 < answers[-1].resets_in <= window
 
 
+def test_concurrent_swaps_and_edits_have_one_winner_and_the_losing_swap_comes_back(regions: Regions) -> None:
+    with ExitStack() as stack:
+        clients = regions.clients(stack)
+        bitmap = b"\0" * 100_000
+        clients[0].set("swap:bits", bitmap)
+        regions.wait_replicated()
+        regions.cut()
+        for number, client in enumerate(clients[:2]):
+            time.sleep(0.01)  # so that the second region's writes are newer by the clocks of all
+            client.rpush(f"swap:{number}", number, number)
+            client.rename(f"swap:{number}", "swap:top")
+            client.append("swap:bits", number)
+        regions.links.heal()
+        regions.wait_replicated()
+        for client in clients:
+            eventually(lambda client=client: client.lrange("swap:top", 0, -1) == [b"1", b"1"])
+            eventually(lambda client=client: client.get("swap:bits") == bitmap + b"1")
+        (lost,) = eventually(
+            lambda: json.loads(regions.command("conflicts", "list", "--rule=replace", "--output=json"))
+        )
+        regions.command("conflicts", "restore", lost["id"])
+        for client in clients:
+            eventually(lambda client=client: client.lrange("swap:top", 0, -1) == [b"0", b"0"])
+
+
 def test_a_set_that_a_string_has_hidden_comes_back(regions: Regions) -> None:
     with ExitStack() as stack:
         clients = regions.clients(stack)

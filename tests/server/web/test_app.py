@@ -441,6 +441,10 @@ def test_a_type_is_reinstated_by_a_command(real: StoreNode) -> None:
     assert error(real, "PUT", "/v1/keys/a?type=max", b'[[{"text": "x"}, {"text": "y"}]]')[:2] == (400, "bad_request")
     assert call(real, "PUT", "/v1/keys/a?type=set", b'[[{"text": "member"}, {"text": ""}]]') == (204, None)
     assert set(real.sessions.data.set(b"a")) == {b"member"}
+    assert error(real, "PUT", "/v1/keys/a?type=set&replace=true", b"")[:2] == (409, "nothing_left")
+    assert set(real.sessions.data.set(b"a")) == {b"member"}
+    assert call(real, "PUT", "/v1/keys/a?type=set&replace=true", b'[[{"text": "new"}, {"text": ""}]]') == (204, None)
+    assert set(real.sessions.data.set(b"a")) == {b"new"}
 
 
 def test_a_request_of_a_session_is_told_what_it_has_seen() -> None:
