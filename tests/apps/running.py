@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,11 +13,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.cluster.processes import HOST, Node, Region, environment, lacks
+from tests.cluster.processes import HOST, Node, Region, environment, lacks, program
 from tests.support import ROOT
 
 PROGRAMS = Path(__file__).parent / "programs"
 HANG_SECONDS = 120.0
+PYTHON_WORKERS = {"celery": "celery -A celery_app worker --concurrency=2", "rq": "rq.cli worker --config=rq_app"}
 
 Command = Sequence[str | Path]
 
@@ -33,6 +35,26 @@ def installed(name: str) -> Path:
     """A path below build/apps; skips the test unless tests/apps/install has created it."""
     path = ROOT / "build" / "apps" / name
     return path if path.exists() else lacks(f"{path} is missing (tests/apps/install soak)")
+
+
+def programs_of(library: str, folder: Path) -> tuple[Command, list[Command]]:
+    """A job queue's producer and two workers.
+
+    Except with RQ, these variables apply. JOBS: the producer only enqueues so many. JOB_SECONDS: how long a job takes.
+    QUEUE: the queue's name, and a suffix of the hash `runs`.
+    """
+    if library == "sidekiq":
+        producer = [program("ruby", "ruby-sidekiq"), "sidekiq_app.rb"]
+        line = 'exec "$0" --require=./sidekiq_app.rb --concurrency=2 --queue="${QUEUE:-default}"'
+        return producer, [["sh", "-c", line, program("sidekiq", "ruby-sidekiq")]] * 2
+    if library == "bullmq":
+        (folder / "node_modules").symlink_to(installed("node/node_modules"))
+        script = [program("node", "nodejs"), shutil.copy(PROGRAMS / "bullmq_failover.mjs", folder)]
+        return [*script, "produce"], [[*script, "work"]] * 2
+    python = python_with(library)
+    worker = [python, "-m", *PYTHON_WORKERS[library].split()]
+    workers = [[*worker, "-n", name] for name in ("first", "second")]
+    return [python, "-c", f"import {library}_app; {library}_app.produce()"], workers
 
 
 def leader_last(region: Region) -> list[Node]:

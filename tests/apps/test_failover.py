@@ -2,35 +2,21 @@
 
 import os
 import re
-import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.apps.running import HANG_SECONDS, PROGRAMS, Command, installed, leader_last, python_with, running, urls_of
-from tests.cluster.processes import Region, program, running_region
+from tests.apps.running import HANG_SECONDS, Command, leader_last, programs_of, running, urls_of
+from tests.cluster.processes import Region, running_region
 from tests.support import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 KILLS = int(os.environ.get("EVERWRITE_TEST_KILLS", "20"))
 JOBS_PER_PHASE = 30
-PYTHON_WORKERS = {"celery": "celery -A celery_app worker --concurrency=2", "rq": "rq.cli worker --config=rq_app"}
 # A library may log an error and carry on.
 LOGGED_ERROR = re.compile(r"Traceback|Error|ERROR|CRITICAL|TIMEOUT|UNAVAILABLE|Connection to \w+ lost")
-
-
-def programs_of(library: str, folder: Path) -> tuple[Command, list[Command]]:
-    """A producer and two workers."""
-    if library == "bullmq":
-        (folder / "node_modules").symlink_to(installed("node/node_modules"))
-        script = [program("node", "nodejs"), shutil.copy(PROGRAMS / "bullmq_failover.mjs", folder)]
-        return [*script, "produce"], [[*script, "work"]] * 2
-    python = python_with(library)
-    worker = [python, "-m", *PYTHON_WORKERS[library].split()]
-    workers = [[*worker, "-n", name] for name in ("first", "second")]
-    return [python, "-c", f"import {library}_app; {library}_app.produce()"], workers
 
 
 def run_through_a_kill(region: Region, producer: Command, workers: list[Command], log: Path) -> None:

@@ -4,19 +4,31 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.apps.running import HANG_SECONDS, python_with, run, running
-from tests.apps.test_failover import JOBS_PER_PHASE, LOGGED_ERROR, programs_of
+from tests.apps.running import HANG_SECONDS, programs_of, python_with, run, running
+from tests.apps.test_failover import JOBS_PER_PHASE, LOGGED_ERROR
 from tests.cluster.consistency.test_regional_databases import make_regional, stored_keys
-from tests.cluster.processes import HOST, REGIONS, client, running_lab
+from tests.cluster.consistency.test_takeover import done, isolate, start
+from tests.cluster.processes import HOST, REGIONS, client, everwrite, running_lab
 from tests.support import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
+LIBRARIES = ["celery", "bullmq", "sidekiq"]
+BACKLOG = 600
+# The jobs that a worker has in progress, and of them those that the library loses when the worker dies.
+CONCURRENCY = {"celery": 2, "bullmq": 1, "sidekiq": 2}
+LOST_WITH_A_WORKER = {"celery": 2, "bullmq": 0, "sidekiq": 2}
+# The keys of jobs that have yet to finish.
+PENDING = {
+    "celery": ["celery", "unacked"],
+    "bullmq": ["bull:jobs:wait", "bull:jobs:active"],
+    "sidekiq": ["queue:default"],
+}
 # The workers have the same name in every region.
 PING = "from celery_app import app; assert app.control.ping(timeout=5) == [{'celery@first': {'ok': 'pong'}}]"
 
 
-@pytest.mark.parametrize("library", ["celery", "bullmq"])
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_every_job_runs_once_on_healthy_links_and_through_a_partition(library, tmp_path):
     producer, (worker, _) = programs_of(library, tmp_path)
     log = tmp_path / "programs.log"
@@ -54,3 +66,75 @@ def test_every_job_runs_once_on_healthy_links_and_through_a_partition(library, t
             run([python_with(library), "-c", PING], urls[0])
             assert [each.keys("*.reply.celery.pidbox") for each in clients[1:]] == [[], []]
         assert not [line for line in log.read_text(errors="replace").splitlines() if LOGGED_ERROR.search(line)]
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_killed_region_is_drained_after_a_takeover(library, tmp_path):
+    producer, (worker, _) = programs_of(library, tmp_path)
+    with running_lab(tmp_path, wan=True) as lab, ExitStack() as stack:
+        make_regional(lab.port("us-east", "http"))
+        url, holder_url = f"redis://{HOST}:{lab.port('apac')}/1", f"redis://{HOST}:{lab.port('us-east')}/9"
+        apac = stack.enter_context(client(lab.port("apac"), db=1))
+        run(["env", f"JOBS={BACKLOG}", *producer], url)
+        apac.set("replicated", 1)
+        assert apac.execute_command("WAIT", 2, 60_000) == 2
+        with running(["env", "JOB_SECONDS=0.1", *worker], url):
+            eventually(lambda: apac.hlen("runs") >= 20, seconds=HANG_SECONDS)
+            # The cut stands for replication lag.
+            isolate(lab, "apac")
+            goal = apac.hlen("runs") + 10
+            eventually(lambda: apac.hlen("runs") >= goal, seconds=HANG_SECONDS)
+        ran_in_apac = apac.hgetall("runs")
+        lab.control("kill", "apac")
+        lab.heal()
+
+        done(lab, "us-east", "take-over", alias=9)
+        holder = stack.enter_context(client(lab.port("us-east"), db=9))
+        known = holder.hgetall("runs")
+        in_lag = ran_in_apac.keys() - known.keys()
+        assert 10 <= len(in_lag) <= len(ran_in_apac) < BACKLOG
+
+        def is_drained() -> bool:
+            return not holder.exists(*PENDING[library]) and holder.hlen("runs") >= BACKLOG - LOST_WITH_A_WORKER[library]
+
+        # Celery's default would leave the dead worker's prefetched jobs for an hour.
+        with running(["env", "VISIBILITY_SECONDS=1", *worker], holder_url) as draining:
+            eventually(is_drained, seconds=HANG_SECONDS)
+            draining.terminate()
+            draining.wait(HANG_SECONDS)
+        runs = holder.hgetall("runs")
+        ran_here = {number for number, count in runs.items() if int(count) > int(known.get(number, 0))}
+        repeats, missing = ran_here & ran_in_apac.keys(), BACKLOG - len(runs.keys() | ran_in_apac.keys())
+        print(f"{len(ran_in_apac)} ran in apac, {len(in_lag)} in the lag; {len(repeats)} repeats, {missing} missing")
+        assert missing <= LOST_WITH_A_WORKER[library]
+        assert len(repeats - in_lag) <= CONCURRENCY[library]
+        assert [int(runs[number]) - int(known.get(number, 0)) for number in ran_here] == [1] * len(ran_here)
+
+        # The returning region's worker finds none of its old jobs.
+        start(lab, "apac")
+        holder.connection_pool.disconnect()
+        done(lab, "apac", "hand-back")
+        apac.connection_pool.disconnect()
+        with running(worker, url):
+            run(["env", "JOBS=1", *producer], url)
+            eventually(lambda: apac.hget("runs", "0") != runs[b"0"], seconds=HANG_SECONDS)
+        assert apac.hgetall("runs") == runs | {b"0": b"%d" % (int(runs[b"0"]) + 1)}
+
+
+@pytest.mark.parametrize(("library", "prefix"), [("celery", "celery"), ("bullmq", "bull:"), ("sidekiq", "queue:")])
+def test_a_queue_in_a_global_database_is_reported(library, prefix, tmp_path):
+    producer, (worker, _) = programs_of(library, tmp_path)
+    with running_lab(tmp_path, regions=2) as lab, ExitStack() as stack:
+        urls = [f"redis://{HOST}:{lab.port(region)}/1" for region in lab.regions]
+        clients = [stack.enter_context(client(lab.port(region), db=1)) for region in lab.regions]
+        run(["env", "JOBS=10", *producer], urls[0])
+        clients[0].set("replicated", 1)
+        eventually(lambda: clients[1].exists("replicated"))
+        lab.control("cut", *lab.regions)
+        for url in urls:
+            stack.enter_context(running(worker, url))
+        eventually(lambda: all(each.hlen("runs") == 10 for each in clients), seconds=HANG_SECONDS)
+        lab.heal()
+        line = f"keys {prefix}* in database 1: empty it and run `everwrite config set databases.1.scope=regional`"
+        node = f"--node={HOST}:{lab.port('us-east', 'http')}"
+        eventually(lambda: line in everwrite("status", node, cwd=tmp_path).stdout)

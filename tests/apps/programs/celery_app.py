@@ -1,16 +1,24 @@
 """Celery with Redis as broker and result backend: tasks, retries, workflows and remote control."""
 
+import os
+import time
+
 import redis
 from celery import Celery, chord, group
 from scenario import HANG_SECONDS, URLS, square_until_stopped, wait_for
 
 app = Celery("celery_app", broker=URLS[0], backend=URLS[0])
 client = redis.Redis.from_url(URLS[0])
+if QUEUE := os.environ.get("QUEUE", ""):
+    app.conf.task_default_queue = QUEUE
+if seconds := os.environ.get("VISIBILITY_SECONDS"):
+    app.conf.broker_transport_options = {"visibility_timeout": int(seconds)}
 
 
 @app.task
 def square(number):
-    client.hincrby("runs", number)
+    time.sleep(float(os.environ.get("JOB_SECONDS", "0")))
+    client.hincrby(f"runs{QUEUE}", number)
     client.sadd("workers", URLS[0])
     return number * number
 
@@ -40,6 +48,10 @@ def main():
 
 
 def produce():
+    if jobs := os.environ.get("JOBS"):
+        for number in range(int(jobs)):
+            square.delay(number)
+        return
     square_until_stopped(client, square.delay, lambda job: job.get(HANG_SECONDS))
     # A message that stayed unacknowledged would run again after the visibility timeout.
     wait_for(lambda: not client.exists("celery", "unacked"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -137,6 +138,23 @@ def test_a_lost_region_is_drained_elsewhere_and_its_late_writes_stay_apart(lab: 
     assert (east.lrange("jobs", 0, -1), connect("eu-west", 9).keys()) == ([b"of us-east"], [])
     assert (holder.blpop(["jobs"], 1), holder.lpop("jobs"), holder.incr("id")) == ((b"jobs", b"first"), b"second", 4)
 
+    east.execute_command("ACL", "SETUSER", "worker", "on", ">secret", "~job*", "+@all")
+    with client(lab.port("us-east"), db=9, username="worker", password="secret") as worker:
+        assert worker.hget("job:1", "name") == b"first"
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            worker.get("id")
+    feed = http_get(lab.port("us-east", "http"), "/v1/changes?database=9&snapshot=initial&follow=false&prefix=job:")[1]
+    assert {event["key"] for event in map(json.loads, feed.splitlines()) if event.get("key")} == {"job:1"}
+    east.config_set("notify-keyspace-events", "Eg")
+    with holder.pubsub() as subscriber:
+        subscriber.psubscribe("__keyevent@*")
+        assert subscriber.get_message(timeout=20)["type"] == "psubscribe"
+        holder.delete("large")
+        assert subscriber.get_message(timeout=20)["channel"] == b"__keyevent@9__:del"
+    east.config_set("notify-keyspace-events", "")
+    problems = json.loads(http_get(lab.port("eu-west", "http"), "/v1/cluster")[1])["problems"]
+    assert [each for each in problems if each.startswith("us-east serves database 1 of apac as database 9")]
+
     # No other way of changing the configuration may undo it.
     port = lab.port("us-east", "http")
     assert post_to(port, {"version": version})[1]["settings"]["instances"]["1/apac"]["holder"] == "us-east"
@@ -146,8 +164,14 @@ def test_a_lost_region_is_drained_elsewhere_and_its_late_writes_stay_apart(lab: 
     assert "no data node of apac answers" in refusal(lab, "us-east", "hand-back")
 
     # The region returns with its old queue. Its clients share the holder's instead.
-    start(lab, "apac")
     apac = connect("apac", 1)
+    with ThreadPoolExecutor(1) as pool:
+        starting = pool.submit(start, lab, "apac")
+        while not starting.done():
+            with suppress(redis.RedisError):
+                assert apac.lpop("large") is None
+            time.sleep(0.001)
+        starting.result()
     assert eventually(lambda: forwarded(apac, "RPUSH", "jobs", "fourth")) == 2
     assert (apac.lpop("jobs"), holder.lrange("jobs", 0, -1), holder.get("id")) == (b"third", [b"fourth"], b"4")
 
