@@ -110,11 +110,13 @@ def reinstate(Store store not None, bytes key not None, str kind not None, conte
                     break
         else:
             status = _reinstate(store, name, number, elements)
-    finally:
+        if status == Status.ERR_DECODE:
+            raise ProtocolError(f"the content isn't one of a {kind}; nothing was changed")
+    except BaseException:
         store.unlock()
-    if status == Status.ERR_DECODE:
-        raise ProtocolError(f"the content isn't one of a {kind}; nothing was changed")
-    store.committer.checked_commit(status)
+        raise
+    # Within a command's atomic group, this leaves the fsync to the end of the round.
+    store.committer.checked_release(status)
     return status > 0
 
 
