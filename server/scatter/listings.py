@@ -56,7 +56,7 @@ class Listings:
                 caught_up = await self._fresh.catch_up()
             if not waiting.cancelled_caught and caught_up:
                 reply = await self._fresh.list_here(text, protocol, seconds, flags)
-            if client.closed or not self._fresh.is_deferred(seconds, began):
+            if not self._fresh.is_deferred(seconds, began):
                 break
         if waiting.cancelled_caught:
             self._reply(number, NO_LEADER)
