@@ -14,7 +14,7 @@ from everwrite.server.redis.dispatch cimport Call, client_key
 from everwrite.server.redis.resp cimport REPLY_BYTES_MAX, Reply, reply_error, reply_raw
 from everwrite.server.scripting.conversions cimport push_tagged, reply_line_part, reply_with_value
 from everwrite.server.scripting.limits cimport (
-    Abort, Limits, extend_text, impose, lift, limited_state, limits_of, monotonic_ms, spend,
+    Abort, Limits, close_state, extend_text, impose, lift, limited_state, limits_of, monotonic_ms, spend,
 )
 from everwrite.server.scripting.lua cimport (
     GC_COLLECT, REGISTRY, TBOOLEAN, TNIL, TSTRING, TTABLE, UPVALUE_1, Debug, Function, State, load_api, lua, pop,
@@ -320,7 +320,7 @@ cdef class Interpreter:
 
     def __dealloc__(self):
         if self.state != NULL:
-            lua.close(self.state)
+            close_state(&self.limits, self.state)
         buffer_free(&self.limits.text)
         buffer_free(&self.session.output)
         buffer_free(&self.session.arguments)
@@ -520,7 +520,7 @@ cdef class Interpreter:
 
     cdef void _close(self) noexcept nogil:
         if self.state != NULL:
-            lua.close(self.state)
+            close_state(&self.limits, self.state)
         self.state = NULL
         self.cached_scripts = 0
         self.limits.aborted = Abort.ABORT_NONE

@@ -21,6 +21,7 @@ cdef enum Abort:
 cdef enum:
     # Steps of native code between two readings of the clock; a step takes nanoseconds.
     WORK_PER_CHECK = 8192
+    SIZE_CLASSES = 32
 
 
 cdef struct Limits:
@@ -37,6 +38,9 @@ cdef struct Limits:
     size_t rearm_at         # when `used` passes this, the hook has to fire more often
     Buffer text             # where libraries build a string; none of them calls Lua code meanwhile
     void* owner
+    # Freed small blocks by size class, linked through their first words. Lua frees in bursts, which malloc is slow at.
+    void* spare[SIZE_CLASSES]
+    size_t spare_bytes
 
 
 cdef inline Limits* limits_of(State* L) noexcept nogil:
@@ -48,6 +52,7 @@ cdef inline Limits* limits_of(State* L) noexcept nogil:
 cdef int64_t monotonic_ms() noexcept nogil
 # A state without libraries or limits. NULL: out of memory.
 cdef State* limited_state(Limits* limits) noexcept nogil
+cdef void close_state(Limits* limits, State* L) noexcept nogil
 # Allow what runs next so much time, and so many bytes beyond those in use. After `busy_ms`, `on_busy` is called every
 # few milliseconds. A time of 0 means never.
 cdef void impose(Limits* limits, State* L, int64_t time_ms, int64_t busy_ms, size_t memory_bytes) noexcept nogil

@@ -15,6 +15,8 @@ cdef enum:
     INSTRUCTIONS_PER_HOOK_MIN = 2
     KEPT_TEXT_BYTES = 1 << 16
     BUSY_INTERVAL_NS = 1_000_000
+    CLASS_BYTES = 16
+    SPARE_BYTES_MAX = 2 << 20
 
 
 cdef inline int64_t _now_ns(int clock) noexcept nogil:
@@ -38,15 +40,41 @@ cdef void switch_to(Limits* limits, State* thread) noexcept nogil:
     lua.sethook(thread, _hook, MASK_COUNT, 1 if limits.aborted else <int>count)
 
 
+cdef inline size_t _size_class(size_t size) noexcept nogil:
+    return (size - 1) // CLASS_BYTES
+
+
+cdef inline void _release_block(Limits* limits, void* block, size_t size) noexcept nogil:
+    cdef size_t number = _size_class(size)
+    if number >= SIZE_CLASSES or limits.spare_bytes >= SPARE_BYTES_MAX:
+        free(block)
+        return
+    (<void**>block)[0] = limits.spare[number]
+    limits.spare[number] = block
+    limits.spare_bytes += (number + 1) * CLASS_BYTES
+
+
+cdef inline void* _resize_block(Limits* limits, void* block, size_t size) noexcept nogil:
+    cdef size_t number = _size_class(size)
+    if number >= SIZE_CLASSES:
+        return realloc(block, size)
+    if block != NULL or limits.spare[number] == NULL:
+        return realloc(block, (number + 1) * CLASS_BYTES)
+    block = limits.spare[number]
+    limits.spare[number] = (<void**>block)[0]
+    limits.spare_bytes -= (number + 1) * CLASS_BYTES
+    return block
+
+
 cdef void* _allocate(void* context, void* block, size_t old_size, size_t size) noexcept nogil:
     cdef Limits* limits = <Limits*>context
     cdef void* moved = NULL
     if size == 0:
-        free(block)
+        _release_block(limits, block, old_size)
         limits.used -= old_size
         return NULL
     if size <= old_size or (limits.used <= limits.ceiling and size - old_size <= limits.ceiling - limits.used):
-        moved = realloc(block, size)
+        moved = _resize_block(limits, block, size)
     if moved == NULL:
         limits.aborted = limits.aborted or Abort.ABORT_MEMORY
         return NULL
@@ -60,6 +88,14 @@ cdef State* limited_state(Limits* limits) noexcept nogil:
     limits.aborted = Abort.ABORT_NONE
     lift(limits)
     return lua.newstate(_allocate, limits)
+
+
+cdef void close_state(Limits* limits, State* L) noexcept nogil:
+    cdef size_t number
+    lua.close(L)
+    for number in range(SIZE_CLASSES):
+        while limits.spare[number] != NULL:
+            free(_resize_block(limits, NULL, (number + 1) * CLASS_BYTES))
 
 
 cdef inline int64_t _after_ms(int64_t now_ns, int64_t time_ms) noexcept nogil:
