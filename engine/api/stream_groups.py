@@ -3,16 +3,15 @@
 A group has one cursor per writer instead of one last delivered ID. A writer's entries arrive in order at every
 replica, so an entry that arrives late is still ahead of its writer's cursor.
 
-A `Stream` or `Group` serves one command, during which the caller keeps other writers out of the store.
+A `Stream` or `Group` serves one command, during which the caller keeps other writers out of the store. The server uses
+keys/consumer_groups.pyx, which the tests compare with this.
 """
 
 from __future__ import annotations
 
 import struct
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import cached_property
-from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
@@ -279,8 +278,7 @@ class Group:
 
     def delete_consumer(self, name: bytes) -> int:
         """Remove a consumer and its pending entries, and return how many those were."""
-        count = self.owners()[0][name]
-        owned = list(islice((each.reference for each in self.pending() if each.consumer == name), count))
+        owned = [each.reference for each in self.pending() if each.consumer == name]
         for reference in owned:
             self.drop_pending(reference)
         if self.consumer(name) is not None:
@@ -300,19 +298,6 @@ class Group:
             deliveries = max(_TWO_NUMBERS.unpack_from(value)[1] for value in values)
             newest = values[-1]
             yield Pending(reference, newest[_TWO_NUMBERS.size :], _TWO_NUMBERS.unpack_from(newest)[0], deliveries)
-
-    def owners(self) -> tuple[Counter[bytes], bytes]:
-        """The number of pending entries by consumer, and the last one's reference, as of the last `save`."""
-        stream = self.stream
-        counts, last = stream_access.tally(stream.store, stream.key, _PENDING + self._scope, _TWO_NUMBERS.size)
-        owners = Counter(counts)
-        if self._has_acknowledgements:
-            for reference, _, _ in stream.records(_ACKNOWLEDGED + self._scope):
-                if values := stream_access.record(stream.store, stream.key, _PENDING + self._scope + reference):
-                    owners[values[-1][_TWO_NUMBERS.size :]] -= 1
-            if self._is_acknowledged(last):
-                last = max((each.reference for each in self.pending()), default=b"")
-        return +owners, last
 
     def set_pending(self, pending: Pending) -> None:
         """Record a delivery or a claim."""

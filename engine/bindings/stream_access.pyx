@@ -22,9 +22,7 @@ from everwrite.keys.streams cimport (
 from everwrite.replica.store cimport Store
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, check_bytes, slice_bytes
-from everwrite.util.coding cimport (
-    Reader, Slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of, slice_equal, slice_of,
-)
+from everwrite.util.coding cimport Reader, Slice, empty_slice, get_slice, get_varint, put_bytes, reader_left, reader_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 import zlib
@@ -178,46 +176,6 @@ def records(Store store not None, bytes key not None, bytes prefix not None, byt
     finally:
         store.unlock()
     return found
-
-
-def tally(Store store not None, bytes key not None, bytes prefix not None, size_t skip):
-    """Count the elements named `prefix` + something by their newest value, without its first `skip` bytes.
-
-    Returns the counts as a dict, and the rest of the last element's name.
-    """
-    cdef Keyspace keys = store.keyspace
-    cdef Walk walk
-    cdef Slice rest, value
-    cdef bytes current = None, last = b""
-    cdef Py_ssize_t run = 0
-    cdef dict counts = {}
-    _lock(store)
-    try:
-        if not store._check(keys.begin_as(bytes_slice(key), KIND_STREAM)) or len(prefix) > MAX_KEY:
-            return counts, last
-        try:
-            store._check(keys.walk_elements(KIND_STREAM, &walk))
-            store._check(put_bytes(&walk.prefix, <const char*>prefix, len(prefix)))
-            store._check(put_bytes(&walk.edge, <const char*>prefix, len(prefix)))
-            while store._check(walk_next(&walk, keys.lsm, &rest)):
-                if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0 or keys.element.size == 0:
-                    store._check(fault_corrupt(b"key state", 0, b"an element can't be decoded"))
-                value = keys.element.dots[keys.element.size - 1].value
-                value = slice_of(value.data + skip, value.size - skip) if value.size > skip else empty_slice()
-                if run and not slice_equal(value, bytes_slice(current)):
-                    counts[current] = counts.get(current, 0) + run
-                    run = 0
-                if run == 0:
-                    current = slice_bytes(value)
-                run += 1
-                last = slice_bytes(rest)
-        finally:
-            walk_free(&walk, keys.lsm)
-    finally:
-        store.unlock()
-    if run:
-        counts[current] = counts.get(current, 0) + run
-    return counts, last
 
 
 cdef int _put_elements(Keyspace keys, dict elements) except? -1:

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 
-from everwrite.util.coding cimport Slice, load_u64_big, store_u32_big
+from everwrite.util.coding cimport Buffer, Slice, empty_slice, load_u64_big, put_bytes, slice_of, store_u32_big
 
 
 cdef struct StreamId:
@@ -11,14 +11,20 @@ cdef struct StreamId:
 
 
 cdef enum StreamTag:
-    # The first byte of an element's name. api/stream_groups.py owns the higher ones.
+    # The first byte of an element's name.
     STREAM_SUMMARY = 0
     STREAM_ENTRY = 1
+    STREAM_GROUP = 2
+    STREAM_CONSUMER = 3
+    STREAM_PENDING = 4
+    STREAM_ACKNOWLEDGED = 5
 
 
 cdef enum:
     STREAM_ID_BYTES = 16
-    ENTRY_NAME_BYTES = 25      # tag, ID, writer
+    REFERENCE_BYTES = 24       # ID, writer
+    ENTRY_NAME_BYTES = 25      # tag, reference
+    TWO_NUMBERS_BYTES = 16     # a consumer's value, and the start of a pending entry's
 
 
 cdef inline StreamId stream_id(uint64_t ms, uint64_t seq) noexcept nogil:
@@ -38,6 +44,14 @@ cdef inline bint id_less(StreamId a, StreamId b) noexcept nogil:
 
 cdef inline bint id_equal(StreamId a, StreamId b) noexcept nogil:
     return a.ms == b.ms and a.seq == b.seq
+
+
+cdef inline StreamId id_higher(StreamId a, StreamId b) noexcept nogil:
+    return b if id_less(a, b) else a
+
+
+cdef inline StreamId id_lower(StreamId a, StreamId b) noexcept nogil:
+    return a if id_less(a, b) else b
 
 
 cdef inline bint id_increment(StreamId* at) noexcept nogil:
@@ -72,6 +86,20 @@ cdef inline void store_entry_name(uint8_t* at, StreamId entry, uint64_t writer) 
     at[0] = STREAM_ENTRY
     store_id(at + 1, entry)
     store_ordered(at + 1 + STREAM_ID_BYTES, writer)
+
+
+cdef inline int put_scope(Buffer* into, Slice name) noexcept nogil:
+    """Append a name behind its length, so that it is no prefix of another."""
+    cdef uint8_t size[4]
+    store_u32_big(size, <uint32_t>name.size)
+    return put_bytes(into, size, 4) or put_bytes(into, name.data, name.size)
+
+
+cdef inline Slice pending_owner(Slice value) noexcept nogil:
+    """The consumer in a value of a pending entry."""
+    if value.size <= TWO_NUMBERS_BYTES:
+        return empty_slice()
+    return slice_of(value.data + <size_t>TWO_NUMBERS_BYTES, value.size - TWO_NUMBERS_BYTES)
 
 
 cdef inline bint stream_name_valid(Slice name) noexcept nogil:

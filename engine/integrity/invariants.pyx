@@ -16,6 +16,7 @@ from everwrite.crdt.state cimport (
     KIND_BOUNDED,
     KIND_FIELD_TTL,
     KIND_SORTED_SET,
+    KIND_STREAM,
     SPACE_ELEMENT,
     SPACE_EXPIRY,
     SPACE_FIELD_EXPIRY,
@@ -48,6 +49,7 @@ from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
     FRAME_STATE,
 )
+from everwrite.keys.pending_index cimport pending_index_check
 from everwrite.keys.ranks cimport SPAN_MAX
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
@@ -97,12 +99,14 @@ cdef enum Fault:
     ENDED_AMOUNT = 11
     STRAY_FIELD_TTL = 12
     WRONG_FIELD_DEADLINE = 13
+    WRONG_PENDING_INDEX = 14
 
 _FAULTS = {
     STRAY_FIELD_TTL: "the index of its field TTLs names one that it doesn't have",
     WRONG_FIELD_DEADLINE: "its head has another earliest field TTL than the index",
     ENDED_AMOUNT: "it has an amount of a bounded counter whose creation is gone",
     WRONG_RANKS: "the index of its ranks counts other elements than there are",
+    WRONG_PENDING_INDEX: "the index of its pending entries names other ones than there are",
     BAD_HEAD: "its head can't be decoded",
     BAD_ELEMENT: "an element of it can't be decoded",
     BAD_KEY: "an entry's key is malformed",
@@ -113,6 +117,11 @@ _FAULTS = {
     UNKNOWN_SPACE: "an entry of an unknown kind",
     STRAY_ORDER: "the order of its members names one that it doesn't have, or another score",
 }
+
+
+cdef inline bint _tells_of_pending_index(const Head* head) noexcept nogil:
+    cdef const Collection* held = head_find(head, KIND_STREAM)
+    return held != NULL and held.levels != 0
 
 
 cdef class _Level:
@@ -284,15 +293,16 @@ cdef class _Census:
             self.faults.append(f"key {shown_key(name)}: {_FAULTS[fault]}")
 
     cdef int check_head(self, Slice key, Slice value) noexcept nogil:
+        cdef Slice name = slice_of(key.data + 1, key.size - 1)
         cdef int i
         if head_decode(&self.head, value) < 0:
-            self.blame(slice_of(key.data + 1, key.size - 1), Fault.BAD_HEAD)
+            self.blame(name, Fault.BAD_HEAD)
             return Status.OK
         for i in range(self.head.collection_count):
             self.claimed += self.head.collections[i].count
             if head_is_cleared(&self.head, self.head.collections[i].kind):
                 self.cleared += 1
-            else:
+            elif self.head.collections[i].kind != KIND_STREAM:
                 self.claimed_levels += self.head.collections[i].levels
         if key.data[0] == SPACE_USER and head_kind(&self.head):
             self.keys += 1
@@ -300,10 +310,20 @@ cdef class _Census:
         if key.data[0] == SPACE_USER and head_find(&self.head, KIND_FIELD_TTL) != NULL:
             self.field_ttls += head_count(&self.head, KIND_FIELD_TTL)
             self.deadlines += self.head.field_deadline != 0
-            key = slice_of(key.data + 1, key.size - 1)
-            if first_indexed(self.store.keyspace.lsm, key, 0) != self.head.field_deadline:
-                self.blame(key, Fault.WRONG_FIELD_DEADLINE)
-        return Status.OK
+            if first_indexed(self.store.keyspace.lsm, name, 0) != self.head.field_deadline:
+                self.blame(name, Fault.WRONG_FIELD_DEADLINE)
+        return self.check_pending_index(name, True) if _tells_of_pending_index(&self.head) else Status.OK
+
+    cdef int check_pending_index(self, Slice name, bint whole) noexcept nogil:
+        """Does the stream's head tell of an index of pending entries, and with `whole`, does that fit them?"""
+        cdef int status = self.store.keyspace.load(SPACE_USER, name)
+        if status > 0:
+            status = _tells_of_pending_index(&self.store.keyspace.head)
+        if status > 0 and whole:
+            status = pending_index_check(self.store.keyspace)
+        if status == 0:
+            self.blame(name, Fault.WRONG_PENDING_INDEX)
+        return min(status, 0)
 
     cdef int check_field_ttl(self, Slice key) noexcept nogil:
         """An entry of the index of field TTLs: is there such a TTL?"""
@@ -430,6 +450,8 @@ cdef class _Census:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
         size = <size_t>key.data[1] << 24 | <size_t>key.data[2] << 16 | <size_t>key.data[3] << 8 | key.data[4]
+        if size + 7 <= key.size and key.data[size + 5] == KIND_STREAM:
+            return self.check_pending_index(slice_of(key.data + 5, size), False)
         if size + 7 > key.size or key.data[size + 6] == 0 or value.size != 8:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
@@ -550,8 +572,8 @@ def check_entries(FrozenStore store not None):
     """Walk all entries: (faults as a list of words, entries seen, live keys seen).
 
     Checked: every entry can be decoded; elements belong to a head that lists their kind and counts them; the index
-    of deadlines, the order of sorted sets and the indexes of ranks are exactly what heads and elements say; the number
-    of live keys is what the store counts. Raises CorruptionError when a table can't be read.
+    of deadlines, the order of sorted sets and the indexes of ranks and of pending entries are exactly what heads and
+    elements say; the number of live keys is what the store counts. Raises CorruptionError when a table can't be read.
     """
     cdef _Census census = _Census(store)
     census.walk()

@@ -198,9 +198,8 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     cdef Slice name = keys.element_name()
     cdef int ended
     cdef Sum item = element_item(&keys.element, kind, name) if live_before else no_sum()
-    cdef int status
-    element_before(keys, kind, live_before)
-    status = join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
+    cdef int status = element_before(keys, kind, live_before)
+    status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
     if status & CONFLICT:

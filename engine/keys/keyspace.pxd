@@ -70,7 +70,7 @@ cdef struct Notes:
 
 
 cdef struct OrderState:
-    # Buffers and counters of the indexes in order_index.pyx and ranks.pyx.
+    # Buffers and counters of the indexes in order_index.pyx, ranks.pyx and pending_index.pyx.
     Buffer order_key
     double score_before        # of the element that is being joined
     int64_t deadline_before    # of the field TTL that is being joined
@@ -80,6 +80,7 @@ cdef struct OrderState:
     Buffer span_end
     Buffer span_middle
     Buffer place_found
+    Buffer owner_before           # of the pending entry that is being joined
     bint listed_before            # whether the element that is being joined was alive
     bint ranks_off                # for a store that only collects what is left of another
     bint ranks_unlogged           # a large index was made since the last freeze: no log tells of it

@@ -211,3 +211,4 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.order.span_end)
     action(&keys.order.span_middle)
     action(&keys.order.place_found)
+    action(&keys.order.owner_before)

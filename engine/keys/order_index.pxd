@@ -13,9 +13,9 @@ from everwrite.util.coding cimport Buffer, Slice
 
 # `element` holds the element before, and again after a join that changed it (but no values any more: storing it may
 # have overwritten them; `encoded` has them while the element is alive); `element_key` is its entry's key.
-cdef void element_before(Keyspace keys, int kind, bint live) noexcept nogil
+cdef int element_before(Keyspace keys, int kind, bint live) noexcept nogil
 cdef int element_after(Keyspace keys, int kind, bint live) noexcept nogil
-# Before the kinds in `mask` are cleared: drops their indexes of ranks.
+# Before the kinds in `mask` are cleared: drops their indexes of ranks and of pending entries.
 cdef int before_clear(Keyspace keys, int mask) noexcept nogil
 
 cdef int put_order_key(Buffer* into, Slice key, uint64_t order, Slice member) noexcept nogil

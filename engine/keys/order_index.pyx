@@ -5,10 +5,11 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.crdt.field_expiry cimport put_field_index_key, ttl_deadline
 from everwrite.crdt.scores cimport element_score, sortable, store_sortable
 from everwrite.crdt.state cimport (
-    KIND_FIELD_TTL, KIND_SEQUENCE, KIND_SORTED_SET, LEVELS_CLEARED, SPACE_ORDER, Collection, collection_key,
-    element_decode, head_find,
+    KIND_FIELD_TTL, KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM, LEVELS_CLEARED, SPACE_ORDER, Collection,
+    collection_key, element_decode, head_find,
 )
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.pending_index cimport pending_index_after, pending_index_before
 from everwrite.keys.ranks cimport rank_drop, rank_note
 from everwrite.util.coding cimport Buffer, Slice, buffer_slice, put_bytes, slice_of
 from everwrite.util.status cimport Status
@@ -33,12 +34,13 @@ cdef Slice order_place(Keyspace keys) noexcept nogil:
     return slice_of(keys.order.order_key.data + start, keys.order.order_key.size - start)
 
 
-cdef void element_before(Keyspace keys, int kind, bint live) noexcept nogil:
+cdef int element_before(Keyspace keys, int kind, bint live) noexcept nogil:
     if kind == KIND_SORTED_SET and live:
         keys.order.score_before = element_score(&keys.element)
     elif kind == KIND_FIELD_TTL:
         keys.order.deadline_before = ttl_deadline(&keys.element)
     keys.order.listed_before = live
+    return pending_index_before(keys, live) if kind == KIND_STREAM else Status.OK
 
 
 cdef int _index_field_ttl(Keyspace keys, bint live) noexcept nogil:
@@ -71,6 +73,8 @@ cdef int element_after(Keyspace keys, int kind, bint live) noexcept nogil:
         return rank_note(keys, kind, keys.element_name(), 1 if live else -1)
     if kind == KIND_FIELD_TTL:
         return _index_field_ttl(keys, live)
+    if kind == KIND_STREAM:
+        return pending_index_after(keys, live)
     if kind != KIND_SORTED_SET:
         return Status.OK
     if live:
@@ -100,7 +104,7 @@ cdef int before_clear(Keyspace keys, int mask) noexcept nogil:
     cdef int kind
     cdef int status
     # A clear goes through all elements: the counts would be written for each of them.
-    for kind in range(KIND_SORTED_SET, KIND_SEQUENCE + 1):
+    for kind in range(KIND_SORTED_SET, KIND_STREAM + 1):
         held = head_find(&keys.head, kind)
         if mask >> kind & 1 and held != NULL and 0 < held.levels < LEVELS_CLEARED:
             status = rank_drop(keys, kind)

@@ -57,3 +57,5 @@ cdef int rank_find(Keyspace keys, int kind, uint64_t rank) noexcept nogil
 # A live element has come to (1) or gone from (-1) a place of the loaded key: order, head and count tell already.
 cdef int rank_note(Keyspace keys, int kind, Slice place, int difference) noexcept nogil
 cdef int rank_drop(Keyspace keys, int kind) noexcept nogil
+# Store the loaded head, in which only `levels` has changed.
+cdef int put_ranked_head(Keyspace keys) noexcept nogil

@@ -239,7 +239,7 @@ cdef int _rank_make(Keyspace keys, int kind) noexcept nogil:
     keys.order.ranks_made += 1
     if held.count >= RANKED_LARGE:
         keys.order.ranks_unlogged = True
-    status = _put_ranked_head(keys)
+    status = put_ranked_head(keys)
     return keys.errors.fail(status) if status < 0 else Status.OK
 
 
@@ -272,7 +272,7 @@ cdef int _rank_make_level(Keyspace keys, Level* at, int kind, int level, uint64_
     return _put_span(keys, kind, level, buffer_slice(&keys.order.span_start), elements)
 
 
-cdef int _put_ranked_head(Keyspace keys) noexcept nogil:
+cdef int put_ranked_head(Keyspace keys) noexcept nogil:
     cdef Slice stored
     cdef int status
     keys.encoded.size = 0

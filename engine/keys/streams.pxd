@@ -1,7 +1,7 @@
 """Streams: entries ordered by ID, and a summary with the last ID and the writers.
 
 A stream is made of ordinary add-wins elements (docs/internals/formats/stream.md), so it needs no join of its own.
-Consumer groups are further elements, which api/stream_groups.py reads and writes.
+Consumer groups are further elements, which consumer_groups.pyx reads and writes.
 
 Thread safety: needs the lock.
 Invariants:
@@ -93,6 +93,8 @@ cdef int op_stream_add(
     const Trim* trim,
 ) noexcept nogil
 cdef int op_stream_trim(Keyspace keys, Slice key, const Trim* trim, int64_t* removed) noexcept nogil
+# Remove the entries with these IDs, which are distinct.
+cdef int op_stream_delete(Keyspace keys, Slice key, const StreamId* ids, size_t count, int64_t* removed) noexcept nogil
 # Copy a stream with its groups to a key that holds nothing: 1, 0 if there is no source, or an error.
 cdef int op_stream_copy(Keyspace keys, Slice source, Slice target) noexcept nogil
 

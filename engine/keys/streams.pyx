@@ -6,15 +6,15 @@ from libc.string cimport memset
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.state cimport KIND_STREAM, MAX_VALUE, element_clear, element_decode, element_key, head_count
 from everwrite.crdt.stream_format cimport (
-    ENTRY_NAME_BYTES, STREAM_ID_BYTES, STREAM_SUMMARY, StreamId, id_equal, id_less, id_max, load_id,
+    ENTRY_NAME_BYTES, STREAM_ID_BYTES, STREAM_SUMMARY, StreamId, id_equal, id_higher, id_less, id_max, load_id,
     store_entry_name, stream_id,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_slice, empty_slice, get_u64, get_varint, load_u64_big, put_bytes, put_slice,
-    put_u64, put_varint, reader_left, reader_of, slice_of, store_u64,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_u64, get_varint, load_u64_big,
+    put_bytes, put_slice, put_u64, put_varint, reader_left, reader_of, slice_of, store_u64,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
@@ -411,6 +411,57 @@ cdef int op_stream_trim(Keyspace keys, Slice key, const Trim* trim, int64_t* rem
                 break
         status = _remove_oldest(keys, wanted, removed)
     return min(status, 0)
+
+
+# ---- deleting ----
+
+
+cdef int _find_entries(Keyspace keys, StreamId entry, Buffer* names) noexcept nogil:
+    """Append the names of the loaded stream's entries with an ID."""
+    cdef EntryWalk walk
+    cdef int status = entries_open(keys, &walk, entry, entry, UINT64_MAX, False)
+    while status == Status.OK:
+        status = entries_next(keys, &walk)
+        if status <= 0:
+            break
+        status = put_bytes(names, walk.name.data, walk.name.size)
+    walk_free(&walk.walk, keys.lsm)
+    return status
+
+
+cdef int _remove_entries(Keyspace keys, Summary* summary, Slice names) noexcept nogil:
+    cdef Slice name
+    cdef size_t i, count = names.size // ENTRY_NAME_BYTES
+    for i in range(count):
+        summary.max_deleted = id_higher(summary.max_deleted, load_id(names.data + i * ENTRY_NAME_BYTES + 1))
+    cdef int status = stream_delta_begin(keys, summary)
+    for i in range(count):
+        name = slice_of(names.data + i * ENTRY_NAME_BYTES, ENTRY_NAME_BYTES)
+        status = (
+            status
+            or min(keys.load_element(KIND_STREAM, name), 0)
+            or put_element(keys, KIND_STREAM, name, 0, empty_slice(), 0, True)
+        )
+    return status or delta_end(keys)
+
+
+cdef int op_stream_delete(Keyspace keys, Slice key, const StreamId* ids, size_t count, int64_t* removed) noexcept nogil:
+    cdef Summary summary
+    cdef Buffer names
+    cdef size_t i
+    cdef int status = op_stream_load(keys, key, &summary)
+    removed[0] = 0
+    if status <= 0:
+        return status
+    buffer_init(&names)
+    status = Status.OK
+    for i in range(count):
+        status = status or _find_entries(keys, ids[i], &names)
+    if status == Status.OK and names.size:
+        status = _remove_entries(keys, &summary, buffer_slice(&names))
+    removed[0] = names.size // ENTRY_NAME_BYTES
+    buffer_free(&names)
+    return status
 
 
 # ---- copying ----

@@ -56,7 +56,7 @@ def _handler_of(row: Row) -> object:
     """The capsule of the C function that runs a row, or None."""
     if row.run is None:
         return None
-    module, function, _ = row.run if isinstance(row.run, Native) else Native("store_calls", "run_python")
+    module, function = row.run if isinstance(row.run, Native) else Native("store_calls", "run_python")
     function = function or "run_" + row.name.replace("|", "_").replace("-", "_").replace(".", "_")
     module = module if "." in module else f"everwrite.server.commands.{module}"
     return importlib.import_module(module).__pyx_capi__[function]
@@ -68,8 +68,8 @@ def _load() -> dict[Row, str]:
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
     for row in groups:
         index = dispatch.define(row, _handler_of(row))
-        if (handler := row.run.fallback if isinstance(row.run, Native) else row.run) is not None:
-            store_calls.HANDLERS[index] = handler
+        if callable(row.run):
+            store_calls.HANDLERS[index] = row.run
     return groups
 
 

@@ -59,12 +59,11 @@ def keys_after(keyword: str, start: int, flags: str, limit: int = 0) -> KeySpec:
 class Native(NamedTuple):
     """A handler that a .pxd declares, in `everwrite.server.redis` unless `module` has dots.
 
-    `function` defaults to `run_<command>`. The handler can pass a call on to `fallback` with `run_python`.
+    `function` defaults to `run_<command>`.
     """
 
     module: str
     function: str = ""
-    fallback: Callable[[StoreCall], object] | None = None
 
 
 class Row:

@@ -1,27 +1,26 @@
-"""XADD, XLEN, XRANGE, XREVRANGE, XTRIM and XREAD, and the text form of stream IDs."""
+"""The commands on the entries of a stream, and the text form of stream IDs."""
 
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdlib cimport qsort
 from libc.string cimport memchr, memcpy, memmove, memset
 
 from everwrite.crdt.state cimport KIND_STREAM, head_count
-from everwrite.crdt.stream_format cimport (
-    STREAM_ID_BYTES, StreamId, id_decrement, id_equal, id_increment, id_less, id_max, load_id, store_id, stream_id,
-)
+from everwrite.crdt.stream_format cimport StreamId, id_decrement, id_equal, id_increment, id_less, id_max, stream_id
+from everwrite.keys.deltas cimport delta_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.streams cimport (
     TRIM_BLOCK, AddOutcome, EntryWalk, IdMode, Summary, Trim, TrimRule, entries_next, entries_open, entries_take,
-    op_stream_add, op_stream_load, op_stream_trim,
+    op_stream_add, op_stream_delete, op_stream_load, op_stream_trim, stream_delta_begin,
 )
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.reply_sizes cimport reply_may_outgrow
 from everwrite.server.redis.dispatch cimport Call, client_key, note_lookup, require_types
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity
 from everwrite.server.redis.resp cimport (
-    REPLY_BYTES_MAX, Reply, ReplyFailure, reply_array, reply_bulk, reply_error, reply_header, reply_null,
+    REPLY_BYTES_MAX, Reply, ReplyFailure, reply_array, reply_bulk, reply_error, reply_header, reply_null, reply_ok,
 )
 from everwrite.server.redis.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
-from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Reader, Slice, buffer_reserve, get_slice, get_varint, reader_of, slice_of
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status, fault_corrupt
@@ -48,17 +47,12 @@ cdef bint _parse_unsigned(Slice text, uint64_t* value) noexcept nogil:
     return text.size > 0
 
 
-cdef inline bint _is_symbol(Slice text, char symbol) noexcept nogil:
-    return text.size == 1 and text.data[0] == <uint8_t>symbol
-
-
-cdef bint _parse_id(Slice text, uint64_t missing_sequence, bint strict, StreamId* found) noexcept nogil:
-    """Parse `ms-seq` or `ms`; unless `strict`, also `-` and `+`."""
+cdef bint parse_stream_id(Slice text, uint64_t missing_sequence, bint strict, StreamId* found) noexcept nogil:
     cdef const uint8_t* dash
     cdef size_t before
     if text.size == 0 or text.size > ID_ARGUMENT_MAX:
         return False
-    if _is_symbol(text, c'-') or _is_symbol(text, c'+'):
+    if is_symbol(text, c'-') or is_symbol(text, c'+'):
         found[0] = id_max() if text.data[0] == c'+' else stream_id(0, 0)
         return not strict
     dash = <const uint8_t*>memchr(text.data, c'-', text.size)
@@ -79,7 +73,7 @@ cdef bint _refuse(Reply* reply, const char* text) noexcept nogil:
 cdef bint id_argument(
     Reply* reply, Slice text, uint64_t missing_sequence, bint strict, StreamId* found
 ) noexcept nogil:
-    return _parse_id(text, missing_sequence, strict, found) or _refuse(
+    return parse_stream_id(text, missing_sequence, strict, found) or _refuse(
         reply, b"ERR Invalid stream ID specified as stream command argument"
     )
 
@@ -101,28 +95,35 @@ cdef Slice _format_id(uint8_t* room, StreamId value) noexcept nogil:
     return slice_of(start, room + ID_TEXT_MAX - start)
 
 
-cdef void _reply_id(Reply* reply, StreamId value) noexcept nogil:
+cdef void reply_stream_id(Reply* reply, StreamId value) noexcept nogil:
     cdef uint8_t room[ID_TEXT_MAX]
     reply_bulk(reply, _format_id(room, value))
 
 
-def parse_id(bytes text not None, uint64_t missing_sequence=0, *, bint strict=True):
-    """An ID as `stream_access` takes it, or None if `text` is not one. Unless `strict`, `-` and `+` are IDs."""
-    cdef uint8_t stored[STREAM_ID_BYTES]
-    cdef StreamId found
-    if not _parse_id(bytes_slice(text), missing_sequence, strict, &found):
-        return None
-    store_id(stored, found)
-    return stored[:STREAM_ID_BYTES]
+cdef int _by_id(const void* left, const void* right) noexcept nogil:
+    cdef StreamId a = (<const StreamId*>left)[0], b = (<const StreamId*>right)[0]
+    return id_less(b, a) - id_less(a, b)
 
 
-def format_id(bytes reference not None):
-    """The text of an ID, or of the ID in an entry's reference."""
-    cdef uint8_t room[ID_TEXT_MAX]
-    if len(reference) < STREAM_ID_BYTES:
-        raise ValueError(f"a stream ID has {STREAM_ID_BYTES} bytes, not {len(reference)}")
-    cdef Slice text = _format_id(room, load_id(<const uint8_t*>reference))
-    return text.data[: text.size]
+cdef int64_t distinct_ids(Call* call, size_t first, size_t end, size_t* repeats) noexcept nogil:
+    cdef size_t i, kept = 0, run = 0
+    if buffer_reserve(call.scratch, (end - first + 1) * sizeof(StreamId)) < 0:
+        reply_status(call.reply, Status.ERR_MEMORY)
+        return -1
+    cdef StreamId* ids = <StreamId*>call.scratch.data
+    for i in range(end - first):
+        if not id_argument(call.reply, call.args[first + i], 0, True, &ids[i]):
+            return -1
+    qsort(ids, end - first, sizeof(StreamId), _by_id)
+    repeats[0] = 0
+    for i in range(end - first):
+        if kept == 0 or not id_equal(ids[i], ids[kept - 1]):
+            ids[kept] = ids[i]
+            kept += 1
+            run = 0
+        run += 1
+        repeats[0] = max(repeats[0], run)
+    return kept
 
 
 # ---- XADD and XTRIM ----
@@ -135,7 +136,7 @@ cdef bint _parse_threshold(Call* call, size_t* at, Trim* trim) noexcept nogil:
         return _refuse(call.reply, b"ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
     trim.rule = TrimRule.TRIM_MAX_LENGTH if call.args[at[0]].size == 6 else TrimRule.TRIM_MIN_ID
     at[0] += 1
-    if at[0] + 1 < call.count and (_is_symbol(call.args[at[0]], c'~') or _is_symbol(call.args[at[0]], c'=')):
+    if at[0] + 1 < call.count and (is_symbol(call.args[at[0]], c'~') or is_symbol(call.args[at[0]], c'=')):
         trim.approximate = call.args[at[0]].data[0] == c'~'
         at[0] += 1
     if trim.rule == TrimRule.TRIM_MIN_ID:
@@ -187,7 +188,7 @@ cdef bint _set_limit(Reply* reply, Trim* trim, int64_t limit, bint needs_rule) n
 cdef int _parse_new_id(Reply* reply, Slice text, StreamId* entry) noexcept nogil:
     """An `IdMode`, or -1 if an error was replied."""
     cdef size_t size = text.size
-    if _is_symbol(text, c'*'):
+    if is_symbol(text, c'*'):
         return IdMode.ID_GENERATE
     if size > 2 and text.data[size - 1] == c'*' and text.data[size - 2] == c'-':
         if _parse_unsigned(slice_of(text.data, size - 2), &entry.ms):
@@ -229,7 +230,7 @@ cdef void run_xadd(Store store, Call* call) noexcept nogil:
     cdef uint64_t before = _stream_length(store, call.args[1]) if notifies else 0
     status = op_stream_add(store.keyspace, call.args[1], &entry, mode, call.args + at, call.count - at, create, &trim)
     if status == AddOutcome.ADD_DONE:
-        _reply_id(call.reply, entry)
+        reply_stream_id(call.reply, entry)
         if notifies and _stream_length(store, call.args[1]) <= before:
             _notify_trimmed(call)
     elif status == AddOutcome.ADD_NO_STREAM:
@@ -255,6 +256,88 @@ cdef void run_xtrim(Store store, Call* call) noexcept nogil:
         reply_count(call.reply, status, removed)
 
 
+# ---- XDEL and XSETID ----
+
+
+cdef void run_xdel(Store store, Call* call) noexcept nogil:
+    cdef size_t repeats
+    cdef int64_t count, removed = 0
+    cdef int status = store.keyspace.begin_as(call.args[1], KIND_STREAM)
+    if status > 0:
+        count = distinct_ids(call, 2, call.count, &repeats)
+        if count < 0:
+            return
+        status = op_stream_delete(store.keyspace, call.args[1], <StreamId*>call.scratch.data, count, &removed)
+    reply_count(call.reply, status, removed)
+
+
+cdef struct Counters:
+    # The arguments of XSETID.
+    StreamId last
+    int64_t added              # -1: keep it
+    StreamId max_deleted       # 0-0: keep it
+
+
+cdef bint _parse_counters(Call* call, Counters* given) noexcept nogil:
+    cdef size_t at
+    given.added, given.max_deleted = -1, stream_id(0, 0)
+    if not id_argument(call.reply, call.args[2], 0, True, &given.last):
+        return False
+    for at in range(3, call.count, 2):
+        if at + 1 < call.count and is_word(call.args[at], b"ENTRIESADDED"):
+            if not integer_argument(call.reply, call.args[at + 1], &given.added):
+                return False
+            if given.added < 0:
+                return _refuse(call.reply, b"ERR entries_added must be positive")
+        elif at + 1 < call.count and is_word(call.args[at], b"MAXDELETEDID"):
+            if not id_argument(call.reply, call.args[at + 1], 0, True, &given.max_deleted):
+                return False
+            if id_less(given.last, given.max_deleted):
+                return _refuse(
+                    call.reply, b"ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id"
+                )
+        else:
+            return _refuse(call.reply, b"ERR syntax error")
+    return True
+
+
+cdef int _set_counters(Keyspace keys, Summary* summary, const Counters* given) noexcept nogil:
+    # The ID may be lower than what other origins have recorded.
+    summary.last, summary.consolidate = given.last, True
+    if not id_equal(given.max_deleted, stream_id(0, 0)):
+        summary.max_deleted = given.max_deleted
+    if given.added >= 0:
+        summary.offset += <uint64_t>given.added - summary.added
+        summary.offset_version += 1
+    return stream_delta_begin(keys, summary) or delta_end(keys)
+
+
+cdef void run_xsetid(Store store, Call* call) noexcept nogil:
+    cdef Counters given
+    cdef Summary summary
+    cdef StreamId top = stream_id(0, 0)
+    if not _parse_counters(call, &given):
+        return
+    cdef int found = op_stream_load(store.keyspace, call.args[1], &summary)
+    cdef int status = _last_entry_id(store.keyspace, &top) if found > 0 else found
+    if status < 0:
+        reply_status(call.reply, status)
+    elif not found:
+        reply_error(call.reply, b"ERR no such key")
+    elif id_less(given.last, summary.max_deleted):
+        reply_error(call.reply, b"ERR The ID specified in XSETID is smaller than current max_deleted_entry_id")
+    elif id_less(given.last, top):
+        reply_error(call.reply, b"ERR The ID specified in XSETID is smaller than the target stream top item")
+    elif given.added >= 0 and <uint64_t>given.added < summary.length:
+        reply_error(call.reply, b"ERR The entries_added specified in XSETID is smaller than the target stream length")
+    else:
+        status = _set_counters(store.keyspace, &summary, &given)
+        if status < 0:
+            reply_status(call.reply, status)
+        else:
+            reply_ok(call.reply)
+
+
 # ---- reading ----
 
 
@@ -266,22 +349,25 @@ cdef void run_xlen(Store store, Call* call) noexcept nogil:
     reply_count(call.reply, status, summary.length)
 
 
-cdef void insert_header(Reply* reply, size_t at, char type_byte, int64_t count) noexcept nogil:
-    """Put the header of an aggregate in front of its elements, which begin at offset `at`."""
-    cdef uint8_t header[24]
-    cdef size_t end = reply.out.size
-    reply_header(reply, type_byte, count)
+cdef void move_to_front(Reply* reply, size_t at, size_t end) noexcept nogil:
+    cdef uint8_t header[64]
     cdef size_t size = reply.out.size - end
     memcpy(header, reply.out.data + end, size)
     memmove(reply.out.data + at + size, reply.out.data + at, end - at)
     memcpy(reply.out.data + at, header, size)
 
 
-cdef int reply_entry(Reply* reply, const EntryWalk* walk) noexcept nogil:
-    cdef Reader r = reader_of(walk.body)
+cdef void insert_header(Reply* reply, size_t at, char type_byte, int64_t count) noexcept nogil:
+    cdef size_t end = reply.out.size
+    reply_header(reply, type_byte, count)
+    move_to_front(reply, at, end)
+
+
+cdef int reply_entry(Reply* reply, StreamId entry, Slice body) noexcept nogil:
+    cdef Reader r = reader_of(body)
     cdef uint64_t left = get_varint(&r)
     reply_array(reply, 2)
-    _reply_id(reply, walk.id)
+    reply_stream_id(reply, entry)
     reply_array(reply, left)
     while left and not r.failed:
         reply_bulk(reply, get_slice(&r))
@@ -303,10 +389,9 @@ cdef size_t _entry_range_bytes(
     return total
 
 
-cdef int64_t _reply_entry_range(
+cdef int64_t reply_entry_range(
     Keyspace keys, Reply* reply, StreamId low, StreamId high, uint64_t count, bint reverse
 ) noexcept nogil:
-    """Reply with an array of the loaded stream's entries. Returns how many, or an error."""
     cdef EntryWalk walk
     cdef size_t start = reply.out.size
     cdef int64_t sent = 0
@@ -317,7 +402,7 @@ cdef int64_t _reply_entry_range(
         status = entries_next(keys, &walk)
         if status <= 0:
             break
-        status = reply_entry(reply, &walk)
+        status = reply_entry(reply, walk.id, walk.body)
         entries_take(&walk)
         sent += 1
         if not measured and reply_may_outgrow(reply, start, sent, most):
@@ -329,13 +414,17 @@ cdef int64_t _reply_entry_range(
     return status if status < 0 else sent
 
 
-cdef bint _parse_interval(Reply* reply, Slice start, Slice end, StreamId* low, StreamId* high) noexcept nogil:
+cdef bint start_argument(Reply* reply, Slice start, StreamId* low) noexcept nogil:
     cdef bint after = start.size > 1 and start.data[0] == c'('
-    cdef bint before = end.size > 1 and end.data[0] == c'('
     if not id_argument(reply, slice_of(start.data + after, start.size - after), 0, after, low):
         return False
-    if after and not id_increment(low):
-        return _refuse(reply, b"ERR invalid start ID for the interval")
+    return not after or id_increment(low) or _refuse(reply, b"ERR invalid start ID for the interval")
+
+
+cdef bint interval_arguments(Reply* reply, Slice start, Slice end, StreamId* low, StreamId* high) noexcept nogil:
+    cdef bint before = end.size > 1 and end.data[0] == c'('
+    if not start_argument(reply, start, low):
+        return False
     if not id_argument(reply, slice_of(end.data + before, end.size - before), UINT64_MAX, before, high):
         return False
     return not before or id_decrement(high) or _refuse(reply, b"ERR invalid end ID for the interval")
@@ -347,7 +436,7 @@ cdef void _run_range(Store store, Call* call, bint reverse) noexcept nogil:
     cdef int64_t count = INT64_MAX
     cdef size_t mark = call.reply.out.size
     cdef size_t at = 4
-    if not _parse_interval(call.reply, call.args[2 + reverse], call.args[3 - reverse], &low, &high):
+    if not interval_arguments(call.reply, call.args[2 + reverse], call.args[3 - reverse], &low, &high):
         return
     while at < call.count:
         if at + 1 == call.count or not is_word(call.args[at], b"COUNT"):
@@ -364,7 +453,7 @@ cdef void _run_range(Store store, Call* call, bint reverse) noexcept nogil:
     elif status > 0 and count <= 0:
         reply_null_array(call.reply)
     elif status > 0:
-        status = _reply_entry_range(store.keyspace, call.reply, low, high, count, reverse)
+        status = reply_entry_range(store.keyspace, call.reply, low, high, count, reverse)
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, <int>status)
@@ -389,12 +478,12 @@ cdef struct Read:
     StreamId* after            # by stream; in the call's scratch buffer
 
 
-cdef bint _parse_block(Store store, Reply* reply, Slice text, int64_t* block_ms) noexcept nogil:
+cdef bint block_argument(Keyspace keys, Reply* reply, Slice text, int64_t* block_ms) noexcept nogil:
     if not parse_integer(text, block_ms):
         return _refuse(reply, b"ERR timeout is not an integer or out of range")
     if block_ms[0] < 0:
         return _refuse(reply, b"ERR timeout is negative")
-    return block_ms[0] <= INT64_MAX - store.clock.now_ms() or _refuse(reply, b"ERR timeout is out of range")
+    return block_ms[0] <= INT64_MAX - keys.clock.now_ms() or _refuse(reply, b"ERR timeout is out of range")
 
 
 cdef bint _parse_read(Store store, Call* call, Read* read) noexcept nogil:
@@ -405,7 +494,7 @@ cdef bint _parse_read(Store store, Call* call, Read* read) noexcept nogil:
     while at < call.count:
         more = call.count - at - 1
         if more and is_word(call.args[at], b"BLOCK"):
-            if not _parse_block(store, call.reply, call.args[at + 1], &read.block_ms):
+            if not block_argument(store.keyspace, call.reply, call.args[at + 1], &read.block_ms):
                 return False
         elif more and is_word(call.args[at], b"COUNT"):
             if not integer_argument(call.reply, call.args[at + 1], &read.count):
@@ -432,8 +521,8 @@ cdef bint _parse_read(Store store, Call* call, Read* read) noexcept nogil:
     return False
 
 
-cdef int _before_last_entry(Keyspace keys, StreamId* found) noexcept nogil:
-    """Set `found` to the ID just below the loaded stream's last entry, if it has one."""
+cdef int _last_entry_id(Keyspace keys, StreamId* found) noexcept nogil:
+    """Set `found` to the ID of the loaded stream's last entry: 1, 0 if it has none, or an error."""
     cdef EntryWalk walk
     cdef int status = entries_open(keys, &walk, stream_id(0, 0), id_max(), 1, True)
     if status >= 0:
@@ -441,7 +530,6 @@ cdef int _before_last_entry(Keyspace keys, StreamId* found) noexcept nogil:
     walk_free(&walk.walk, keys.lsm)
     if status > 0:
         found[0] = walk.id
-        id_decrement(found)
     return status
 
 
@@ -460,15 +548,17 @@ cdef bint _resolve_ids(Store store, Call* call, Read* read) noexcept nogil:
             break
         note_lookup(call, status)
         read.after[i] = summary.last
-        if _is_symbol(text, c'+'):
-            status = _before_last_entry(store.keyspace, &read.after[i]) if summary.length else 0
-        elif _is_symbol(text, c'>'):
+        if is_symbol(text, c'+'):
+            status = _last_entry_id(store.keyspace, &read.after[i]) if summary.length else 0
+            if status > 0:
+                id_decrement(&read.after[i])
+        elif is_symbol(text, c'>'):
             return _refuse(
                 call.reply,
                 b"ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> "
                 b"option.",
             )
-        elif not _is_symbol(text, c'$') and not id_argument(call.reply, text, 0, True, &read.after[i]):
+        elif not is_symbol(text, c'$') and not id_argument(call.reply, text, 0, True, &read.after[i]):
             return False
     if status < 0:
         reply_status(call.reply, status)
@@ -486,7 +576,7 @@ cdef int64_t _reply_stream(Store store, Call* call, Slice key, StreamId after, i
     if call.reply.protocol == 2:
         reply_array(call.reply, 2)
     reply_bulk(call.reply, client_key(call, key))
-    sent = _reply_entry_range(store.keyspace, call.reply, after, id_max(), count if count > 0 else INT64_MAX, False)
+    sent = reply_entry_range(store.keyspace, call.reply, after, id_max(), count if count > 0 else INT64_MAX, False)
     if sent == 0:
         call.reply.out.size = mark
     return sent
@@ -506,7 +596,7 @@ cdef void _block_on_streams(Call* call, const Read* read) noexcept nogil:
     for i in range(first_id):
         reply_bulk(&retry, client_key(call, call.args[i]) if i >= read.first_key else call.args[i])
     for i in range(read.streams):
-        _reply_id(&retry, read.after[i])
+        reply_stream_id(&retry, read.after[i])
     call.reply.failed = call.reply.failed or retry.failed
     call.blocks = not retry.failed
     call.block_ms = read.block_ms

@@ -1,2 +1,1 @@
-SEEN_INTERVAL_MS: int
-SEEN_INTERVAL_SLOW_MS: int
+"""XREADGROUP and XACK: native handlers only."""

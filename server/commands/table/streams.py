@@ -1,9 +1,12 @@
 """Rows of the command table: stream commands."""
 
-from everwrite.server.commands import stream_group_commands as groups
 from everwrite.server.commands.rows import Native, Row, key, keys_after
 
 _NATIVE = Native("stream_commands")
+_GROUPS = Native("stream_groups")
+_DELIVERY = Native("stream_delivery")
+_CLAIMS = Native("stream_claims")
+_INFO = Native("stream_info")
 _BLOCKS = "An approximate trim removes blocks of 100 entries, whatever their size and earlier deletions."
 _OWNER = "The newest claim names the owner; a concurrent XACK wins."
 
@@ -26,48 +29,46 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RW delete"),), run=_NATIVE,
         merge="Removes the entries that it has seen; concurrent entries survive.", differs=_BLOCKS),
     Row("xdel", -3, "write fast", "@stream", "5.0.0", "Remove entries by ID",
-        keys=(key(1, "RW delete"),), run=groups.xdel, merge="Removes the entries that it has seen."),
+        keys=(key(1, "RW delete"),), run=_NATIVE, merge="Removes the entries that it has seen."),
     Row("xsetid", -3, "write denyoom fast", "@stream", "5.0.0", "Set the last ID and the counters of a stream",
-        keys=(key(1, "RW update"),), run=groups.xsetid, merge="The highest last ID wins."),
+        keys=(key(1, "RW update"),), run=_NATIVE, merge="The highest last ID wins."),
     Row("xgroup", -2, "", "", "5.0.0", "Manage consumer groups"),
     Row("xgroup|create", -5, "write denyoom", "@stream", "5.0.0", "Create a consumer group",
-        keys=(key(2, "RW insert"),), run=groups.xgroup_create,
+        keys=(key(2, "RW insert"),), run=_GROUPS,
         merge="Groups of the same name become one, at the further position."),
     Row("xgroup|setid", -5, "write", "@stream", "5.0.0", "Set the position of a consumer group",
-        keys=(key(2, "RW update"),), run=groups.xgroup_setid,
+        keys=(key(2, "RW update"),), run=_GROUPS,
         merge="Wins over concurrent reads; of two concurrent positions the further one wins."),
     Row("xgroup|destroy", 4, "write", "@stream", "5.0.0", "Remove a consumer group",
-        keys=(key(2, "RW delete"),), run=groups.xgroup_destroy,
+        keys=(key(2, "RW delete"),), run=_GROUPS,
         merge="Removes what it has seen; a concurrent read or claim keeps the group."),
     Row("xgroup|createconsumer", 5, "write denyoom", "@stream", "6.2.0", "Add a consumer to a group",
-        keys=(key(2, "RW insert"),), run=groups.xgroup_createconsumer, merge="Consumers of the same name become one."),
+        keys=(key(2, "RW insert"),), run=_GROUPS, merge="Consumers of the same name become one."),
     Row("xgroup|delconsumer", 5, "write", "@stream", "5.0.0", "Remove a consumer and its pending entries",
-        keys=(key(2, "RW delete"),), run=groups.xgroup_delconsumer,
+        keys=(key(2, "RW delete"),), run=_GROUPS,
         merge="Removes what it has seen; a concurrent read or claim keeps the consumer."),
     Row("xreadgroup", -7, "write blocking atomic", "@stream", "5.0.0",
         "Deliver or wait for entries of a consumer group",
-        keys=(keys_after("STREAMS", 4, "RO access", limit=2),),
-        run=Native("stream_delivery", fallback=groups.xreadgroup),
+        keys=(keys_after("STREAMS", 4, "RO access", limit=2),), run=_DELIVERY,
         merge="Every entry is delivered, also one that arrives late; two regions may both deliver it.",
         differs="A call that finds nothing refreshes the consumer's idle time at most every 50 ms, or every 5 s with "
                 "BLOCK or several regions. A key may be named at most 8 times. GROUP must come first if a name after "
                 "it is `streams`."),
     Row("xack", -4, "write fast", "@stream", "5.0.0", "Acknowledge pending entries",
-        keys=(key(1, "RW update"),), run=Native("stream_delivery"),
-        merge="Wins over concurrent deliveries and claims."),
+        keys=(key(1, "RW update"),), run=_DELIVERY, merge="Wins over concurrent deliveries and claims."),
     Row("xpending", -3, "readonly", "@stream", "5.0.0", "List the pending entries of a consumer group",
-        keys=(key(1, "RO access"),), run=groups.xpending),
-    Row("xclaim", -6, "write fast", "@stream", "5.0.0", "Give pending entries to another consumer",
-        keys=(key(1, "RW update"),), run=groups.xclaim, merge=_OWNER,
+        keys=(key(1, "RO access"),), run=_CLAIMS),
+    Row("xclaim", -6, "write fast atomic", "@stream", "5.0.0", "Give pending entries to another consumer",
+        keys=(key(1, "RW update"),), run=_CLAIMS, merge=_OWNER,
         differs="An ID may be named at most 8 times."),
-    Row("xautoclaim", -6, "write fast", "@stream", "6.2.0", "Give idle pending entries to another consumer",
-        keys=(key(1, "RW delete"),), run=groups.xautoclaim, merge=_OWNER),
+    Row("xautoclaim", -6, "write fast atomic", "@stream", "6.2.0", "Give idle pending entries to another consumer",
+        keys=(key(1, "RW delete"),), run=_CLAIMS, merge=_OWNER),
     Row("xinfo", -2, "", "", "5.0.0", "Inspect streams"),
     Row("xinfo|stream", -3, "readonly", "@stream", "5.0.0", "Describe a stream",
-        keys=(key(2, "RO access"),), run=groups.xinfo_stream,
+        keys=(key(2, "RO access"),), run=_INFO,
         differs="There is no radix tree: its two fields are derived from the length."),
     Row("xinfo|groups", 3, "readonly", "@stream", "5.0.0", "List the consumer groups of a stream",
-        keys=(key(2, "RO access"),), run=groups.xinfo_groups),
+        keys=(key(2, "RO access"),), run=_INFO),
     Row("xinfo|consumers", 4, "readonly", "@stream", "5.0.0", "List the consumers of a group",
-        keys=(key(2, "RO access"),), run=groups.xinfo_consumers),
+        keys=(key(2, "RO access"),), run=_INFO),
 )  # fmt: skip

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import everwrite
+from everwrite.api.stream_groups import Stream
 from everwrite.bindings import stream_access
+from everwrite.fs.files import PosixFiles
+from everwrite.storage.lsm import Lsm
 from tests.support.differential import Both, Error, decode, random_commands
 from tests.support.sampling import seeds
 from tests.support.serving import Peer, Serving, served
@@ -242,16 +247,29 @@ def test_acknowledgements_are_collected_once_every_member_has_them(regions: tupl
         assert ask(us, "xpending s g")[:3] == [1, b"2-1", b"2-1"]
 
 
-@pytest.mark.parametrize("seed", seeds(50, 3))
-def test_native_delivery_agrees_with_its_fallback(regions: tuple[Serving, Serving], seed: int) -> None:
-    """The groups get the same commands, but GROUP is not the first option for `slow`, so that Python runs it."""
+def deliver_in_python(host: Serving, limit: int | None) -> list[bytes]:
+    """Read the group `twin` through the engine's Python implementation, and return the IDs."""
+    group = Stream(host.store, b"s").group(b"twin")
+    assert group is not None
+    references = [reference for reference, _ in group.read(limit)]
+    group.save()
+    return [id_text(reference) for reference in references]
+
+
+def id_text(reference: bytes) -> bytes:
+    return b"%d-%d" % (int.from_bytes(reference[:8]), int.from_bytes(reference[8:16]))
+
+
+@pytest.mark.parametrize("seed", seeds(50, 2))
+def test_delivery_from_two_regions_agrees_with_the_python_twin(regions: tuple[Serving, Serving], seed: int) -> None:
     draw = random.Random(seed)
     with regions[0].connect() as us, regions[1].connect() as eu:
-        ask(us, "xgroup create s fast 0 mkstream")
-        ask(us, "xgroup create s slow 0")
+        ask(us, "xgroup create s g 0 mkstream")
+        ask(us, "xgroup create s twin 0")
         exchange(*(host.store for host in regions))
         for step in range(150):
-            peer, entry = draw.choice((us, eu)), draw.randrange(1, step // 4 + 2)
+            host, peer = draw.choice(((regions[0], us), (regions[1], eu)))
+            entry, limit = draw.randrange(1, step // 4 + 2), draw.randrange(3)
             match draw.randrange(10):
                 case 0 | 1 | 2 | 3:
                     ask(peer, f"xadd s {step // 4 + 1}-{draw.randrange(2)} n {step}")
@@ -259,15 +277,99 @@ def test_native_delivery_agrees_with_its_fallback(regions: tuple[Serving, Servin
                     ask(peer, draw.choice((f"xdel s {entry}-0", "xtrim s maxlen 6")))
                 case 5:
                     exchange(*(host.store for host in regions))
-                case 6:
-                    assert ask(peer, f"xack s fast {entry}-0 {entry}-1") == ask(peer, f"xack s slow {entry}-1 {entry}")
+                case 6 if limit == 0:
+                    assert ask(peer, f"xgroup setid s g {entry}") == ask(peer, f"xgroup setid s twin {entry}")
                 case _:
-                    options = draw.choice(("count 1", "count 2", "count 0", "noack"))
-                    fast = ask(peer, f"xreadgroup group fast c {options} streams s >")
-                    assert fast == ask(peer, f"xreadgroup {options} group slow c streams s >")
-            fast, slow = ask(peer, "xinfo groups s")
-            assert fast[2:] == slow[2:]
-            assert ask(peer, "xpending s fast") == ask(peer, "xpending s slow")
+                    reply = ask(peer, f"xreadgroup group g c count {limit} streams s >")
+                    assert [name for name, _ in (reply[0][1] if reply else ())] == deliver_in_python(
+                        host, limit or None
+                    )
+            twin = Stream(host.store, b"s").group(b"twin")
+            assert twin is not None
+            for row in ask(peer, "xinfo groups s"):
+                assert row[7::2] == [id_text(twin.last_id), twin.entries_read, twin.lag()]
+
+
+def check_pending_by_consumer(host: Serving, peer: Peer) -> None:
+    group = Stream(host.store, b"s").group(b"g")
+    if group is None:
+        return
+    pending = [(id_text(each.reference), each.consumer) for each in group.pending()]
+    owners = sorted(Counter(consumer for _, consumer in pending).items())
+    assert ask(peer, "xpending s g") == (
+        [len(pending), pending[0][0], pending[-1][0], [[name, b"%d" % count] for name, count in owners]]
+        if pending
+        else [0, None, None, None]
+    )
+    for consumer in ("a", "ab", "b"):
+        listed = [tuple(row[:2]) for row in ask(peer, f"xpending s g - + 999 {consumer}")]
+        assert listed == [each for each in pending if each[1] == consumer.encode()]
+
+
+@pytest.mark.parametrize("seed", seeds(50, 1))
+def test_the_index_of_pending_entries_follows_both_regions(regions: tuple[Serving, Serving], seed: int) -> None:
+    draw, stores = random.Random(seed), [host.store for host in regions]
+    templates = """
+        xreadgroup group g|h WHO count 5 streams s > / xreadgroup group g WHO count 3 streams s ID / xack s g ID...
+        xack s g ID... / xclaim s g WHO 0 ID... FLAG? / xautoclaim s g WHO 0 ID count 4 / xdel s ID
+        xgroup setid s g ID / xgroup delconsumer s g b
+    """
+    pools = {"ID": range(60, 80), "WHO": ("a", "ab", "b"), "FLAG": ("force",)}
+    with regions[0].connect() as us, regions[1].connect() as eu:
+        for number in range(1, 100):
+            ask(us, f"xadd s {number} a b")
+        for text in ("xgroup create s g 0", "xgroup create s h 0", "xreadgroup group g a count 70 streams s >"):
+            ask(us, text)
+        exchange(*stores)
+        for words in random_commands(seed, templates, pools, 60):
+            host, peer = draw.choice(((regions[0], us), (regions[1], eu)))
+            check_pending_by_consumer(host, peer)
+            assert not isinstance(decode(peer.ask(*words)), Error)
+            if draw.random() < 0.2:
+                exchange(*stores)
+                if draw.random() < 0.3:
+                    host.store.raise_horizon(host.store.applied)
+        for ending in ("xgroup destroy s h", "del s"):
+            assert [store.verify().damages for store in stores] == [[], []]
+            ask(us, ending)
+            exchange(*stores)
+        assert [store.stats()["rank_indexes_made"] for store in stores] == [1, 1]
+        assert [store.verify().damages for store in stores] == [[], []]
+
+
+@pytest.mark.parametrize("harm", ["count", "lost entry", "stray entry", "other stream"])
+def test_a_wrong_index_of_pending_entries_is_found(tmp_path: Path, harm: str) -> None:
+    with served(tmp_path) as host, host.connect() as peer:
+        for number in range(1, 71):
+            ask(peer, f"xadd s {number} a b")
+        for text in ("xadd t 1 a b", "xgroup create s g 0", "xreadgroup group g c streams s >", "xpending s g"):
+            ask(peer, text)
+        host.store.compact()
+        assert host.store.verify().ok
+    tables = Lsm(PosixFiles(), str(tmp_path / "tables"))
+    count, first, *_ = dict(tables.items(b"\x06"))
+    if harm == "count":
+        tables[count] = (71).to_bytes(8, "little")
+    elif harm == "lost entry":
+        del tables[first]
+    else:
+        tables[first[:-1] + bytes([first[-1] ^ 1]) if harm == "stray entry" else first.replace(b"s", b"t", 1)] = b""
+    tables.freeze(tables.checkpoint)
+    tables.flush_frozen()
+    tables.close()
+    with everwrite.open(tmp_path) as store:
+        assert "index of its pending entries" in str(store.verify())
+
+
+def test_many_pending_entries(both: Both) -> None:
+    for number in range(1, 91):
+        both.compare("xadd", "s", number, "a", "b")
+    both.run("""
+        xgroup create s g 0 / xreadgroup group g b count 50 streams s > / xreadgroup group g a streams s >
+        xpending s g / xclaim s g c 0 3 60 justid / xack s g 1 90 / xreadgroup group g a count 2 streams s 58
+        xpending s g / copy s t / xgroup delconsumer s g b / xpending s g / xpending t g / rename t s / xpending s g
+    """)
+    compare_state(both, "s")
 
 
 def test_streams_wait_until_every_node_can_decode_them(regions: tuple[Serving, Serving]) -> None:

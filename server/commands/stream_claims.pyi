@@ -1,0 +1,1 @@
+"""XPENDING, XCLAIM and XAUTOCLAIM: native handlers only."""

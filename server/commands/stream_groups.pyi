@@ -1,0 +1,1 @@
+"""XGROUP: native handlers only."""

@@ -1,0 +1,1 @@
+"""XINFO: native handlers only."""
