@@ -29,12 +29,6 @@ from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
 
 
-cdef enum AddOption:
-    # Beside the engine's SortedSetFlag.
-    ADD_COUNT_CHANGED = 16
-    ADD_INCREMENT = 32
-
-
 cdef enum By:
     BY_OPTION = 0           # ZRANGE and ZRANGESTORE: options choose the kind of range and its direction
     BY_RANK = 1
@@ -158,11 +152,34 @@ cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amoun
         reply_double(call.reply, stored)
 
 
+cdef bint reserve_selection(Call* call, size_t count, Selection* given) noexcept nogil:
+    # The second array of members is for finding duplicates.
+    call.scratch.size = 0
+    if buffer_reserve(call.scratch, count * (sizeof(double) + 2 * sizeof(Slice))) < 0:
+        reply_status(call.reply, Status.ERR_MEMORY)
+        return False
+    given.count = count
+    given.scores = <double*>call.scratch.data
+    given.members = <Slice*>(given.scores + count)
+    return True
+
+
+cdef void add_selection(Keyspace keys, Call* call, const Selection* given, int options) noexcept nogil:
+    cdef int64_t added = 0, changed = 0
+    cdef int status
+    if given.count > 1 and _has_duplicates(given.members, given.count, given.members + given.count):
+        status = _add_in_turn(keys, call.args[1], given, options, &added, &changed)
+    else:
+        status = op_sorted_set_add(
+            keys, call.args[1], given.members, given.scores, given.count, options, &added, &changed
+        )
+    reply_count(call.reply, status, changed if options & ADD_COUNT_CHANGED else added)
+
+
 cdef void _add(Keyspace keys, Call* call, int options) noexcept nogil:
     cdef Selection given
-    cdef int64_t added = 0, changed = 0
     cdef size_t i, first = 2
-    cdef int status, option
+    cdef int option
     while first < call.count:
         option = _add_option(call.args[first])
         if option == 0:
@@ -171,12 +188,8 @@ cdef void _add(Keyspace keys, Call* call, int options) noexcept nogil:
         first += 1
     if not _check_add_options(call.reply, options, call.count - first):
         return
-    given.count = (call.count - first) // 2
-    if buffer_reserve(call.scratch, given.count * (sizeof(double) + 2 * sizeof(Slice))) < 0:
-        reply_status(call.reply, Status.ERR_MEMORY)
+    if not reserve_selection(call, (call.count - first) // 2, &given):
         return
-    given.scores = <double*>call.scratch.data
-    given.members = <Slice*>(given.scores + given.count)
     for i in range(given.count):
         given.members[i] = call.args[first + 2 * i + 1]
         if not parse_double(call.args[first + 2 * i], &given.scores[i]):
@@ -184,14 +197,8 @@ cdef void _add(Keyspace keys, Call* call, int options) noexcept nogil:
             return
     if options & ADD_INCREMENT:
         _increment_score(keys, call, given.members[0], given.scores[0], options)
-        return
-    if given.count > 1 and _has_duplicates(given.members, given.count, given.members + given.count):
-        status = _add_in_turn(keys, call.args[1], &given, options, &added, &changed)
     else:
-        status = op_sorted_set_add(
-            keys, call.args[1], given.members, given.scores, given.count, options, &added, &changed
-        )
-    reply_count(call.reply, status, changed if options & ADD_COUNT_CHANGED else added)
+        add_selection(keys, call, &given, options)
 
 
 cdef void run_zadd(Store store, Call* call) noexcept nogil:
@@ -463,26 +470,30 @@ cdef void run_zrevrangebylex(Store store, Call* call) noexcept nogil:
     _reply_range(store.keyspace, call, By.BY_NAME, True)
 
 
+cdef void store_selection(Store store, Call* call, Slice key, const Selection* found) noexcept nogil:
+    cdef int64_t added = 0, changed = 0
+    cdef uint64_t after = store.keyspace.last_timestamp()
+    cdef int status = op_delete(store.keyspace, key)
+    if status >= 0:
+        status = op_sorted_set_add(store.keyspace, key, found.members, found.scores, found.count, 0, &added, &changed)
+        # The target is deleted already.
+        call.aborted = status < 0
+    if status >= 0:
+        status = end_replacement(store, call, key, after)
+    reply_count(call.reply, status, added)
+
+
 cdef void run_zrangestore(Store store, Call* call) noexcept nogil:
     cdef Query query
     cdef Selection found
-    cdef int64_t added = 0, changed = 0
-    cdef uint64_t after = store.keyspace.last_timestamp()
     cdef int status
     if not _parse_query(store.keyspace, call, 2, By.BY_OPTION, False, &query):
         return
     status = op_sorted_set_select(store.keyspace, call.args[2], &query.members, call.scratch, &found)
-    if status >= 0:
-        status = op_delete(store.keyspace, call.args[1])
-    if status >= 0:
-        status = op_sorted_set_add(
-            store.keyspace, call.args[1], found.members, found.scores, found.count, 0, &added, &changed
-        )
-        # The target is deleted already.
-        call.aborted = status < 0
-    if status >= 0:
-        status = end_replacement(store, call, call.args[1], after)
-    reply_count(call.reply, status, added)
+    if status < 0:
+        reply_status(call.reply, status)
+    else:
+        store_selection(store, call, call.args[1], &found)
 
 
 cdef void _reply_range_count(Keyspace keys, Call* call, int by) noexcept nogil:

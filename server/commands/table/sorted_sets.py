@@ -3,11 +3,11 @@
 from typing import Final
 
 from everwrite.server.commands import merges
-from everwrite.server.commands import sorted_set_algebra as algebra
 from everwrite.server.commands.rows import Native, Row, key, key_count
 from everwrite.server.commands.table.sets import SAMPLED, SCANNED
 
 NATIVE: Final = Native("sorted_set_commands")
+ALGEBRA: Final = Native("sorted_set_algebra")
 READS: Final = (key(1, "RO access"),)
 REMOVES: Final = (key(1, "RW delete"),)
 POPS: Final = (key(1, "RW access delete"),)
@@ -73,17 +73,20 @@ ROWS: tuple[Row, ...] = (
     Row("zrangestore", -5, "write denyoom atomic", "@sortedset", "6.2.0", "Store a range of a sorted set in a key",
         keys=(key(1, "OW update"), key(2, "RO access")), run=NATIVE, merge=merges.REPLACES, differs=ONE_CHANGE),
     Row("zunion", -3, "readonly", "@sortedset", "6.2.0", "Get the union of sorted sets", keys=COMBINES,
-        run=algebra.zunion),
+        run=ALGEBRA),
     Row("zinter", -3, "readonly", "@sortedset", "6.2.0", "Get the intersection of sorted sets", keys=COMBINES,
-        run=algebra.zinter),
+        run=ALGEBRA),
     Row("zintercard", -3, "readonly", "@sortedset", "7.0.0", "Count the members that sorted sets have in common",
-        keys=COMBINES, run=algebra.zintercard),
+        keys=COMBINES, run=ALGEBRA),
     Row("zdiff", -3, "readonly", "@sortedset", "6.2.0", "Get the members that only the first sorted set has",
-        keys=COMBINES, run=algebra.zdiff),
-    Row("zunionstore", -4, "write denyoom", "@sortedset", "2.0.0", "Store the union of sorted sets in a key",
-        keys=STORES, run=algebra.zunion, merge=merges.REPLACES, differs=ONE_CHANGE),
-    Row("zinterstore", -4, "write denyoom", "@sortedset", "2.0.0", "Store the intersection of sorted sets in a key",
-        keys=STORES, run=algebra.zinter, merge=merges.REPLACES, differs=ONE_CHANGE),
-    Row("zdiffstore", -4, "write denyoom", "@sortedset", "6.2.0", "Store the difference of sorted sets in a key",
-        keys=STORES, run=algebra.zdiff, merge=merges.REPLACES, differs=ONE_CHANGE),
+        keys=COMBINES, run=ALGEBRA),
+    Row("zunionstore", -4, "write denyoom atomic", "@sortedset", "2.0.0",
+        "Store the union of sorted sets in a key",
+        keys=STORES, run=ALGEBRA, merge=merges.REPLACES, differs=ONE_CHANGE),
+    Row("zinterstore", -4, "write denyoom atomic", "@sortedset", "2.0.0",
+        "Store the intersection of sorted sets in a key",
+        keys=STORES, run=ALGEBRA, merge=merges.REPLACES, differs=ONE_CHANGE),
+    Row("zdiffstore", -4, "write denyoom atomic", "@sortedset", "6.2.0",
+        "Store the difference of sorted sets in a key",
+        keys=STORES, run=ALGEBRA, merge=merges.REPLACES, differs=ONE_CHANGE),
 )  # fmt: skip

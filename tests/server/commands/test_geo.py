@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 from random import Random
 
-from everwrite.server.commands.geohash import LATITUDE_MAX, Area, Point, point_of, score_of
+import pytest
+
+from everwrite.server.commands.geohash import score_ranges
 from everwrite.server.commands.table.geo import ROWS
+from tests.reference.geometry import LATITUDE_MAX, Area, Point, point_of, score_of
 from tests.support.differential import Both, random_commands
 
 CITIES = "geoadd g 13.405 52.52 berlin 2.3522 48.8566 paris 9.9937 53.5511 hamburg -74.006 40.7128 nyc 0 0 origin"
@@ -86,7 +89,7 @@ def test_score_ranges_cover_the_area_near_the_poles_and_the_antimeridian() -> No
         )
         width, height = 10 ** draw.uniform(0, 7.3), 10 ** draw.uniform(0, 7.3)
         area = draw.choice([Area(center, width, width, True), Area(center, width, height, False)])
-        ranges = area.score_ranges()
+        ranges = score_ranges(*center, area.half_width, area.half_height, area.circle)
         for _ in range(25):
             east = draw.uniform(-1, 1) * area.half_width / 111_000 / math.cos(math.radians(center.latitude))
             latitude = center.latitude + draw.uniform(-1, 1) * area.half_height / 111_000
@@ -99,9 +102,25 @@ def test_score_ranges_cover_the_area_near_the_poles_and_the_antimeridian() -> No
 
 def test_a_small_search_reads_a_small_part_of_the_scores() -> None:
     for center in (Point(13.4, 52.5), Point(180, 0), Point(0, LATITUDE_MAX)):
-        ranges = Area(center, 1000, 1000, True).score_ranges()
+        ranges = score_ranges(*center, 1000, 1000, True)
         assert sum(last - first + 1 for first, last in ranges) < 2**52 / 1e6
 
 
-def test_any_score_is_a_position() -> None:
-    assert all(point_of(score).indexable for score in (-math.inf, -1, 0.5, 2.0**63, 1e300, math.inf))
+def test_any_score_is_a_position(both: Both) -> None:
+    for score in (-math.inf, -1, 0.5, 2.0**63, 1e300, math.inf):
+        both.compare("zadd", "g", str(score), "member")
+        longitude, latitude = map(float, both.ask("geopos", "g", "member")[0][0])
+        assert (longitude, latitude) == pytest.approx(point_of(score), abs=1e-16)
+        assert abs(longitude) <= 180
+        assert abs(latitude) <= LATITUDE_MAX
+
+
+@pytest.mark.parametrize("database", [0, 3])
+def test_a_search_stores_only_in_a_key_that_routing_has_seen(both: Both, database: int) -> None:
+    both.run(f"select {database} / {CITIES}")
+    both.run("""
+        georadius g 10 50 900 km store t store t / zrange t 0 -1 / georadius g 10 50 900 km store storedist asc
+        zrange storedist 0 -1 withscores / georadiusbymember g paris 900 km store a storedist b / exists a / zcard b
+    """)
+    assert both.ask("georadius", "g", 10, 50, 900, "km", "storedist", "store", "store", "u")[0] == b"ERR syntax error"
+    both.run("select 0")

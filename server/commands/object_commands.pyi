@@ -1,0 +1,1 @@
+"""OBJECT ENCODING, REFCOUNT and FREQ: native handlers only."""

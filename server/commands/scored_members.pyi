@@ -1,0 +1,1 @@
+"""Lists of members with scores: native functions only."""
