@@ -20,6 +20,9 @@ _OTHER_GROUPS = frozenset({"transactions", "scripting", "pubsub", "connection", 
 _STRING_BYTES_PER_ELEMENT = 10
 _CHUNK = 1000
 
+# The commands that move a whole key. They are linear in its size, and the summary shows the mean without them too.
+WHOLE_KEY = frozenset({"rename", "renamenx", "move", "swapdb", "copy", "dump", "restore"})
+
 
 def data_commands() -> set[str]:
     """The names of the rows that read or write keys and are not Everwrite's own."""

@@ -24,12 +24,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import hiredis
-from command_patterns import KEYS, PATTERNS, Command, Pattern, many_keys, member
+from command_patterns import KEYS, PATTERNS, WHOLE_KEY, Command, Pattern, many_keys, member
 from processes import HOST, Server, cpu_seconds, environment, everwrite, redis_server
 
 DEPTH_MAX = 50
 SIZE_MIN = 2 * DEPTH_MAX
-WORST_SHOWN = 15
+WORST_SHOWN = 25
 RATIO_TARGET = 5
 
 
@@ -182,11 +182,13 @@ def compare(patterns: list[Pattern], size: int, seconds: float) -> Iterator[Resu
 
 
 def summary(results: list[Result]) -> str:
-    lines = ["| Elements | Patterns | Geometric mean | Above 5 times |", "|---|---|---|---|"]
+    lines = ["| Elements | Commands | Patterns | Geometric mean | Above 5 times |", "|---|---|---|---|---|"]
+    partial = [result for result in results if result.pattern.split()[0] not in WHOLE_KEY]
     for size in sorted({result.size for result in results}):
-        ratios = [result.ratio for result in results if result.size == size]
-        above = sum(ratio > RATIO_TARGET for ratio in ratios)
-        lines.append(f"| {size:,} | {len(ratios)} | {statistics.geometric_mean(ratios):.2f} | {above} |")
+        for name, chosen in (("all", results), ("without whole-key moves", partial)):
+            if ratios := [result.ratio for result in chosen if result.size == size]:
+                above, mean = sum(ratio > RATIO_TARGET for ratio in ratios), statistics.geometric_mean(ratios)
+                lines.append(f"| {size:,} | {name} | {len(ratios)} | {mean:.2f} | {above} |")
     worst = sorted(results, key=lambda result: -result.ratio)[:WORST_SHOWN]
     return "\n".join([*lines, "", "The highest ratios:", "", HEADER, *map(str, worst)])
 
