@@ -91,8 +91,9 @@ class Homes:
         joined: Callable[[], object],
         tunnelled: Callable[[str], bool] = lambda _region: False,
     ) -> None:
-        # By region, how many writes were sent there and how many seconds they took altogether.
+        # By region, how many writes were sent there, in how many requests, and how many seconds they took altogether.
         self.writes: Counter[str] = Counter()
+        self.round_trips: Counter[str] = Counter()
         self.seconds: defaultdict[str, float] = defaultdict(float)
         self._store = store
         self._arrivals = arrivals
@@ -254,6 +255,7 @@ class Homes:
             )
         finally:
             self.writes[home] += 1
+            self.round_trips[home] += 1
             self.seconds[home] += trio.current_time() - begun
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:

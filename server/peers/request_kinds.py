@@ -24,6 +24,7 @@ __all__ = [
     "HOLD",
     "HOME",
     "HOME_BROADCAST",
+    "HOME_PIPELINE",
     "HTTP",
     "INSPECT",
     "INSTANCES",
@@ -60,6 +61,7 @@ MOVE_HOME: Final = 13
 RIGHTS: Final = 14
 HEALTH: Final = 15
 HOME_BROADCAST: Final = 16
+HOME_PIPELINE: Final = 17
 INSTANCES: Final = 18
 LISTING: Final = 19
 CONFIG: Final = 20
@@ -70,12 +72,12 @@ FEED: Final = 24
 REPLIES: Final = 28
 DATABASE_SCOPE: Final = 30
 # Their requests or replies may have key states.
-WITH_STATES: Final = frozenset((HTTP, SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME))
+WITH_STATES: Final = frozenset((HTTP, SESSION, REGION, HOLD, SERIAL, ACCEPTOR, FETCH, HOME, HOME_PIPELINE))
 
 # Nodes of other regions may send these alone.
 ACROSS: Final = frozenset(
     (REGION, SERIAL, OPERATE, POSITIONS, FETCH, HOME, MOVE_HOME, RIGHTS, HEALTH, CONFIG, HAND_OVER, INSPECT,
-     DATABASE_SCOPE, HOME_BROADCAST, INSTANCES)
+     DATABASE_SCOPE, HOME_BROADCAST, HOME_PIPELINE, INSTANCES)
 )  # fmt: skip
 # What releases answer that don't tell; one that they don't know ends the connection there.
 _UNTOLD: Final = frozenset(range(HEALTH + 1))
@@ -89,6 +91,7 @@ KINDS: Final = _UNTOLD | {
     REPLIES,
     DATABASE_SCOPE,
     HOME_BROADCAST,
+    HOME_PIPELINE,
     INSTANCES,
 }
 # What a `Hello` tells of them.

@@ -220,6 +220,19 @@ class Remote:
         """Run commands as a client of this node does, but only here; the replies. None: another node has to."""
         return await self._run_and_wait(text, level, protocol, seconds, flags, roams=False, user=user)
 
+    async def run_pipeline(
+        self, text: bytes, level: int, protocol: int, seconds: float, *, user: bytes
+    ) -> tuple[bytes, bool]:
+        """As `run_here`, for several commands: the replies, and whether those without one were refused."""
+        send, receive = trio.open_memory_channel[tuple[bytes, bool]](1)
+
+        def done(replies: bytes, refused: bool, _wrote_at: int) -> None:
+            send.send_nowait((replies, refused))
+
+        self._run(text, level, protocol, seconds, done, 0, roams=False, user=user)
+        self._frontend.serve()
+        return await receive.receive()
+
     async def _run_and_wait(
         self, text: bytes, level: int, protocol: int, seconds: float, flags: int, *, roams: bool, user: bytes = b""
     ) -> bytes | None:

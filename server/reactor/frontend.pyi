@@ -11,6 +11,7 @@ from everwrite.server.connections.reply_counts import ReplyCounts
 from everwrite.server.peers.reply_log import ReplyLog
 from everwrite.server.reactor.command_stats import CommandStats
 from everwrite.server.reactor.events import Events
+from everwrite.server.reactor.pipelined import Pipelined
 from everwrite.server.reactor.shedding import Shedding
 from everwrite.server.replicator.watchdog import Watchdog
 from everwrite.server.routing.caching import Caching
@@ -112,6 +113,8 @@ class Frontend:
     def set_watchdog(
         self, watchdog: Watchdog, answer_kills: Callable[[Callable[[bool], bytes]], object] | None = None
     ) -> None: ...
+    @property
+    def pipelined(self) -> Pipelined: ...
     def set_homes(self, homes: Mapping[bytes, SupportsInt]) -> None: ...
     def set_home_leases(self, lapsed: Mapping[bytes, SupportsInt], until_ns: int) -> None: ...
     @property

@@ -23,6 +23,7 @@ from everwrite.server.reactor.busy_replies cimport BusyReplies
 from everwrite.server.reactor.command_stats cimport CommandStats
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.executor cimport Executor
+from everwrite.server.reactor.pipelined cimport Pipelined
 from everwrite.server.reactor.python_commands cimport PythonCommands
 from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.reactor.shedding cimport Shedding
@@ -82,6 +83,7 @@ cdef class Frontend:
     cdef readonly CommandStats command_stats
     cdef readonly object reply_counts, key_samples
     cdef readonly Interpreter scripts
+    cdef readonly Pipelined pipelined
     cdef Connections connections
     cdef Levels levels
     cdef Leaders leaders
@@ -116,6 +118,7 @@ cdef class Frontend:
         self.forwarder = Forwarder(self.connections, self.levels, self.routes, self.reads, self.blocking)
         self.python = PythonCommands(self.connections, handler)
         self.executor = Executor(self.replies, self.forwarder, self.python, self.shedding)
+        self.pipelined = Pipelined(self.executor)
         self.events = self.executor.events
         self.command_stats = self.executor.stats
         self.reply_counts, self.key_samples = self.connections.reply_counts, self.connections.key_samples

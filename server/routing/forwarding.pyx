@@ -411,6 +411,9 @@ cdef class Forwarder:
                 commands and is_sweep(command)
             ):
                 break
+            # At the leader each would take a round trip to its home, all within the deadline of this run.
+            if commands and self.levels.home_count and self.levels.writes_away(command, &self.scout):
+                break
             level = self.levels.level_of(c, command, &self.scout)
             target = self.routes.route(command, &self.scout, level, c.flags, 0)
             partition = self.routes.partition

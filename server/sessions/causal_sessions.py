@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.connections.client import Client
     from everwrite.server.homes.homes import Homes
+    from everwrite.server.homes.pipelines import Pipelines
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.frontend import Frontend
@@ -145,8 +146,10 @@ class Sessions:
         ahead: Callable[[int, int], bool] = lambda origin, held: False,
         holders: Callable[[Mapping[int, int]], Iterable[str]] = lambda positions: (),
         homes: Homes | None = None,
+        pipelines: Pipelines | None = None,
     ) -> None:
         self._homes = homes
+        self._pipelines = pipelines
         self._arrivals = arrivals
         self._watermarks = watermarks
         self._store = store
@@ -286,6 +289,7 @@ class Sessions:
     def __call__(self, client: Client, args: list[bytes], level: Level | None = None, /, *, within_ms: int = 0) -> None:
         """Begin a command of a connection, at its level or another one; it is owed the reply from now on."""
         # What was said of this command alone is over with it, whatever becomes of it.
+        plain = level is None and not within_ms and not client.limit_seconds
         seconds = client.take_patience(self._timeout_seconds)
         if args:
             client.use_bypass()
@@ -302,6 +306,8 @@ class Sessions:
             if self._coordination.gate.turns_away(keys_of(args)):
                 self._frontend.reply(client.id, encode(Error(f"OVERLOADED {BUSY}")))
                 return
+            if plain and self._pipelines is not None and self.home_of(args) is not None:
+                run = partial(self._pipelines.reply_to, client, args, run)
             run = partial(self._reply_in_turn, client, keys_of(args), run)
         self._nursery.start_soon(self._answer, client.id, args[:1], run, trio.current_time() + seconds)
 

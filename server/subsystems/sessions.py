@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from everwrite.server.homes.pipelines import Pipelines
 from everwrite.server.peers.peer import called
+from everwrite.server.peers.request_kinds import HOME_PIPELINE
 from everwrite.server.sessions.causal_sessions import Sessions
 from everwrite.server.subsystems.core import Core
 from everwrite.server.subsystems.messaging import Messaging
@@ -19,6 +21,11 @@ def assemble_sessions(
 ) -> Sessions:
     """Build the service for requests with a session token, a home region or a cross-region consistency level."""
     config, peers = core.config, core.replicator.peers
+
+    def direct() -> dict[str, list[str]]:
+        linked = core.reachable(HOME_PIPELINE)
+        return {region: nodes for region, nodes in linked.items() if not messaging.transport.is_tunnelled(region)}
+
     return Sessions(
         core.store,
         redis.frontend,
@@ -33,4 +40,7 @@ def assemble_sessions(
         ahead=peers.ahead,
         holders=lambda positions: [called(config.region, peer) for peer in peers.holding(positions)],
         homes=regions.homes,
+        pipelines=Pipelines(
+            core.store, redis.frontend, regions.homes, routing.coordination, routing.remote, regions=direct
+        ),
     )

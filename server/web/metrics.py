@@ -90,6 +90,8 @@ class MeasuredHomes(Protocol):
     """The part of `homes.Homes` with figures."""
 
     @property
+    def round_trips(self) -> Mapping[str, int]: ...
+    @property
     def writes(self) -> Mapping[str, int]: ...
     @property
     def seconds(self) -> Mapping[str, float]: ...
@@ -304,6 +306,7 @@ HOT_RATIO = _gauge("hot_cache_hit_ratio", "Cache hits as a fraction of lookups."
 FORWARDED = _counter("forwarded", "Redis commands sent to another node of the region, by node.", "node")
 
 HOME_WRITES = _counter("home_writes", "Writes forwarded to a home region.", "region")
+HOME_ROUND_TRIPS = _counter("home_round_trips", "Requests to a home region; a pipeline shares them.", "region")
 HOME_SECONDS = _counter("home_write_seconds", "Total duration of writes forwarded to a home region.", "region")
 
 REGION_STATE = _gauge("region_state", "Region health: 0 healthy, 1 degraded, 2 recovering, 3 unhealthy.", "region")
@@ -530,6 +533,7 @@ FAMILIES: Final[tuple[Family, ...]] = (
     HOT_RATIO,
     FORWARDED,
     HOME_WRITES,
+    HOME_ROUND_TRIPS,
     HOME_SECONDS,
     REGION_STATE,
     REGION_CHANGES,
@@ -571,6 +575,7 @@ class _NodeCollector(Collector):
         yield from _labelled(FORWARDED, (((name,), count) for name, count in self.node.forwarded.items()))
         homes = self.node.homes
         yield from _labelled(HOME_WRITES, (((name,), count) for name, count in homes.writes.items()))
+        yield from _labelled(HOME_ROUND_TRIPS, (((name,), count) for name, count in homes.round_trips.items()))
         yield from _labelled(HOME_SECONDS, (((name,), seconds) for name, seconds in homes.seconds.items()))
         yield from _labelled(REGION_STATE, (((name,), code) for name, code in self.node.health.codes().items()))
         yield from _labelled(REGION_CHANGES, self.node.health.changes.items())

@@ -188,6 +188,7 @@ class FakeHomes:
 
     def __init__(self) -> None:
         self.writes = {"apac": 2}
+        self.round_trips = {"apac": 1}
         self.seconds = {"apac": 0.4}
         self.moved: dict[str, str | None] = {"orders:": "apac"}
 

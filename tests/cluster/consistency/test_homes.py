@@ -115,6 +115,53 @@ def test_writes_go_home_and_show_where_they_came_from_at_once(regions: tuple[Reg
     assert 'everwrite_home_writes_total{region="home"}' in figures
 
 
+def _requests_of(region: Region) -> int:
+    """How many requests the nodes of a region have sent to home regions."""
+    lines = [line for node in region.nodes for line in http_get(node.http_port, "/metrics")[1].splitlines()]
+    return sum(int(float(line.split()[-1])) for line in lines if line.startswith(b"everwrite_home_round_trips_total"))
+
+
+@pytest.mark.parametrize(("prefix", "node"), [("orders:", 0), ("orders:", 3), ("orders:here:", None), ("carts:", 1)])
+def test_a_pipeline_goes_home_in_batches_and_in_order(
+    regions: tuple[Region, Region], prefix: str, node: int | None
+) -> None:
+    home, away = regions
+    near = home if node is None else away
+    keys = [f"{prefix}{node}:piped:{number}" for number in range(60)]
+    counter, log = f"{prefix}{{{node}}}count", f"{prefix}{{{node}}}log"
+    with closing(near.nodes[node or 0].client()) as client:
+        script = client.script_load(
+            f"return redis.call('rpush', KEYS[2], redis.call('get', KEYS[1])) -- {prefix}{node}"
+        )
+        pipeline, expected = client.pipeline(transaction=False), list[object]()
+        for number, key in enumerate(keys, 1):
+            pipeline.set(key, number).incr(counter).evalsha(script, 2, counter, log).get(key)
+            expected += [True, number, number, b"%d" % number]
+        before = _requests_of(near)
+        pipeline.incr(log).set("unhomed", 1).ping().incr(counter)
+        *replies, error, unhomed, pong, last = pipeline.execute(raise_on_error=False)
+        assert 0 < _requests_of(near) - before < len(expected) / 4
+        assert (replies, "WRONGTYPE" in str(error), unhomed, pong, last) == (expected, True, True, True, 61)
+        if prefix != "carts:":
+            assert client.mget(keys) == [b"%d" % number for number in range(1, 61)]
+            assert client.lrange(log, 0, -1) == client.mget(keys)
+
+
+def test_a_pipeline_to_a_home_obeys_the_rules_of_its_user(regions: tuple[Region, Region]) -> None:
+    home, away = regions
+    with closing(away.nodes[1].client()) as admin, closing(home.nodes[0].client()) as there:
+        admin.execute_command("ACL", "SETUSER", "piper", "on", ">secret", "~orders:own:*", "+@all")
+        eventually(lambda: "piper" in there.acl_users())
+        with Peer(away.nodes[1].redis_port) as peer:
+            commands = [("AUTH", "piper", "secret"), ("SELECT", 3), *[("INCR", "orders:own:n")] * 2]
+            commands += [("INCR", "orders:other"), ("INCR", "orders:own:n"), ("INCR",), ("GET", "orders:own:n")]
+            peer.send(b"".join(request(*words) for words in commands))
+            replies = [peer.reply()[:5] for _ in commands]
+        assert replies[2:] == [b":1\r\n", b":2\r\n", b"-NOPE", b":3\r\n", b"-ERR ", b"$1\r\n3"]
+    with closing(home.nodes[0].client(db=3)) as there:
+        assert there.keys() == [b"orders:own:n"]
+
+
 def test_every_protocol_sends_writes_home(regions: tuple[Region, Region]) -> None:
     home, away = regions
     python = everwrite.Client(f"{HOST}:{away.nodes[2].redis_port}")
