@@ -71,8 +71,10 @@ def three(servers):
 
 
 def converge(some):
-    for sender, receiver in permutations(some, 2):
-        stream_changes(sender.store, receiver.store)
+    # A merge may write a TTL back, which takes another round.
+    while any(region.store.applied != some[0].store.applied for region in some):
+        for sender, receiver in permutations(some, 2):
+            stream_changes(sender.store, receiver.store)
     assert len({region.store.digest() for region in some}) == 1
 
 
@@ -152,7 +154,6 @@ def test_laws_hold_in_random_histories_of_all_types(tmp_path, seed):
                 join_state(region.store, other.store, b"k")
             if n % 20 == 0:
                 assert_join_laws([each.store for each in some], b"k", shown)
-        converge(some)  # a merge may write a TTL back
         converge(some)
         assert shown(some[0].store) == shown(some[1].store) == shown(some[2].store)
         for region in some:
