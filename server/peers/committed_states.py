@@ -42,18 +42,28 @@ class CommittedStates:
         self._store = store
         self._view: CommittedView | None = None
         self._used_at = -math.inf
+        self._pulls = self._overtaken = self._timestamp = 0
+
+    def number(self, pull: Pull) -> int:
+        """Count a pull that has arrived, and return its number."""
+        self._pulls += 1
+        if pull.timestamp < self._timestamp:
+            self._overtaken = self._pulls
+        self._timestamp = pull.timestamp
+        return self._pulls
 
     def pull_wait(self) -> float:
         """Seconds for which the answer to a pull should wait for a commit."""
         return PULL_WAIT if self._view is None else OPEN_WAIT
 
-    def answer(self, now: float, pull: Pull, partitions: bytes) -> bytes | None:
+    def answer(self, now: float, pull: Pull, number: int, partitions: bytes) -> bytes | None:
         """The state that the pulled update builds on; None until that is committed. Raises StorageError."""
         if self._view is None or self._view.partitions != partitions:
             self.close()
             self._view = self.new_view(partitions)
         self._used_at = now
-        return self._view.state_before(pull.key, pull.origin, pull.timestamp)
+        # Answers keep their order, so none may hold up the pull of an earlier update. The receiver asks again.
+        return self._view.state_before(pull.key, pull.origin, 0 if number < self._overtaken else pull.timestamp)
 
     def new_view(self, partitions: bytes) -> CommittedView:
         """A view of these partitions (a bitmap; empty: all), which the caller closes."""

@@ -410,11 +410,12 @@ cdef class Sender:
     def _serve_pull(self, double now, pull):
         substitute = None
         if self.committed_states is not None:
-            substitute = Substitute(now + self.committed_states.pull_wait(), partial(self._committed_state, pull))
+            make = partial(self._committed_state, pull, self.committed_states.number(pull))
+            substitute = Substitute(now + self.committed_states.pull_wait(), make)
         return self._once_committed(now, self._state_frames(pull, self._store.key_state(pull.key)), substitute)
 
-    def _committed_state(self, pull, double now):
-        state = self.committed_states.answer(now, pull, self.wanted)
+    def _committed_state(self, pull, number, double now):
+        state = self.committed_states.answer(now, pull, number, self.wanted)
         return None if state is None else self._state_frames(pull, state)
 
     def _state_frames(self, pull, state):
