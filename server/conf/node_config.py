@@ -10,7 +10,7 @@ import msgspec
 from everwrite.server.placement import ring
 from everwrite.server.placement.driver import MOVES_AT_ONCE
 from everwrite.server.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
-from everwrite.util.resources import default_bytes, memory_capacity
+from everwrite.util.resources import default_bytes
 
 __all__ = ["Bucket", "Certs", "Dns", "Etcd", "Kafka", "NodeConfig", "Peer", "Tls"]
 
@@ -582,11 +582,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         msgspec.Meta(
             ge=1 << 20,
             le=1 << 40,
-            description="Size limit of the block cache, which grows as tables are read. The default is 1/8 of the "
-            "machine's memory, or of the cgroup's limit.",
-            extra={"default": "1/8 of memory"},
+            description="Size of the block cache. The default is at most 1/8 of the cgroup's memory limit.",
+            extra={"default": str(256 << 20)},
         ),
-    ] = min(default_bytes(memory_capacity() // 8, 8), 1 << 40)
+    ] = default_bytes(256 << 20, 8)
     cache_bytes: Annotated[
         int,
         msgspec.Meta(

@@ -33,6 +33,9 @@ def differences(path: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator
         now = new.get(field)
         if field == "parameters":
             compatible = now is not None and accepts_same_calls(was, now)
+        elif field == "arity":
+            # A negative arity is a minimum.
+            compatible = was == now or (now is not None and 0 < -now <= abs(was))
         elif field == "required":
             compatible = was or not now
         else:
