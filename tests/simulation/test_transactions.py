@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
 import pytest
@@ -190,6 +191,43 @@ def test_a_voter_that_pulls_a_key_gets_no_uncommitted_write_with_it() -> None:
     assert set(voter.store.set(key)) == {b"c"}
     assert voter.tenures.writes.set_void([(origin, before, last, b"\xff" * (1 << BITS >> 3))], BITS)
     assert set(voter.store.set(key)) == {b"a", b"b", b"c"}
+
+
+@pytest.mark.slow
+def test_the_pull_of_a_later_write_does_not_hold_up_that_of_an_earlier_one() -> None:
+    """The first key is pulled twice, since the base of its second write reached the leader after its first write."""
+    region = Region(5)
+    scenario, first = region.scenario, b"members"
+    leader, partition = scenario.leader_of(first), partition_of(first, BITS)
+    assert leader is not None
+    second = next(key for number in count() if partition_of(key := b"%d" % number, BITS) == partition)
+    voter, dead = (node for node in scenario.holders(first) if node is not leader)
+
+    def remove(key: bytes, name: bytes) -> None:
+        leader.enter()
+        leader.tenures.writes.set_ordering(True)
+        leader.store.set(key).discard(name)
+        leader.tenures.writes.set_ordering(False)
+
+    scenario.cut_off(dead, [voter], 1.0)
+    for key in (first, second):
+        dead.execute(Request(Verb.ADD, key, names=(b"a", b"z")))
+    region.wait(0.1)
+    scenario.cut_off(leader, [voter], 0.15)
+    region.wait(0.02)
+    dead.execute(Request(Verb.ADD, first, names=(b"b",)))
+    dead.store.commit_log()
+    late = dead.store.open_stream(leader.store.applied_dict(), [dead.store.store_id]).next_batch()
+    dead.crash()
+    remove(first, b"a")
+    leader.store.apply_batch(late)
+    remove(first, b"b")
+    remove(second, b"a")
+    leader.perform(leader.replicator.local_write(leader.enter()))
+    region.wait(1.5)
+    origin = leader.store.origin
+    assert leader.tenures.ledger.commit_position(origin, 1 << partition) >= leader.store.kept_context(second)[origin]
+    assert set(voter.store.set(first)) == set(voter.store.set(second)) == {b"z"}
 
 
 @pytest.mark.slow
