@@ -11,11 +11,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from everwrite.errors import ConfigError
+from everwrite.server.cmdline.login import login_options
+from everwrite.server.cmdline.node_api import NodeAddress, call_node
 from everwrite.server.cmdline.options import echo_line, output_option
+from everwrite.server.cmdline.ring import traffic_lines
 
 if TYPE_CHECKING:
     from everwrite.server.conf.bundles import Bundle
-    from everwrite.server.conf.cluster_file import Cluster
+    from everwrite.server.conf.cluster_file import Cluster, Member
 
 __all__ = ["cluster"]
 
@@ -28,7 +31,7 @@ NODE = "NODE=ADDRESS[,SETTING=VALUE]"
 def cluster() -> None:
     """Generate each node's files from one cluster file.
 
-    See docs/guides/deployment.md. These commands only write files; they contact no node.
+    See docs/guides/deployment.md. These commands only write files; they contact no node unless given --node.
     """
 
 
@@ -61,12 +64,21 @@ def init(file: Path, directory: Path | None, output: str) -> None:
 @_file_options
 @click.argument("region")
 @click.argument("members", nargs=-1, required=True, metavar=f"{NODE}...")
-def add_node(file: Path, region: str, members: tuple[str, ...], directory: Path | None, output: str) -> None:
+@click.option(
+    "--node", "address", type=NodeAddress(), metavar="HOST:PORT",
+    help="HTTP address of a node of REGION, to ask which commands the new nodes would break.",
+)  # fmt: skip
+@login_options
+def add_node(
+    file: Path, region: str, members: tuple[str, ...], directory: Path | None, output: str, address: str | None
+) -> None:
     """Add nodes to REGION in FILE, and write their bundles.
 
     Once started, they join the region's ring and receive their share of the keys. No other node needs a restart.
+    If that would separate keys that the region's transactions or scripts use together, they wait for `everwrite ring
+    apply`.
     """
-    _add(file, region, members, directory, output, new_region=False)
+    _add(file, region, members, directory, output, new_region=False, address=address)
 
 
 @cluster.command("add-region")
@@ -82,7 +94,14 @@ def add_region(file: Path, region: str, members: tuple[str, ...], directory: Pat
 
 
 def _add(
-    file: Path, region: str, nodes: tuple[str, ...], directory: Path | None, output: str, *, new_region: bool
+    file: Path,
+    region: str,
+    nodes: tuple[str, ...],
+    directory: Path | None,
+    output: str,
+    *,
+    new_region: bool,
+    address: str | None = None,
 ) -> None:
     from everwrite.server.conf.bundles import FOUNDERS_FILE, write_bundles
     from everwrite.server.conf.cluster_file import parse_cluster, with_nodes
@@ -106,9 +125,34 @@ def _add(
         raise ConfigError(f"{file}: has {', '.join(taken)} already: `everwrite cluster init` writes its bundle again")
     text = with_nodes(text, str(file), region, entries)
     after = parse_cluster(text, str(file))
+    plan = None if address is None else _plan(address, region, [each for each in after.members if each.name in entries])
     bundles = write_bundles(after, directory, new_region=region if new_region else None)
     _replace_text(file, text)
-    _report(after, directory, [bundle for bundle in bundles if bundle.node in entries], output)
+    _report(after, directory, [bundle for bundle in bundles if bundle.node in entries], output, plan)
+    if output == "json" or new_region:
+        return
+    data_nodes = [each for each in after.members if each.region == region and "data" in each.setting("roles")]
+    if plan is not None:
+        for line in traffic_lines(plan):
+            click.echo(line)
+    elif any(each.name in entries and len(data_nodes) > each.setting("replication_factor") for each in data_nodes):
+        echo_line(
+            f"{region} will be sharded: the keys of one transaction or script then need a common {{hash tag}}. If its "
+            "traffic lacks one, the new nodes wait for an operator; --node or `everwrite ring plan` lists that traffic."
+        )
+
+
+def _plan(address: str, region: str, members: list[Member]) -> Any:
+    """The answer of a running node to `POST /v1/ring/plan` for adding `members`."""
+    peers = (member.peer() for member in members)
+    added = [
+        {"name": each.node, "address": each.address, "weight": each.weight, "rack": each.rack, "roles": each.roles}
+        for each in peers
+    ]
+    plan = call_node(address, "POST", "/v1/ring/plan", json.dumps({"add": added}).encode())
+    if plan["region"] != region:
+        raise ConfigError(f"--node: {address} is in region {plan['region']}, not in {region}")
+    return plan
 
 
 def _node(text: str) -> tuple[str, dict[str, Any]]:
@@ -139,12 +183,15 @@ def _replace_text(file: Path, text: str) -> None:
         raise ConfigError(f"{file}: can't be written: {error.strerror}") from error
 
 
-def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str) -> None:
+def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str, plan: Any = None) -> None:
     from everwrite.server.labs.view import columns
 
     if output == "json":
         nodes = [bundle._asdict() for bundle in bundles]
-        click.echo(json.dumps({"cluster": parsed.name, "directory": directory, "nodes": nodes}, indent=2, default=str))
+        shown = {"cluster": parsed.name, "directory": directory, "nodes": nodes}
+        if plan is not None:
+            shown["multi_key_traffic"] = plan.get("multi_key_traffic")
+        click.echo(json.dumps(shown, indent=2, default=str))
         return
     rows = [("region", "node", "address", "bundle", "status")]
     rows += [(each.region, each.node, each.address, str(each.path), each.status) for each in bundles]

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from everwrite.server.placement.ring import RingNode
     from everwrite.server.placement.view import NodeBody
 
-__all__ = ["ring"]
+__all__ = ["ring", "traffic_lines"]
 
 # How often `--wait` looks, and how long it bears a node that doesn't answer.
 LOOK_SECONDS = 0.5
@@ -66,7 +66,7 @@ def show(address: str, output: str) -> None:
 @ring.command()
 @change_options
 def plan(address: str, output: str, **changes: tuple[str, ...]) -> None:
-    """Show what a change would move, without applying it."""
+    """Show what a change would move and break, without applying it."""
     found = call_node(address, "POST", "/v1/ring/plan", _body(**changes))
     click.echo(json.dumps(found, indent=2) if output == "json" else _plan_text(found))
 
@@ -264,7 +264,40 @@ def _plan_text(found: Any) -> str:
     ]
     total = "" if found["bytes"] is None else f", about {plural(found['bytes'], 'byte')}"
     moves = f"{plural(found['replicas'], 'replica')} of {plural(found['partitions'], 'partition')} to move{total}"
-    return "\n".join([f"region {found['region']}, from ring {found['epoch']}: {moves}", columns(rows)])
+    return "\n".join(
+        [f"region {found['region']}, from ring {found['epoch']}: {moves}", columns(rows), *traffic_lines(found)]
+    )
+
+
+def traffic_lines(plan: Any) -> list[str]:
+    """The lines about the commands that a plan of `POST /v1/ring/plan` would break."""
+    from everwrite.server.labs.view import columns
+
+    if (traffic := plan.get("multi_key_traffic")) is None:  # earlier releases do not report it
+        return []
+    lines = ["", "No command with keys in several partitions was seen in the last day."]
+    if traffic["items"]:
+        rows = [("database", "command", "calls", "last", "example keys")]
+        rows += [
+            (
+                str(item["database"]), item["command"], str(item["calls"]), f"{item['seconds_ago']} s ago",
+                " ".join(map(_key_text, item["keys"])),
+            )
+            for item in traffic["items"]
+        ]  # fmt: skip
+        when = "from now on" if plan["splits_replica_sets"] else "until the partitions have moved"
+        lines[1:] = [
+            f"These commands use keys in several partitions, and would get CROSSSLOT {when}:",
+            columns(rows),
+            "First give their keys a common {hash tag}, or pin their bucket or database: see docs/guides/ring.md.",
+        ]
+    if traffic["missing"]:
+        lines.append(f"The traffic of {', '.join(traffic['missing'])} is unknown: no answer, or an earlier release.")
+    return lines
+
+
+def _key_text(key: Any) -> str:
+    return json.dumps(key["text"]) if "text" in key else f"base64:{key['base64']}"
 
 
 def _or_dash(value: int | None) -> str:

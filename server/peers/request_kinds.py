@@ -16,6 +16,7 @@ __all__ = [
     "BACKUP",
     "COMMANDS",
     "CONFIG",
+    "CURSOR",
     "DATABASE_SCOPE",
     "FEED",
     "FETCH",
@@ -28,6 +29,7 @@ __all__ = [
     "HTTP",
     "INSPECT",
     "INSTANCES",
+    "KEY_COUNT",
     "KINDS",
     "LISTING",
     "MOVE_HOME",
@@ -69,6 +71,8 @@ HAND_OVER: Final = 21
 INSPECT: Final = 22
 BACKUP: Final = 23
 FEED: Final = 24
+CURSOR: Final = 25
+KEY_COUNT: Final = 26
 REPLIES: Final = 28
 DATABASE_SCOPE: Final = 30
 # Their requests or replies may have key states.
@@ -87,6 +91,8 @@ KINDS: Final = _UNTOLD | {
     INSPECT,
     BACKUP,
     FEED,
+    CURSOR,
+    KEY_COUNT,
     LISTING,
     REPLIES,
     DATABASE_SCOPE,

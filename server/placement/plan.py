@@ -24,7 +24,17 @@ from everwrite.server.placement.ring import (
 )
 from everwrite.util.quantities import plural
 
-__all__ = ["Change", "Move", "Plan", "advance", "changed_nodes", "left_to_move", "plan", "retarget"]
+__all__ = [
+    "Change",
+    "Move",
+    "Plan",
+    "advance",
+    "changed_nodes",
+    "left_to_move",
+    "plan",
+    "retarget",
+    "splits_replica_sets",
+]
 
 
 @dataclass(frozen=True)
@@ -132,6 +142,13 @@ def plan(ring: Ring, nodes: Iterable[RingNode]) -> Plan:
             gains = tuple(name for name in goal if name not in here)
             moves.append(Move(partition, gains, tuple(name for name in here if name not in goal)))
     return Plan(tuple(moves))
+
+
+def splits_replica_sets(ring: Ring, nodes: Iterable[RingNode]) -> bool:
+    """Whether partitions that have the same replicas now would have different ones with exactly `nodes`."""
+    goals = place(nodes, ring.partitions, ring.replication_factor)
+    moves = {(frozenset(ring.read_set(partition)), frozenset(goal)) for partition, goal in enumerate(goals)}
+    return len(moves) > len({here for here, _ in moves})
 
 
 def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:

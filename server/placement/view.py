@@ -9,7 +9,7 @@ import msgspec
 
 from everwrite.crdt.database_keys import DATABASES, database_pin
 from everwrite.crdt.placement import PlacementRule
-from everwrite.server.placement.plan import Change, changed_nodes, left_to_move, plan, retarget
+from everwrite.server.placement.plan import Change, changed_nodes, left_to_move, plan, retarget, splits_replica_sets
 from everwrite.server.placement.ring import Phase, Ring, RingNode
 
 __all__ = ["ChangeBody", "NodeBody", "ReplaceBody", "State", "change_in", "placement_shown", "plan_shown", "ring_shown"]
@@ -168,5 +168,6 @@ def plan_shown(ring: Ring, change: Change, partition_bytes: int | None) -> dict[
         "partitions": len(found.moves),
         "replicas": found.replicas,
         "bytes": about(found.replicas),
+        "splits_replica_sets": splits_replica_sets(ring, nodes),
         "moves": [{"partition": move.partition, "gains": move.gains, "loses": move.losses} for move in found.moves],
     }

@@ -8,13 +8,13 @@ from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_
 from everwrite.crdt.databases cimport is_instance
 from everwrite.server.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
 from everwrite.server.commands.keyspace_commands cimport (
-    ALL_DATABASES, is_sweep, keys_in, run_dbsize, run_flushall, run_keys,
+    ALL_DATABASES, is_sweep, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
 from everwrite.server.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection,
     ConnectionState, buffer_reset, connection_stamp, has_sequel, input_drop, input_waiting, monotonic_ns, must_wait,
-    output_waiting, unix_ms, unix_ns,
+    output_waiting, unix_ns,
 )
 from everwrite.server.connections.connections cimport REPLY_BYTES_MIN
 from everwrite.server.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
@@ -37,6 +37,7 @@ from everwrite.server.redis.resp cimport (
 )
 from everwrite.server.routing.forwarding cimport DETOUR_NONE, DETOUR_SPLIT, Forwarder
 from everwrite.server.routing.held_replies cimport HeldReplies
+from everwrite.server.routing.key_spread cimport KeySpread
 from everwrite.server.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.routing.levels cimport is_data_command
 from everwrite.server.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
@@ -47,6 +48,8 @@ from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
+
+import secrets
 
 cdef enum:
     COMMANDS_PER_TURN_MAX = 1024        # of one connection, before the others get theirs
@@ -123,6 +126,17 @@ cdef bint _may_list(Executor executor, const Connection* c) noexcept nogil:
     return cursors_find(&executor.cursors, cursor, &last) if cursor else _leads_all(executor)
 
 
+cdef bint _scans_from_elsewhere(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+    """Whether a client's parsed command is a SCAN with a cursor that this store has not issued."""
+    cdef int64_t cursor = 0
+    cdef Slice last
+    if command == NULL or command.run != run_scan or c.token or c.parser.count < 2:
+        return False
+    if not parse_integer(c.parser.args[1], &cursor):
+        return False
+    return cursor > 0 and not cursors_find(&executor.cursors, cursor, &last)
+
+
 @cython.final
 cdef class Executor:
     """Runs the commands of a frontend's connections, a round at a time, under one lock of the store."""
@@ -138,7 +152,7 @@ cdef class Executor:
         self.forwarder = forwarder
         self.python = python
         self.shedding = shedding
-        self.script_scope = ScriptScope(self.reads)
+        self.script_scope = ScriptScope(self.reads, KeySpread(forwarder.routes))
         self.script_scope.call = &self.call
         self.policy = forwarder.policy
         self.call.policy = <void*>self.policy
@@ -159,7 +173,8 @@ cdef class Executor:
         self.call.scratch = &self.scratch
         self.call.features = UINT64_MAX
         self.call.databases = self.levels.databases
-        if cursors_init(&self.cursors, unix_ms()) < 0:
+        # No two nodes may issue the same cursor; see scatter/scan_cursors.py.
+        if cursors_init(&self.cursors, secrets.randbits(64)) < 0:
             raise MemoryError("out of memory")
 
     def __dealloc__(self):
@@ -540,6 +555,8 @@ cdef class Executor:
         elif level == 0 and _is_listing(self, c, command) and not _may_list(self, c):
             detour = DETOUR_SPLIT
             c.brief = True
+        elif level == 0 and _scans_from_elsewhere(self, c, command):
+            detour = DETOUR_SPLIT
         if detour != DETOUR_NONE:
             if detour == DETOUR_SPLIT:
                 self._split(c)
@@ -630,6 +647,8 @@ cdef class Executor:
         first = c.output.size
         self.retry.size = self.call.blocks = 0
         self.script_scope.begin(c)
+        if not command.only_key:
+            self.script_scope.spread.begin(command, &c.parser, self.connections.now_ns)
         if not self._call(c, command, level) or (
             self.call.unresolved and self.resolves and command.family == Family.FAMILY_READ
         ):

@@ -28,6 +28,7 @@ from everwrite.server.reactor.python_commands cimport PythonCommands
 from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.replicator.watchdog cimport Watchdog
+from everwrite.server.redis.cursors cimport cursors_find
 from everwrite.server.routing.blocking cimport Blocking
 from everwrite.server.routing.followers cimport Followers
 from everwrite.server.routing.forwarding cimport Forwarder
@@ -41,7 +42,7 @@ from everwrite.server.scripting.interpreter cimport Interpreter
 from everwrite.server.util.alarm cimport Alarm
 from everwrite.server.util.poller cimport Interest, poller_add
 from everwrite.util.arguments cimport bytes_slice
-from everwrite.util.coding cimport put_bytes
+from everwrite.util.coding cimport Slice, put_bytes
 
 import os
 
@@ -81,7 +82,7 @@ cdef class Frontend:
     cdef readonly Shedding shedding
     cdef readonly Events events
     cdef readonly CommandStats command_stats
-    cdef readonly object reply_counts, key_samples
+    cdef readonly object reply_counts, key_samples, key_spread
     cdef readonly Interpreter scripts
     cdef readonly Pipelined pipelined
     cdef Connections connections
@@ -122,6 +123,7 @@ cdef class Frontend:
         self.events = self.executor.events
         self.command_stats = self.executor.stats
         self.reply_counts, self.key_samples = self.connections.reply_counts, self.connections.key_samples
+        self.key_spread = self.executor.script_scope.spread
         self.rounds = Rounds(self.executor)
         self.scripts = Interpreter(store)
         self.scripts.scope = self.executor.script_scope
@@ -275,6 +277,11 @@ cdef class Frontend:
     def policy(self):
         """The access rules that commands are checked against."""
         return self.forwarder.policy
+
+    def has_cursor(self, uint64_t cursor):
+        """Whether a scan of this node's store can go on from `cursor`."""
+        cdef Slice last
+        return cursors_find(&self.executor.cursors, cursor, &last)
 
     def address_of(self, uint64_t client_id):
         """The address of a client, "host:port"; empty if it is gone or has no socket."""

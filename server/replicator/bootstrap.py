@@ -337,6 +337,12 @@ class Filling:
         self._comparisons.ring_changed(now, before)
         self._tell()
 
+    def is_settled(self, epoch: int) -> bool:
+        """Whether the store has exactly the node's partitions of that ring: none to fill, survey or purge."""
+        if self._ring is None or self._ring.epoch != epoch:
+            return False
+        return not (self._fills or self._survey.patched or self._hand_off)
+
     def _tell(self) -> None:
         """Tell what is filled, and what that means for quorums and for the collection of what was deleted."""
         if self._ring is None:

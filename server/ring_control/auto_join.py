@@ -8,10 +8,11 @@ from typing import Final
 import trio
 
 from everwrite.errors import StorageError
+from everwrite.server.placement.driver import Request
 from everwrite.server.placement.file import RingStorage
-from everwrite.server.placement.plan import Change
-from everwrite.server.placement.ring import RingNode
-from everwrite.server.ring_control.ring_changes import RingHost, carry_out
+from everwrite.server.placement.plan import Change, splits_replica_sets
+from everwrite.server.placement.ring import Ring, RingNode
+from everwrite.server.ring_control.ring_changes import RingHost, Traffic, carry_out
 
 __all__ = ["AutoJoin"]
 
@@ -25,12 +26,18 @@ class AutoJoin:
     """Proposes `node` until the ring has it, and records that in `marker`.
 
     A data directory joins only once, so that a node that an operator has removed stays out after a restart.
+
+    While the region runs commands whose keys the new ring would separate, the node waits for an operator to add it.
+    Set `traffic` before calling `run`.
     """
+
+    traffic: Traffic
 
     def __init__(self, host: RingHost, node: RingNode, marker: RingStorage) -> None:
         self._host, self._node, self._marker = host, node, marker
         self._joined = marker.load() is not None
         self._failure = ""
+        self._asked_again = self._needs_operator = False
 
     def ready_reasons(self) -> list[str]:
         """Why the node is not ready; empty once it has joined."""
@@ -44,8 +51,37 @@ class AutoJoin:
                 await trio.sleep(POLL_SECONDS)
             elif self._node.name in ring.nodes:
                 await self._record(ring.epoch)
-            elif (request := await carry_out(self._host, Change(add=(self._node,)))).ring is None:
+            elif self._needs_operator:
+                await trio.sleep(POLL_SECONDS)
+            elif await self._is_harmless(ring) and (request := await self._propose()).ring is None:
                 await self._retry(request.error or "no majority of the region has agreed")
+
+    async def _propose(self) -> Request:
+        return await carry_out(self._host, Change(add=(self._node,)))
+
+    async def _is_harmless(self, ring: Ring) -> bool:
+        """Whether joining is known to break no command that the region runs."""
+        staying = [ring.nodes[name] for name in ring.target or ring.nodes]
+        if not splits_replica_sets(ring, [*staying, self._node]):
+            return True
+        traffic = await self.traffic()
+        if items := traffic["items"]:
+            # For good: the traffic is not gone just because the node that counted it restarts.
+            self._needs_operator = True
+            commands = ", ".join(f"{each['command']} in database {each['database']}" for each in items[:3])
+            self._failure = (
+                f": it waits for an operator, because joining would break commands with keys in several partitions, "
+                f"such as {commands}. `everwrite ring plan --add {_as_option(self._node)}` lists them, and `everwrite "
+                "ring apply` with that option adds the node nevertheless"
+            )
+            logger.warning("the node has not joined the ring%s [event=auto_join_held]", self._failure)
+            return False
+        # Only once: a node that is down, or runs an earlier release, never answers.
+        if traffic["missing"] and not self._asked_again:
+            self._asked_again = True
+            await self._retry(f"{', '.join(traffic['missing'])} did not report which commands joining would break")
+            return False
+        return True
 
     async def _record(self, epoch: int) -> None:
         try:
@@ -60,3 +96,9 @@ class AutoJoin:
         self._failure = f": {reason}"
         logger.warning("the node has not joined the ring yet: %s [event=auto_join_failed]", reason)
         await trio.sleep(RETRY_SECONDS)
+
+
+def _as_option(node: RingNode) -> str:
+    """A node as `--add` takes it."""
+    weight, rack = f",weight={node.weight:g}" * (node.weight != 1), f",rack={node.rack}" * bool(node.rack)
+    return f"{node.name}={node.address}{weight}{rack}"

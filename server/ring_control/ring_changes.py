@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final, Protocol
 
 import trio
@@ -14,11 +14,14 @@ from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
 from everwrite.server.placement.view import State
 
-__all__ = ["APPLY_SECONDS_MAX", "RingHost", "carry_out"]
+__all__ = ["APPLY_SECONDS_MAX", "RingHost", "Traffic", "carry_out"]
 
 # How long the nodes may take to agree on a change.
 APPLY_SECONDS_MAX: Final = 10.0
 POLL_SECONDS: Final = 0.01
+
+# Collects the commands that a split of replica sets would break; see `inspection.multi_key_traffic`.
+Traffic = Callable[[], Awaitable[Mapping[str, Any]]]
 
 
 class RingHost(Protocol):

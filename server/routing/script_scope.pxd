@@ -10,6 +10,7 @@ cimport cython
 
 from everwrite.server.connections.connection cimport Connection
 from everwrite.server.redis.dispatch cimport Call
+from everwrite.server.routing.key_spread cimport KeySpread
 from everwrite.server.routing.leaders cimport Leaders
 from everwrite.server.routing.levels cimport Levels
 from everwrite.server.routing.quorum_reads cimport QuorumReads
@@ -26,6 +27,7 @@ cdef class ScriptScope(KeyScope):
     cdef const Call* call               # the executor's: the outermost command
     cdef const Connection* connection   # that it is from
     cdef QuorumReads reads
+    cdef KeySpread spread
     cdef list unfetched                 # the keys that have made it `stale`
     cdef dict fetches                   # a `_Fetch` by connection id
 
@@ -36,6 +38,7 @@ cdef class ScriptScope(KeyScope):
     # After a stale run, ask a quorum for the keys. False: the command's time is up, and its error reply stays.
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
+    cdef bint _allows_all(self) noexcept nogil
     cdef bint _note_use(self, Slice key) noexcept with gil
     cdef object _current_fetch(self)
     cdef bint _shares_replicas(self, int partition, Slice declared) noexcept nogil

@@ -4,6 +4,7 @@ cimport cython
 
 from everwrite.server.connections.connection cimport Connection, monotonic_ns
 from everwrite.server.redis.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
+from everwrite.server.routing.key_spread cimport KeySpread
 from everwrite.server.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.routing.quorum_reads cimport QuorumReads
 from everwrite.server.routing.quorums cimport Placement
@@ -38,7 +39,8 @@ class _Fetch(NamedTuple):
 cdef class ScriptScope(KeyScope):
     """Checks the keys of scripts against the ring, the leaders and the buckets."""
 
-    def __cinit__(self, QuorumReads reads not None):
+    def __cinit__(self, QuorumReads reads not None, KeySpread spread not None):
+        self.spread = spread
         self.quorums = reads.quorums
         self.leaders = reads.leaders
         self.levels = reads.levels
@@ -47,6 +49,9 @@ cdef class ScriptScope(KeyScope):
         self.fetches = {}
 
     cdef bint is_open(self) noexcept nogil:
+        return not self.spread.watching and self._allows_all()
+
+    cdef bint _allows_all(self) noexcept nogil:
         return not (
             self.quorums.sharded
             or self.levels.home_count
@@ -55,11 +60,14 @@ cdef class ScriptScope(KeyScope):
         )
 
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
-        cdef KeyWalk walk = keys_begin(self.call.command, self.call.args, self.call.count)
-        cdef int level = self.call.level, partition = self.quorums.ring_partition(key)
+        cdef KeyWalk walk
+        cdef int level = self.call.level, partition
         cdef bint shares_reads = False, shares_all = False
-        if key.size > KEY_BYTES_MAX:
-            return NULL     # the command refuses it
+        self.spread.note(key)
+        if key.size > KEY_BYTES_MAX or self._allows_all():
+            return NULL     # the command refuses a key that is too long
+        walk = keys_begin(self.call.command, self.call.args, self.call.count)
+        partition = self.quorums.ring_partition(key)
         while keys_next(&walk):
             if slice_equal(walk.key, key):
                 return NULL

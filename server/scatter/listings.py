@@ -1,6 +1,7 @@
-"""DBSIZE, SCAN and RANDOMKEY at a node that holds every key, but is not a leader that has caught up.
+"""DBSIZE, SCAN and RANDOMKEY without a scan at the leaders.
 
-The node applies what its region has acknowledged, and lists its own keys: its cursors then outlive a failover.
+A node that holds every key applies what its region has acknowledged, and lists its own keys: its cursors then outlive
+a failover. Any other node answers DBSIZE from the key counts of all nodes.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ from typing import TYPE_CHECKING
 import trio
 
 from everwrite.server.quorum.remote import request_in
+from everwrite.server.redis.resp import encode
 from everwrite.server.scatter.fresh_listings import NO_LEADER
 
 if TYPE_CHECKING:
     from everwrite.server.connections.client import Client
     from everwrite.server.scatter.fresh_listings import FreshListings
+    from everwrite.server.scatter.key_counts import KeyCounts
 
 __all__ = ["Listings"]
 
@@ -28,11 +31,13 @@ class Listings:
         fresh: FreshListings,
         reply: Callable[[int, bytes], object],
         *,
+        counts: KeyCounts,
+        sharded: Callable[[], bool],
         at_leaders: Callable[[Client, list[bytes]], object],
         timeout_seconds: float,
     ) -> None:
         self._fresh, self._reply, self._timeout_seconds = fresh, reply, timeout_seconds
-        self._at_leaders = at_leaders
+        self._counts, self._sharded, self._at_leaders = counts, sharded, at_leaders
         self._send, self._receive = trio.open_memory_channel[tuple["Client", list[bytes]]](float("inf"))
 
     def __call__(self, client: Client, args: list[bytes]) -> None:
@@ -48,6 +53,9 @@ class Listings:
     async def _answer(self, client: Client, args: list[bytes]) -> None:
         if client.closed:
             return
+        if self._sharded():
+            await self._count(client, args)
+            return
         number, protocol, seconds = client.id, client.protocol, client.take_patience(self._timeout_seconds)
         text, flags = request_in(client.database, args)
         began, reply = trio.current_time(), None
@@ -62,5 +70,13 @@ class Listings:
             self._reply(number, NO_LEADER)
         elif reply is not None:
             self._reply(number, reply or b"-ERR the node is stopping; nothing was done\r\n")
+        else:
+            self._at_leaders(client, args)
+
+    async def _count(self, client: Client, args: list[bytes]) -> None:
+        number = client.id
+        if args[0].lower() == b"dbsize" and (total := await self._counts.total(client.database)) is not None:
+            client.limit_seconds = 0
+            self._reply(number, encode(total))
         else:
             self._at_leaders(client, args)

@@ -7,8 +7,7 @@ the partitions that it was asked for, so that replicas don't repeat each other's
 from __future__ import annotations
 
 import random
-import secrets
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,6 +22,7 @@ from everwrite.server.placement.ring import bitmap_of, partitions_in
 from everwrite.server.quorum.remote import request_in, request_of
 from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.redis.resp import Error, encode, reply_elements
+from everwrite.server.scatter.scan_cursors import Scan, ScanCursors
 
 if TYPE_CHECKING:
     from everwrite.server.connections.client import Client
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Scatter", "failure_of"]
 
-CURSORS_MAX: Final = 4096
-# Numbers that clients hold in a double come back as they were.
-CURSOR_BITS: Final = 53
 # Of a count: what a node walks over at a time, how many counts are under way, and how often one begins anew with
 # partitions that have moved.
 SCAN_KEYS_MAX: Final = 10_000
@@ -46,18 +43,9 @@ UNSERVED: Final = b"-UNSERVED "
 # Of the time that it is given, what a wait takes: the answer has to be there in time.
 WAITED_PART: Final = 0.95
 UNKNOWN_CURSOR: Final = Error(
-    "ERR unknown cursor: it has expired, or belongs to another node; start the scan again with cursor 0"
+    "ERR unknown cursor: it has expired, or its node is unreachable; start the scan again with cursor 0"
 )
 GONE: Final = Error("UNAVAILABLE no replica of some keys is reachable; try again (required 1, alive 0)")
-
-
-@dataclass(frozen=True, slots=True)
-class _Scan:
-    """What is left of a scan: nodes with the partitions (a bitmap) to list there; the first one's cursor."""
-
-    nodes: tuple[tuple[str, bytes], ...]
-    cursor: bytes = b"0"
-    refused: tuple[str, ...] = ()  # the node of each failed attempt since the last page
 
 
 @dataclass(slots=True)
@@ -88,6 +76,7 @@ class Scatter:
         coordination: Coordination,
         remote: Remote,
         listings: FreshListings,
+        cursors: ScanCursors,
         *,
         timeout_seconds: float,
         wait: Callable[[int, float, Callable[[int], object]], object],
@@ -98,15 +87,14 @@ class Scatter:
         self._remote = remote
         self._listings = listings
         self._timeout_seconds = timeout_seconds
-        self._scans: OrderedDict[int, tuple[_Scan, int]] = OrderedDict()  # each with the cursor before it
-        self._newest = secrets.randbits(CURSOR_BITS - 1)
+        self._cursors = cursors
         self._counting = 0
         self._counts_waiting: deque[Client] = deque()
         self._wait_here = wait
         self._wait_orphaned = wait_orphaned
         # Where a key is written, if not here: see homes.py.
         self.home_of: Callable[[bytes], str | None] = lambda _key: None
-        # Takes DBSIZE, SCAN and RANDOMKEY where this node holds every key: see listings.py.
+        # Takes DBSIZE, and where this node holds every key also SCAN and RANDOMKEY: see listings.py.
         self.list_here: Callable[[Client, list[bytes]], object] | None = None
         remote.servers[WAIT] = self.wait
         self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
@@ -125,7 +113,9 @@ class Scatter:
         if name == b"dbsize" and is_instance(client.database):
             # No node has a count of one region's keys in a regional database.
             self._dbsize(client, args)
-        elif self.list_here is not None and starts_listing and not self._frontend.quorums.sharded:
+        elif (
+            self.list_here is not None and starts_listing and (name == b"dbsize" or not self._frontend.quorums.sharded)
+        ):
             self.list_here(client, args)
         else:
             self._commands[name](client, args)
@@ -372,24 +362,25 @@ class Scatter:
             self._count_next()
 
     def _scan(self, client: Client, args: list[bytes]) -> None:
-        if not args[1].strip(b"0"):
-            shares = self._shares(client)
-            if shares is None:
-                self._frontend.reply(client.id, encode(GONE))
-                return
-            scan = _Scan(tuple((node, self._bitmap(partitions)) for node, partitions in shares.items()))
-        else:
-            found = self._scans.get(int(args[1])) if args[1].isdigit() and len(args[1]) <= 20 else None
-            if found is None:
-                text = UNKNOWN_CURSOR if args[1].isdigit() and len(args[1]) <= 20 else Error("ERR invalid cursor")
-                self._frontend.reply(client.id, encode(text))
-                return
-            # A scan holds two cursors, however long it is: its newest reply may be lost and requested again.
-            scan, previous = found
-            self._scans.pop(previous, None)
-        self._list(client, args, scan)
+        number = client.id
 
-    def _list(self, client: Client, args: list[bytes], scan: _Scan) -> None:
+        def go_on(scan: Scan | None) -> None:
+            if scan is None:
+                self._frontend.reply(number, encode(UNKNOWN_CURSOR))
+            elif not client.closed:
+                self._list(client, args, scan)
+
+        if not args[1].strip(b"0"):
+            if (shares := self._shares(client)) is None:
+                self._frontend.reply(number, encode(GONE))
+            else:
+                go_on(Scan(tuple((node, self._bitmap(partitions)) for node, partitions in shares.items())))
+        elif args[1].isdigit() and len(args[1]) <= 20:
+            self._cursors.find(int(args[1]), self._timeout_seconds, go_on)
+        else:
+            self._frontend.reply(number, encode(Error("ERR invalid cursor")))
+
+    def _list(self, client: Client, args: list[bytes], scan: Scan) -> None:
         """Have the next keys listed by the node whose turn it is."""
         node, bitmap = scan.nodes[0]
         number, seconds = client.id, client.take_patience(self._timeout_seconds)
@@ -408,7 +399,7 @@ class Scatter:
                 self._frontend.reply(number, outcome.data)
             else:
                 cursor, keys = _scanned(outcome.data)
-                rest = _Scan(scan.nodes, cursor) if cursor != b"0" else _Scan(scan.nodes[1:])
+                rest = Scan(scan.nodes, cursor) if cursor != b"0" else Scan(scan.nodes[1:])
                 self._frontend.reply(number, listed(rest, keys))
 
         fresh = self._fresh(client, bitmap, scan.cursor)
@@ -416,23 +407,23 @@ class Scatter:
             node, command, seconds, done, fresh=fresh, database=client.database, protocol=client.protocol
         )
 
-    def _shared_anew(self, client: Client, scan: _Scan, lost: str) -> _Scan | None:
+    def _shared_anew(self, client: Client, scan: Scan, lost: str) -> Scan | None:
         refused = (*scan.refused, lost)
         later = self._later(client, scan, scan.nodes[0][1], refused)
-        return None if later is None else _Scan(later, refused=refused)
+        return None if later is None else Scan(later, refused=refused)
 
-    def _without_unserved(self, client: Client, scan: _Scan, moved: bytes) -> _Scan | None:
+    def _without_unserved(self, client: Client, scan: Scan, moved: bytes) -> Scan | None:
         """The first node goes on where it is, but without partitions that have moved: these begin anew elsewhere."""
         node, bitmap = scan.nodes[0]
         refused = (*scan.refused, node)
         later = self._later(client, scan, moved, refused)
         kept = bytes(each & ~other for each, other in zip(bitmap, moved, strict=True))
         if later is None or not any(kept):
-            return None if later is None else _Scan(later, refused=refused)
-        return _Scan(((node, kept), *later), scan.cursor, refused)
+            return None if later is None else Scan(later, refused=refused)
+        return Scan(((node, kept), *later), scan.cursor, refused)
 
     def _later(
-        self, client: Client, scan: _Scan, partitions: bytes, without: Collection[str]
+        self, client: Client, scan: Scan, partitions: bytes, without: Collection[str]
     ) -> tuple[tuple[str, bytes], ...] | None:
         """What comes behind the first node of a scan, with partitions that it leaves to others."""
         shares = self._shares(client, partitions_in(partitions), without=without)
@@ -443,14 +434,8 @@ class Scatter:
             later.setdefault(node, set()).update(share)
         return tuple((node, self._bitmap(frozenset(share))) for node, share in later.items())
 
-    def _listed(self, previous: int, rest: _Scan, keys: bytes) -> bytes:
-        number = 0
-        if rest.nodes:
-            self._newest = (self._newest + 1) % (1 << CURSOR_BITS) or 1
-            number = self._newest
-            self._scans[number] = rest, previous
-            while len(self._scans) > CURSORS_MAX:
-                self._scans.popitem(last=False)
+    def _listed(self, previous: int, rest: Scan, keys: bytes) -> bytes:
+        number = self._cursors.add(rest, previous) if rest.nodes else 0
         return b"*2\r\n%s%s" % (encode(b"%d" % number), keys)
 
     def _bitmap(self, partitions: frozenset[int]) -> bytes:

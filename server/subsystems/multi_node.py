@@ -5,12 +5,15 @@ from __future__ import annotations
 from functools import partial
 
 from everwrite.server.backup.flushes import announce_flush
-from everwrite.server.peers.request_kinds import LISTING
+from everwrite.server.peers.request_kinds import CURSOR, KEY_COUNT, LISTING
+from everwrite.server.placement.ring import bitmap_of
 from everwrite.server.scatter.fresh_listings import FreshListings
+from everwrite.server.scatter.key_counts import KeyCounts
 from everwrite.server.scatter.key_pages import KeyPages
 from everwrite.server.scatter.listings import Listings
 from everwrite.server.scatter.missed_keys import MissedKeys
 from everwrite.server.scatter.orphan_waits import OrphanWaits
+from everwrite.server.scatter.scan_cursors import Scan, ScanCursors
 from everwrite.server.scatter.scatter import Scatter
 from everwrite.server.scatter.sweeps import Sweeps
 from everwrite.server.sessions.watermarks import Watermarks
@@ -55,12 +58,21 @@ class MultiNode:
             applied=lambda: store.applied,
             quorum_positions=partial(self.watermarks.positions, config.region),
         )
-        remote.servers[LISTING] = fresh.serve
+        counts = KeyCounts(membership, fresh, arrivals, remote.ask, core.replicator.filling.is_settled)
+        remote.servers.update({LISTING: fresh.serve, KEY_COUNT: counts.serve})
+
+        def scan_of_store(cursor: int) -> Scan | None:
+            everything = bitmap_of(range(coordination.partitions), coordination.partitions)
+            return Scan(((config.node, everything),), b"%d" % cursor) if frontend.has_cursor(cursor) else None
+
+        cursors = ScanCursors(remote, core.other_nodes, scan_of_store)
+        remote.instant_servers[CURSOR] = cursors.serve
         self.scatter = Scatter(
             frontend,
             coordination,
             remote,
             fresh,
+            cursors,
             timeout_seconds=timeout_seconds,
             wait=lambda regions, seconds, done: messaging.wait_for_regions(
                 store.last_timestamp, regions, seconds, done, lambda: False
@@ -70,6 +82,8 @@ class MultiNode:
         self.scatter.list_here = self.listings = Listings(
             fresh,
             frontend.reply,
+            counts=counts,
+            sharded=lambda: frontend.quorums.sharded,
             at_leaders=self.scatter.list_at_leaders,
             timeout_seconds=timeout_seconds,
         )

@@ -13,6 +13,7 @@ from everwrite.server.inspection.address_lookup import AddressLookup
 from everwrite.server.inspection.big_keys import BigKeys
 from everwrite.server.inspection.inspector import Inspector
 from everwrite.server.inspection.monitor import Monitor
+from everwrite.server.inspection.multi_key_traffic import MultiKeyTraffic
 from everwrite.server.inspection.workload import Workload
 from everwrite.server.peers.request_kinds import BACKUP
 from everwrite.server.process.descriptors import ClientBudget
@@ -91,6 +92,9 @@ class Web:
         )
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
+        self.multi_key_traffic = MultiKeyTraffic(self.inspector, self.frontend.key_spread.report)
+        if failover.auto_join is not None:
+            failover.auto_join.traffic = self.multi_key_traffic
         self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)
         self.key_pages = key_pages
         self.backups = BackupSource(

@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from everwrite.errors import EverwriteError
 from everwrite.server.feed.service import Feed
 from everwrite.server.inspection.monitor import Monitor
-from everwrite.server.ring_control.ring_changes import RingHost
+from everwrite.server.ring_control.ring_changes import RingHost, Traffic
 from everwrite.server.web import metrics
 from everwrite.server.web.backup_routes import BackupNode, backup_routes
 from everwrite.server.web.bodies import error_response, json_response, response_of
@@ -82,6 +82,8 @@ class HttpNode(metrics.MeasuredNode, DataHost, ClusterNode, BackupNode, Protocol
     @property
     def ring(self) -> RingHost: ...
     @property
+    def multi_key_traffic(self) -> Traffic: ...
+    @property
     def regions(self) -> RegionsHost: ...
     @property
     def health(self) -> HttpHealth: ...
@@ -129,7 +131,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
             lambda: node.feed.subscriptions, lambda: node.state == "draining", lambda: node.frontend.databases
         ),
         *repair_routes(node.repairs),
-        *ring_routes(node.ring),
+        *ring_routes(node.ring, node.multi_key_traffic),
         *region_routes(node.regions, node.health),
         *home_routes(node.homes),
         *database_routes(node.standby),

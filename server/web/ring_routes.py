@@ -12,16 +12,16 @@ from starlette.routing import Route
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
 from everwrite.server.placement.view import ChangeBody, change_in, placement_shown, plan_shown, ring_shown
-from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, RingHost, carry_out
+from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, RingHost, Traffic, carry_out
 from everwrite.server.web.bodies import error_response, json_response, small_body
 from everwrite.server.web.specs import describe
 
 __all__ = ["ring_routes"]
 
 
-def ring_routes(host: RingHost) -> list[Route]:
+def ring_routes(host: RingHost, traffic: Traffic) -> list[Route]:
     """The routes below /v1/ring."""
-    handlers = _Handlers(host)
+    handlers = _Handlers(host, traffic)
     return [
         Route("/v1/ring", handlers.show),
         Route("/v1/ring/plan", handlers.plan, methods=["POST"]),
@@ -30,8 +30,8 @@ def ring_routes(host: RingHost) -> list[Route]:
 
 
 class _Handlers:
-    def __init__(self, host: RingHost) -> None:
-        self._host = host
+    def __init__(self, host: RingHost, traffic: Traffic) -> None:
+        self._host, self._traffic = host, traffic
 
     def _shown(self, ring: Ring) -> dict[str, Any]:
         shown = ring_shown(ring, *self._host.states(), self._host.leadership())
@@ -46,14 +46,17 @@ class _Handlers:
 
     @describe(body=ChangeBody)
     async def plan(self, request: Request) -> Response:
-        """Preview what a ring change would move."""
+        """Preview what a ring change would move, and which commands it would break."""
         change, ring = await _change(request), self._host.ring
         if ring is None:
             return _no_ring()
         try:
-            return json_response(plan_shown(ring, change, self._host.partition_bytes()))
+            shown = plan_shown(ring, change, self._host.partition_bytes())
         except ValueError as error:
             return error_response(409, "ring_refused", str(error))
+        # Partitions move a few at a time, so any move separates keys for a while.
+        traffic = await self._traffic() if shown["moves"] else None
+        return json_response({**shown, "multi_key_traffic": traffic})
 
     @describe(body=ChangeBody)
     async def apply(self, request: Request) -> Response:

@@ -416,6 +416,10 @@ class FakeNode:
         self.reasons: list[str] = []
         self.peers = [fake_peer()]
         self.written = 0
+        self.traffic: dict[str, Any] = {"items": [], "missing": []}
+
+    async def multi_key_traffic(self) -> Mapping[str, Any]:
+        return self.traffic
 
     def ready_reasons(self) -> list[str]:
         return self.reasons

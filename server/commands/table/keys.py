@@ -41,7 +41,7 @@ ROWS: tuple[Row, ...] = (
         differs="Access times are not tracked."),
     Row("dbsize", 1, "readonly fast", "@keyspace", "1.0.0", "Count the keys of the database", run=_KEYSPACE),
     Row("scan", -2, "readonly", "@keyspace", "2.8.0", "Iterate over the keys of the database", run=_KEYSPACE,
-        differs="A cursor is valid at the node that returned it. A pattern has at most 1024 bytes."),
+        differs="A cursor works at any node while the one that returned it runs. A pattern has at most 1024 bytes."),
     Row("keys", 2, "readonly routed", "@keyspace @dangerous", "1.0.0", "List the keys that match a pattern",
         run=_KEYSPACE, differs="Not a snapshot above 10,000 keys or in a sharded region."),
     Row("randomkey", 1, "readonly", "@keyspace", "1.0.0", "Get a random key", run=_KEYSPACE,

@@ -11,6 +11,9 @@ from everwrite.server.conf.client_tls import ClientTls
 from everwrite.server.conf.config import load
 from everwrite.server.peers.ring_setup import ring_setup
 from tests.server.cmdline.test_cli import Command
+from tests.server.web.test_ring_routes import served
+
+__all__ = ["served"]  # a fixture
 
 FILE = """\
 cluster = "shop"  # production
@@ -118,6 +121,22 @@ def test_later_nodes_join_and_the_first_ring_stays(ew):
     assert [peer.node for peer in config_of("us-3").peers if peer.region == "us"] == ["us-0", "us-2"]
     assert config_of("us-3").auto_join
     assert ring_setup(config_of("us-0"), None).initial == first_ring
+
+
+def test_add_node_warns_of_sharding_and_asks_a_node_for_the_traffic(ew, served):
+    run(ew, "init")
+    assert "sharded" not in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-1=10.0.2.1", "eu-2=10.0.2.2")
+    assert "eu will be sharded" in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-3=10.0.2.3")
+    assert not served.asked
+    item = {"database": 0, "command": "EVALSHA", "calls": 7, "seconds_ago": 1, "keys": [{"text": "a"}, {"text": "b"}]}
+    served.node.traffic = {"items": [item], "missing": []}
+    where = f"--node={served.address}"
+    assert "EVALSHA" in ew.output("cluster", "add-node", "cluster.toml", "eu", "eu-4=10.0.2.4", where)
+    before = contents()
+    status, _, error = ew.run("cluster", "add-node", "cluster.toml", "us", "us-2=10.0.1.12", where)
+    assert status != 0
+    assert "is in region eu, not in us" in error
+    assert contents() == before
 
 
 def test_a_region_that_was_removed_is_founded_anew(ew):

@@ -139,6 +139,8 @@ def test_a_node_lists_its_own_keys_only_once_it_has_caught_up(shown, positions, 
         listings = Listings(
             fresh_listings(shown, positions, lag),
             reply,
+            counts=None,
+            sharded=lambda: False,
             at_leaders=lambda client, _: reply(client, "at the leader"),
             timeout_seconds=2.0,
         )

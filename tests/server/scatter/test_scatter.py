@@ -20,6 +20,7 @@ from everwrite.server.quorum.remote import Remote
 from everwrite.server.quorum.rpc import Outcome
 from everwrite.server.reactor.frontend import Frontend
 from everwrite.server.redis.resp import encode
+from everwrite.server.scatter.scan_cursors import ScanCursors
 from everwrite.server.scatter.scatter import ATTEMPTS_MAX, Scatter, failure_of
 
 PARTITIONS = 16
@@ -114,6 +115,7 @@ def scatter_of(cluster: Cluster, here: int = 2) -> Scatter:
         cast(Coordination, cluster),
         cast(Remote, cluster),
         cast(Any, SimpleNamespace(call=list_keys)),
+        ScanCursors(cast(Remote, cluster), list, lambda cursor: None),
         timeout_seconds=2.0,
         wait=lambda regions, seconds, done: done(here),
         wait_orphaned=lambda node, regions, deadline, done, gone: done(1),

@@ -266,11 +266,26 @@ def test_the_command_plans(served: Served) -> None:
     assert status == 0
     assert "replicas of" in out.splitlines()[0]
     assert "bytes" in out.splitlines()[0]
-    assert [line.split()[0] for line in out.splitlines()[1:]] == ["node", "a", "b", "c", "d"]
+    table, traffic = out.split("\n\n")
+    assert [line.split()[0] for line in table.splitlines()[1:]] == ["node", "a", "b", "c", "d"]
+    assert "No command with keys in several partitions" in traffic
     found = json.loads(served.run("plan", "--replace", "c=d=d:1", "--output", "json")[1])
     assert {tuple(move["loses"]) for move in found["moves"]} == {("c",)}
     assert served.node.ring.ring is not None
     assert served.node.ring.ring.epoch == 1
+
+
+def test_a_plan_lists_the_commands_that_it_would_break(served: Served) -> None:
+    keys = [{"text": "cart\x1b"}, {"base64": "/w=="}]
+    item = {"database": 1, "command": "MULTI", "calls": 40, "seconds_ago": 3, "keys": keys}
+    served.node.traffic = {"items": [item], "missing": ["eu/c"]}
+    lines = served.run("plan", "--add", "d=d:1")[1].splitlines()
+    assert "would get CROSSSLOT from now on" in lines[-5]
+    assert lines[-3].split() == ["1", "MULTI", "40", "3", "s", "ago", '"cart\\u001b"', "base64:/w=="]
+    assert lines[-1].startswith("The traffic of eu/c is unknown")
+    assert "until the partitions have moved" in served.run("plan", "--replace", "c=d=d:1")[1]
+    unmoved = json.loads(served.run("plan", "--add", "d=d:1,roles=api", "--output", "json")[1])
+    assert (unmoved["splits_replica_sets"], unmoved["multi_key_traffic"]) == (False, None)
 
 
 def test_the_command_changes_a_ring(served: Served) -> None:

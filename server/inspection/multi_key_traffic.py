@@ -1,0 +1,46 @@
+"""The commands of a region that would get CROSSSLOT if a ring change separated their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix
+from everwrite.util.json_bytes import shown_bytes
+
+if TYPE_CHECKING:
+    from everwrite.server.inspection.inspector import Inspector
+
+__all__ = ["MultiKeyTraffic"]
+
+# Long enough for daily jobs, and short enough to forget an application that was fixed.
+RECENT_SECONDS: Final = 86_400
+# Internal commands, under the names that clients sent.
+_NAMES: Final = {"ew.exec": "MULTI", "ew.exec_ro": "MULTI", "ew.versions": "WATCH", "ew.move": "MOVE"}
+
+# See `KeySpread.report`.
+_Spread = tuple[int, str, int, float, tuple[bytes, bytes]]
+
+
+class MultiKeyTraffic:
+    """Collects what `report` returns at each node of the region."""
+
+    def __init__(self, inspector: Inspector, report: Callable[[], Iterable[_Spread]]) -> None:
+        self._inspector = inspector
+        inspector.topics["multi_key_traffic"] = lambda: [each for each in report() if each[3] < RECENT_SECONDS]
+
+    async def __call__(self) -> dict[str, Any]:
+        """The `items`, most frequent first, and the `missing` nodes that did not answer."""
+        answers, missing = await self._inspector.gather("multi_key_traffic", list[_Spread], own_region=True)
+        return {"items": _merged(answers), "missing": missing}
+
+
+def _merged(answers: Mapping[str, Iterable[_Spread]]) -> list[dict[str, Any]]:
+    items: dict[tuple[int, str], dict[str, Any]] = {}
+    newest_first = sorted((each for spreads in answers.values() for each in spreads), key=lambda each: each[3])
+    for database, name, calls, age, keys in newest_first:
+        number, command = database_number(database), _NAMES.get(name, name.upper().replace("|", " "))
+        example = [shown_bytes(key.removeprefix(database_prefix(database_of(key))), whole=True) for key in keys]
+        item = {"database": number, "command": command, "calls": 0, "seconds_ago": round(age), "keys": example}
+        items.setdefault((number, command), item)["calls"] += calls
+    return sorted(items.values(), key=lambda item: -item["calls"])
