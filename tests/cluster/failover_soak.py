@@ -27,7 +27,7 @@ from tests.cluster.leader_faults import KINDS, LeaderFaults, leader_of
 from tests.cluster.links import running_links
 from tests.cluster.processes import READY_SECONDS, Node, Region
 from tests.cluster.quorum_load import Client
-from tests.cluster.stopped import check_stopped
+from tests.cluster.stopped import REPLICAS, check_stopped
 from tests.cluster.timed_load import timed_clients
 from tests.cluster.transaction_load import History, running_clients, send
 from tests.support import eventually
@@ -41,6 +41,8 @@ FAULTS_PER_HISTORY = 3
 # These faults leave a replica set without a majority, so requests may time out.
 WITHOUT_MAJORITY = ("successor", "all")
 DETAIL_CHARACTERS = 500
+# A key whose writer has failed is removed a minute late.
+REAP_SECONDS = 120.0
 
 
 @dataclass
@@ -167,6 +169,21 @@ def _read(node: Node, workload: Workload, level: str) -> Call | None:
     return None if answer.error else answer.call
 
 
+def _wait_idle(regions: Sequence[Region]) -> None:
+    """Wait for the last writes, which remove the expired locks. One that is made during a stop stays in its log."""
+
+    def stores_only_live_keys(region: Region) -> bool:
+        with ExitStack() as stack:
+            clients = [stack.enter_context(node.client()) for node in region.nodes]
+            stored = sum(client.memory_stats()["keys.count"] for client in clients)
+            return stored == min(REPLICAS, len(clients)) * len(clients[0].keys())
+
+    for region in regions:
+        eventually(partial(stores_only_live_keys, region), seconds=REAP_SECONDS, what="expired keys are removed")
+    for region in regions:
+        eventually(region.quiet, seconds=READY_SECONDS, what="every log is replicated")
+
+
 def run(
     folder: Path,
     faults: int,
@@ -194,6 +211,7 @@ def run(
             soak.run([kinds[number % len(kinds)] for number in range(faults)])
         finally:
             print(soak.report, flush=True)
+        _wait_idle([region, *others])
         check_stopped({each.name: each.stop() for each in (region, *others)}, by_key=False)
         return soak.report
 

@@ -11,7 +11,7 @@ from everwrite.server.placement.file import RingFile, decode_rings
 from everwrite.server.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
 from tests.simulation.engine_store import EngineStore
 
-__all__ = ["check_stopped"]
+__all__ = ["REPLICAS", "check_stopped"]
 
 
 REPLICAS = 3
@@ -47,7 +47,10 @@ def check_stopped(regions: Mapping[str, Mapping[str, Path]], *, by_key: bool = T
                 assert not strange, f"{name} holds {strange[:10]}, {len(strange)} keys that aren't its"
         for partition, stores in replicas.items():
             digests = {name: store.database.partition_digest(partition, bits) for name, store in stores.items()}
-            assert len(set(digests.values())) == 1, f"partition {partition} differs: {digests}"
+            assert len(set(digests.values())) == 1, (
+                f"partition {partition} differs: {digests}; "
+                f"stored keys: { {name: store.database.key_count() for name, store in stores.items()} }"
+            )
         keys: set[bytes] = set()
         for partition, stores in replicas.items() if by_key else ():
             first, *others = stores.values()
