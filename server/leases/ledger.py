@@ -42,11 +42,20 @@ class Ledger:
         """Adopt a tenure where it is newer than the known one. Returns those partitions."""
         return _raise_to(self.tenures, tenure, partitions)
 
-    def propose(self, start: int, origin: int, node: str, previous: Tenure | None, cut: int, partitions: int) -> None:
+    def propose(
+        self,
+        start: int,
+        origin: int,
+        node: str,
+        previous: Tenure | None,
+        cut: int,
+        partitions: int,
+        waivers: Iterable[Seal] = (),
+    ) -> None:
         """Begin a tenure that seals `previous` at `cut`. It adopts the seals of `previous`, which may be chosen."""
         seals: tuple[Seal, ...] = ()
         if previous is not None and previous.origin:
-            seals = (*previous.seals, Seal(previous.origin, previous.start, max(cut, previous.start), start))
+            seals = (*previous.seals, *waivers, Seal(previous.origin, previous.start, max(cut, previous.start), start))
         self.accept(Tenure(start, origin, node, False, seals), partitions)
 
     def choose(self, tenure: Tenure, partitions: int) -> None:

@@ -66,8 +66,9 @@ class Sealing:
                         continue
                     committed = self._ledger.commit_position(previous.origin, part) if previous else 0
                     cut = min(max(cut, committed), start)
-                    if self._has_history(sets, members, able, previous, cut, part, durable_stores):
-                        self._ledger.propose(start, self._origin, self._node, previous, cut, part)
+                    waivers = self._check_history(sets, members, able, previous, cut, part, durable_stores)
+                    if waivers is not None:
+                        self._ledger.propose(start, self._origin, self._node, previous, cut, part, waivers)
                         self.proposed |= part
         return self.proposed != before
 
@@ -112,7 +113,7 @@ class Sealing:
         unrelayed = late and previous.node not in reports and (sets.ring.sharded or sets.ring.target is not None)
         return needed if held >= needed or unrelayed else None
 
-    def _has_history(
+    def _check_history(
         self,
         sets: ReplicaSets,
         members: Members,
@@ -121,30 +122,33 @@ class Sealing:
         cut: int,
         partitions: int,
         durable_stores: Container[int],
-    ) -> bool:
-        """Whether this node's log reaches every cut; updates `missing` and `stranded`.
+    ) -> list[Seal] | None:
+        """Waivers of the cuts that no replica reaches; None while it waits for one. Updates `missing` and `stranded`.
 
         The leader of an unsharded region sends writes before its own fsync. After a power loss a single replica may
         have them, so a quorum read can miss them.
         """
         if previous is None or sets.ring.sharded or sets.ring.target is not None:
-            return True
+            return []
         if (own := reports.get(self._node)) is None:
-            return False
+            return None
         earlier = [*previous.seals, *(seal for seal, mask in self._ledger.seals.items() if mask & partitions)]
-        found = True
+        found, waivers = True, []
         for seal in (*earlier, newest := Seal(previous.origin, previous.start, cut, 0)):
             best = min(seal.cut, max(report.committed.get(seal.origin, 0) for report in reports.values()))
             if max(seal.start, own.committed.get(seal.origin, 0)) < best:
                 self.missing[seal.origin], found = max(best, self.missing.get(seal.origin, 0)), False
-            elif (
-                max(seal.start, best) < seal.cut
-                and seal is not newest
-                and len(reports) < len(members)
-                and seal.origin >> 16 in durable_stores
-            ):
-                self.stranded[seal.origin], found = seal.cut, False
-        return found
+            elif max(seal.start, best) < seal.cut and seal is not newest and _waiver(seal) not in earlier:
+                if len(reports) == len(members):
+                    waivers.append(_waiver(seal))
+                elif seal.origin >> 16 in durable_stores:
+                    self.stranded[seal.origin], found = seal.cut, False
+        return waivers if found else None
+
+
+def _waiver(seal: Seal) -> Seal:
+    """A copy of `seal` that keeps no writes, and voids the same ones. It records that nobody waits for the cut."""
+    return Seal(seal.origin, seal.cut, seal.cut, seal.end)
 
 
 def _by_able(members: Members, reports: Mapping[str, Report], partitions: int) -> list[tuple[int, dict[str, Report]]]:
