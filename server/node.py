@@ -30,7 +30,7 @@ from everwrite.server.peers.rollback_guard import check_folder
 from everwrite.server.process import systemd
 from everwrite.server.process.descriptors import raise_descriptor_limit
 from everwrite.server.process.name_lookups import NameLookups
-from everwrite.server.process.ports import close_all, listen, trio_listeners
+from everwrite.server.process.ports import close_all, listen, listen_unix, trio_listeners
 from everwrite.server.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.ring_control.ring_keeper import RingKeeper
 from everwrite.server.subsystems.client_limits import descriptor_budget
@@ -191,6 +191,9 @@ class Node:
             opened.callback(close_all, peers)
             agent = listen(*split_address(config.agent_check), "agent_check") if config.agent_check else []
             opened.callback(close_all, agent)
+            if config.redis_socket is not None:
+                unix = opened.enter_context(listen_unix(config.redis_socket, "redis_socket"))
+                frontend.add_listener(unix)
             opened.callback(close_frontend, frontend)
             opened.callback(self.conflicts.journal.close)
             for name, sockets in (("redis", redis), ("http", http), ("peer", peers)):
@@ -279,6 +282,7 @@ class Node:
             self.redis.access.review()
             store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
             self.messaging.sweep_waits()
+            self.redis.control.idle_clients.sweep(trio.current_time())
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
             with suppress(ReadOnlyError):
                 while self._remove_dead():

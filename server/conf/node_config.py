@@ -390,6 +390,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         msgspec.Meta(description="TLS on the Redis and HTTP ports.", extra={"allowed": "a table with cert and key"}),
     ] = None
     redis_port: Annotated[Port, msgspec.Meta(description="Port for Redis clients; 0 lets the system choose.")] = 7379
+    redis_socket: Annotated[
+        Path | None,
+        msgspec.Meta(description="A Unix socket for Redis clients, without TLS. Its owner and group may connect."),
+    ] = None
     http_port: Annotated[Port, msgspec.Meta(description="Port for HTTP; 0 lets the system choose.")] = 7380
     agent_check: Annotated[
         str,
@@ -603,6 +607,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         msgspec.Meta(ge=1, le=100, description="Multiplier of that age while the region is not healthy."),
     ] = 5
+    idle_timeout_seconds: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=(1 << 31) - 1,
+            description="Redis clients that are idle for longer are closed, unless blocked or subscribed; 0: never.",
+        ),
+    ] = 0
     client_timeout_ms: Annotated[
         int,
         msgspec.Meta(

@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint64_t
 from everwrite.crdt.clock cimport vector_dict, vector_load
 from everwrite.crdt.databases cimport is_database_id
 from everwrite.server.connections.connection cimport (
-    BYPASS_NONE, BYPASS_ONCE, ConnectionState, capped_wait, monotonic_ns,
+    BYPASS_NONE, BYPASS_ONCE, ConnectionState, Muting, capped_wait, monotonic_ns,
 )
 from everwrite.util.coding cimport put_bytes
 
@@ -176,7 +176,7 @@ cdef class Client:
 
     @property
     def idle_seconds(self):
-        """Seconds since the connection last sent anything."""
+        """Seconds since the last byte in either direction."""
         if self.connection == NULL:
             return 0.0
         return (monotonic_ns() - self.connection.active_ns) / 1e9
@@ -229,6 +229,12 @@ cdef class Client:
     def descriptor(self):
         """The socket's file descriptor, or -1."""
         return -1 if self.closed else self.connection.source.descriptor
+
+    def set_replies(self, str mode):
+        """Apply CLIENT REPLY: "on", "off" or "skip". The last two also drop the reply to the current command."""
+        cdef Connection* c = self.connection
+        if c != NULL and not (mode == "skip" and c.muted == Muting.MUTE_ALL):
+            c.muted = {"on": Muting.MUTE_NONE, "off": Muting.MUTE_ALL, "skip": Muting.MUTE_NEXT}[mode]
 
     def close_after_reply(self):
         """Close the connection once its output is sent, with the reply to the current command."""

@@ -70,6 +70,21 @@ cdef enum Awaited:
     AWAITS_RESULTS = 3          # of an EXEC that is replayed
 
 
+cdef enum Muting:
+    # CLIENT REPLY. Unless NONE, replies are dropped when they would be sent.
+    MUTE_NONE = 0
+    MUTE_ALL = 1
+    MUTE_NEXT = 2               # SKIP, before its command
+    MUTE_CURRENT = 3            # SKIP, from that command until its reply is dropped; later commands wait
+
+
+cdef enum Pausing:
+    # CLIENT PAUSE
+    PAUSE_NONE = 0
+    PAUSE_WRITES = 1
+    PAUSE_ALL = 2
+
+
 cdef struct Transaction:
     bint open                   # between MULTI and EXEC
     bint failed                 # a command could not be queued
@@ -139,6 +154,7 @@ cdef struct Connection:
     Buffer pushes               # out-of-band messages that wait for the replies in front of them
     bint subscribed             # to a channel or pattern
     bint tracking               # CLIENT TRACKING is on
+    int muted                   # a Muting
     size_t sent
     size_t executed             # bytes at the front of `input` that are done with
     int64_t full_ns             # monotonic time since which its input is full and it has read nothing; 0: it is not
@@ -194,7 +210,7 @@ cdef struct Connection:
     int64_t held_deadline_ns    # the same for replies that are held
     int64_t latest_ns           # how far a stall may defer these two
     int64_t created_ms          # Unix
-    int64_t active_ns           # monotonic time of the newest bytes received
+    int64_t active_ns           # monotonic time of the newest bytes received or sent
     uint64_t commands
     Transaction transaction
     bint readmitted             # the first command in `input` was put back: it has been authorized
@@ -227,6 +243,11 @@ cdef inline bint must_wait(const Connection* c) noexcept nogil:
 cdef inline bint has_sequel(const Connection* c) noexcept nogil:
     """Whether its last command has further steps, which come before its input."""
     return c.request.size or c.captured.size or c.transaction.results.size
+
+
+cdef inline bint is_skipped(const Connection* c) noexcept nogil:
+    """Whether the command after CLIENT REPLY SKIP has no step left to begin."""
+    return c.muted == Muting.MUTE_CURRENT and not (has_sequel(c) or c.readmitted)
 
 
 cdef inline Slice input_waiting(const Connection* c) noexcept nogil:

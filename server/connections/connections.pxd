@@ -60,6 +60,7 @@ cdef class Connections:
     cdef ReplyCounts reply_counts
     cdef KeySamples key_samples
     cdef size_t lingering
+    cdef int pause                      # a Pausing
     cdef bint draining
     cdef bint ticking                   # `tick` is at work; it must not be called from within
     cdef bint closed

@@ -14,9 +14,10 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 
 from everwrite.server.connections.client cimport Client
 from everwrite.server.connections.connection cimport (
-    KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, ConnectionState, SourceKind, connection_bytes, connection_free,
-    connection_new, connection_send, has_sequel, list_free, list_reserve, listener_accept, monotonic_ns, must_wait,
-    output_waiting, reply_buffer, slots_leave, socket_addresses, socket_end_output, socket_refuse, socket_tune, unix_ms,
+    KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, ConnectionState, Muting, SourceKind, connection_bytes, connection_free,
+    connection_new, connection_send, has_sequel, is_skipped, list_free, list_reserve, listener_accept, monotonic_ns,
+    must_wait, output_waiting, reply_buffer, slots_leave, socket_addresses, socket_end_output, socket_refuse,
+    socket_tune, unix_ms,
 )
 from everwrite.server.connections.key_samples cimport KeySamples
 from everwrite.server.connections.latency cimport latency_note
@@ -383,6 +384,11 @@ cdef class Connections:
         if c.source.descriptor < 0:
             self.collect(c)
             return
+        if c.muted:
+            # What an earlier flush has counted is from before CLIENT REPLY, or a push.
+            c.output.size = c.sent + c.counted
+            if is_skipped(c) and not must_wait(c):
+                c.muted = Muting.MUTE_NONE
         if c.pushes.size and _takes_pushes(c):
             self.append_pushes(c)
             if c.state == ConnectionState.CONNECTION_DEAD:
@@ -396,7 +402,7 @@ cdef class Connections:
             return
         self.traffic.bytes_sent += before - output_waiting(c)
         if output_waiting(c) < before:
-            c.full_ns = 0
+            c.full_ns, c.active_ns = 0, monotonic_ns()
         self.account(c)
         if c.paused and output_waiting(c) <= OUTPUT_SOFT_BYTES_MAX // 2:
             c.paused = False

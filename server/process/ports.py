@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import errno
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -11,9 +14,10 @@ import trio
 from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.util.addresses import DUAL_STACK
 
-__all__ = ["close_all", "listen", "trio_listeners"]
+__all__ = ["close_all", "listen", "listen_unix", "trio_listeners"]
 
 BACKLOG: Final = 1024
+SOCKET_MODE: Final = 0o660
 
 
 def listen(host: str, port: int, setting: str) -> list[socket.socket]:
@@ -45,6 +49,43 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
             ) from error
         raise StorageError(f"{setting} = {port}: can't listen on {host}: {error.strerror or error}") from error
     return sockets
+
+
+@contextmanager
+def listen_unix(path: Path, setting: str) -> Iterator[socket.socket]:
+    """A listening Unix socket, whose file is removed at the end. It replaces one that a crashed process has left.
+
+    Raises `PortInUseError`, or `StorageError` naming the setting.
+    """
+    with socket.socket(socket.AF_UNIX) as sock:
+        try:
+            if path.is_socket():
+                if not _is_abandoned(path):
+                    raise PortInUseError(f"{setting} = {path}: something listens there already: choose another path")
+                path.unlink()
+            sock.bind(str(path))
+            # Before `listen`, so that no client connects under a wider mode.
+            path.chmod(SOCKET_MODE)
+            sock.listen(BACKLOG)
+        except PortInUseError:
+            raise
+        except OSError as error:
+            why = "the file exists and is no socket" if error.errno == errno.EADDRINUSE else error.strerror or error
+            raise StorageError(f"{setting} = {path}: can't listen there: {why}") from error
+        try:
+            yield sock
+        finally:
+            sock.close()
+            with suppress(OSError):
+                # A successor may have taken the path over while this node was draining.
+                if path.is_socket() and _is_abandoned(path):
+                    path.unlink()
+
+
+def _is_abandoned(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        return probe.connect_ex(str(path)) == errno.ECONNREFUSED
 
 
 def trio_listeners(sockets: list[socket.socket]) -> list[trio.SocketListener]:

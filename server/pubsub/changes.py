@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
+from everwrite.bindings import access
 from everwrite.errors import LogCutError
 from everwrite.replica.key_stream import KeyStream
 from everwrite.server.pubsub.notifications import split_database
@@ -22,6 +23,7 @@ __all__ = ["ALL_KEYS", "WITH_COMMANDS", "Changes", "fingerprint"]
 ALL_KEYS: Final = (TRACKING, b"")
 WITH_COMMANDS: Final = (TRACKING, b"noloop")
 COMMANDS_MAX: Final = 65536
+EXPIRED_MAX: Final = 16384
 _RECORD_PREFIX: Final = b"\0ew.once\0"
 
 
@@ -44,6 +46,8 @@ class Changes:
         self._stream: KeyStream | None = None
         # Commands that the stream has not reached: the timestamps before and after each, and its fingerprint.
         self._commands: deque[tuple[int, int, bytes]] = deque(maxlen=COMMANDS_MAX)
+        # Keys whose expiry was reported, and that have not changed since.
+        self._expired: OrderedDict[bytes, None] = OrderedDict()
 
     @property
     def is_open(self) -> bool:
@@ -61,10 +65,23 @@ class Changes:
             self._stream.close()
             self._stream = None
             self._commands.clear()
+            self._expired.clear()
 
     def note_command(self, words: Sequence[bytes], before: int, after: int) -> None:
         """A command has made this node's changes with timestamps above `before`, up to `after`."""
         self._commands.append((before, after, fingerprint(words)))
+
+    def note_expired(self, key: bytes) -> None:
+        """The expiry of a stored key has been reported, so its removal need not be."""
+        self._expired[key] = None
+        if len(self._expired) > EXPIRED_MAX:
+            self._expired.popitem(last=False)
+
+    def _is_removal_of_expired(self, key: bytes) -> bool:
+        if key not in self._expired:
+            return False
+        del self._expired[key]
+        return access.kind(self._store, key) == "none"
 
     def next_messages(self) -> list[Publication] | None:
         """The messages for the next part of the log; None at its end."""
@@ -85,6 +102,6 @@ class Changes:
             while commands and commands[0][1] < timestamp:
                 commands.popleft()
             _, end, command = commands[0] if commands and commands[0][0] < timestamp else (0, 0, b"")
-            if leads(key) and not key.startswith(_RECORD_PREFIX):
+            if leads(key) and not (key.startswith(_RECORD_PREFIX) or self._is_removal_of_expired(key)):
                 messages[key, end] = TRACKING, split_database(key)[1], command
         return list(messages.values())

@@ -202,7 +202,10 @@ class PubSub:
     def expired(self, key: bytes) -> list[Publication]:
         """The messages for a stored key whose expiry time has come."""
         messages = self._notifications.of_expiry(key)
-        return [*messages, (TRACKING, split_database(key)[1], b"")] if self._changes.is_open else messages
+        if not self._changes.is_open:
+            return messages
+        self._changes.note_expired(key)
+        return [*messages, (TRACKING, split_database(key)[1], b"")]
 
     def tracked(self, client: Client, commands: bytes) -> None:
         """A connection with tracking has run or forwarded these commands."""

@@ -43,7 +43,9 @@ cdef inline bint _is_named(const Command* command, const char* name) noexcept no
 
 cdef inline bint _is_at_rest(const Connection* c) noexcept nogil:
     """Whether the next reply of a connection is that of the next command on its socket."""
-    return not (c.touched or c.ready or c.paused or c.subscribed or c.spans.size or must_wait(c) or has_sequel(c))
+    return not (
+        c.touched or c.ready or c.paused or c.subscribed or c.muted or c.spans.size or must_wait(c) or has_sequel(c)
+    )
 
 
 @cython.final

@@ -2,7 +2,7 @@
 
 cimport cython
 from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
-from libc.string cimport strlen
+from libc.string cimport strcmp, strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.crdt.databases cimport is_instance
@@ -13,8 +13,8 @@ from everwrite.server.commands.keyspace_commands cimport (
 from everwrite.server.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection,
-    ConnectionState, buffer_reset, connection_stamp, has_sequel, input_drop, input_waiting, monotonic_ns, must_wait,
-    output_waiting, unix_ns,
+    ConnectionState, Muting, Pausing, buffer_reset, connection_stamp, has_sequel, input_drop, input_waiting, is_skipped,
+    monotonic_ns, must_wait, output_waiting, unix_ns,
 )
 from everwrite.server.connections.connections cimport REPLY_BYTES_MIN
 from everwrite.server.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
@@ -43,7 +43,7 @@ from everwrite.server.routing.levels cimport is_data_command
 from everwrite.server.routing.quorum_reads cimport ASK_MIXED, ASK_UNDER_WAY
 from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
 from everwrite.server.routing.script_scope cimport ScriptScope
-from everwrite.server.routing.transactions cimport VERB_MULTI
+from everwrite.server.routing.transactions cimport VERB_EFFECT, VERB_EXEC, VERB_MULTI
 from everwrite.util.arguments cimport bytes_slice
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport parse_integer
@@ -111,6 +111,23 @@ cdef inline bint _waits_for_disk(
         return False    # a woken client must get its element before any other command runs
     executor._lock()
     return executor.disk_waits.park(c, command, following)
+
+
+cdef inline bint _may_change_muting(const Connection* c, const Command* command) noexcept nogil:
+    """Whether a command has to wait for held replies, since they are sent or dropped by the mode at their release."""
+    if command == NULL or command.family != Family.FAMILY_CONTROL or c.transaction.results.size:
+        return False
+    return c.muted or strcmp(command.text, b"client|reply") == 0
+
+
+cdef bint _is_paused(Executor executor, const Connection* c, const Command* command) noexcept nogil:
+    """Whether CLIENT PAUSE holds a command back."""
+    cdef int verb = executor.transactions.verb_of(command)
+    if c.token or command == NULL or executor.connections.draining:
+        return False
+    return executor.connections.pause == Pausing.PAUSE_ALL or command.family == Family.FAMILY_WRITE or (
+        verb == VERB_EFFECT or (verb == VERB_EXEC and c.transaction.open and c.transaction.writes)
+    )
 
 
 cdef inline bint _leads_all(Executor executor) noexcept nogil:
@@ -238,7 +255,9 @@ cdef class Executor:
             if output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
                 c.paused = True
                 break
-            if turns == COMMANDS_PER_TURN_MAX or ((turns >= look_at or self.took_long) and self.is_over()):
+            if turns == COMMANDS_PER_TURN_MAX or is_skipped(c) or (
+                (turns >= look_at or self.took_long) and self.is_over()
+            ):
                 stopped = True
                 break
             if turns >= look_at:
@@ -277,6 +296,8 @@ cdef class Executor:
                 if taken == 0:
                     break
                 c.readmitted = False
+                if c.muted == Muting.MUTE_NEXT:
+                    c.muted = Muting.MUTE_CURRENT
                 c.disk_wait_ns = 0
                 at += taken
             if self.blocking.signals.size and not self.waking:
@@ -317,6 +338,10 @@ cdef class Executor:
             self.quorums.sharded or not is_data_command(command, &c.parser)
         ):
             # It may need the token, which is not final before the held replies are released.
+            return 0
+        if c.spans.size and _may_change_muting(c, command):
+            return 0
+        if self.connections.pause and sent and _is_paused(self, c, command):
             return 0
         # The user may have lost a right since a transaction queued this command.
         if (sent or c.transaction.results.size) and self._denies(c, command):

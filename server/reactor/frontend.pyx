@@ -13,7 +13,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.replica.store cimport Store
 from everwrite.server.connections.connection cimport (
-    FLAG_BLOCKING, Connection, ConnectionState, Source, SourceKind, monotonic_ns,
+    FLAG_BLOCKING, Connection, ConnectionState, Pausing, Source, SourceKind, monotonic_ns, must_wait,
 )
 from everwrite.server.connections.connections cimport Connections
 from everwrite.server.connections.latency cimport latency_shown, latency_sums_shown
@@ -302,6 +302,28 @@ cdef class Frontend:
             c = c.next
         for client_id in overdue:
             self.close_client(client_id)
+
+    def idle_clients(self, double seconds):
+        """The clients that wait for nothing, and have neither sent nor got a byte for so long."""
+        cdef int64_t before = monotonic_ns() - <int64_t>(seconds * 1e9)
+        cdef Connection* c = self.connections.first
+        found = []
+        while c != NULL:
+            if c.active_ns <= before and c.state != ConnectionState.CONNECTION_DEAD and c.token == 0 and not (
+                must_wait(c) or c.subscribed or c.ready or (c.input.size and self.connections.pause)
+            ):
+                found.append(self.connections.client_of(c))
+            c = c.next
+        return found
+
+    def pause_clients(self, bint writes, bint reads):
+        """Hold back the writes of this node's clients, or with `reads` all their commands. Neither: go on with them."""
+        cdef Connection* c = self.connections.first
+        self.connections.pause = Pausing.PAUSE_ALL if reads else Pausing.PAUSE_WRITES if writes else Pausing.PAUSE_NONE
+        while c != NULL and not self.connections.closed:
+            self.connections.make_ready(c)
+            c = c.next
+        self.connections.wake_up()
 
     @property
     def connected_clients(self):

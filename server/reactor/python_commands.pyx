@@ -64,7 +64,7 @@ cdef class PythonCommands:
             for _ in range(get_varint(&reader)):
                 arg = get_slice(&reader)
                 args.append(PyBytes_FromStringAndSize(<const char*>arg.data, arg.size))
-            if c.pushes.size and not c.transaction.results.size and not is_subscription(c.last_command):
+            if c.pushes.size and not (c.muted or c.transaction.results.size or is_subscription(c.last_command)):
                 # The command may change the protocol or end the subscriptions. Confirmations queue as pushes.
                 self.connections.append_pushes(c)
             if c.state == ConnectionState.CONNECTION_DEAD:

@@ -11,7 +11,7 @@ from everwrite.server.auth.policy cimport ALLOWED, Policy
 from everwrite.server.commands.keyspace_commands cimport is_sweep
 from everwrite.server.connections.access cimport judge_command
 from everwrite.server.connections.connection cimport (
-    BYPASS_ALWAYS, FLAG_CONTEXT, FLAG_RECORD_READS, FLAG_RELAY, Connection, ConnectionState, Slot, buffer_reset,
+    BYPASS_ALWAYS, FLAG_CONTEXT, FLAG_RECORD_READS, FLAG_RELAY, Connection, ConnectionState, Muting, Slot, buffer_reset,
     input_prepend, monotonic_ns, slots_leave,
 )
 from everwrite.server.connections.connections cimport Connections
@@ -377,6 +377,8 @@ cdef class Forwarder:
         cdef int database, commands_max = run_begins(c)
         cdef bint wraps = has_context(c) and not carries_contexts(c), executes, alone
         cdef Slice text
+        if c.muted > Muting.MUTE_ALL or self.connections.pause:
+            commands_max = 1    # the executor has to see the next one
         self.caching.begin_run()
         while commands < commands_max and at < size:
             if parser_next(&self.scout, data + at, size - at, &consumed) != Parsed.PARSE_COMMAND:

@@ -14,7 +14,7 @@ from everwrite.server.redis.dispatch cimport (
 )
 from everwrite.server.redis.replies cimport is_word
 from everwrite.server.redis.resp cimport (
-    DOUBLE_BYTES_MAX, Reply, reply_array, reply_bulk, reply_error, reply_ok, write_double,
+    DOUBLE_BYTES_MAX, Reply, reply_array, reply_bulk, reply_error, reply_ok, reply_raw, write_double,
 )
 from everwrite.server.redis.values cimport integer_argument
 from everwrite.server.scripting.conversions cimport push_reply, push_tagged
@@ -29,6 +29,8 @@ from everwrite.util.decimals cimport write_decimal
 
 import hashlib
 import logging
+
+from everwrite.server.redis.resp import encode
 
 cdef enum:
     FLAG_COUNT = 5
@@ -158,6 +160,18 @@ cdef void _select(Session* session, Slice argument) noexcept nogil:
         reply_ok(&session.reply)
 
 
+cdef void _reply_info(Session* session, const Slice* args, size_t count) noexcept with gil:
+    cdef bytes reply
+    cdef size_t i
+    try:
+        words = [slice_bytes(args[i]) for i in range(count)]
+        reply = encode((<object>session.call.host).control.info(words), session.reply.protocol)
+        reply_raw(&session.reply, <const char*>reply, len(reply))
+    except Exception:
+        logging.getLogger("everwrite.scripts").exception("INFO failed in a script")
+        reply_error(&session.reply, b"ERR internal error: see the node's log")
+
+
 cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
     """Run the command on the stack into `session.output`. Returns an error instead, or NULL."""
     cdef const char* error = _collect_arguments(L, session)
@@ -180,6 +194,9 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
     elif not command.keyed and is_word(args[0], b"SELECT"):
         if _authorize(session, command, count):
             _select(session, args[1])
+    elif not command.keyed and is_word(args[0], b"INFO") and session.call.host != NULL:
+        if _authorize(session, command, count):
+            _reply_info(session, args, count)
     elif command.noscript or command.run == NULL:
         return b"ERR This Redis command is not allowed from script"
     else:

@@ -512,6 +512,8 @@ cdef void install_sandbox(State* L) noexcept nogil:
     lua.createtable(L, 0, 64)
     lua.insert(L, -2)
     _add_library(L, b"redis")
+    lua.getfield(L, -1, b"redis")
+    lua.setfield(L, -2, b"server")  # its name in Valkey
     _add_base(L)
     _push_coroutine(L)
     _add_library(L, b"coroutine")

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 __all__ = ["ClientCommands", "plain_name"]
 
 CLIENT_TYPES: Final = ("normal", "master", "replica", "slave", "pubsub")
+UNIX_ADDRESS: Final = "local"
+# The commands that run as internal ones.
+SENT_AS: Final = {"ew.exec": "exec", "ew.exec_ro": "exec", "ew.versions": "watch", "ew.move": "move"}
 
 Filter = Callable[["Client"], bool]
 
@@ -50,13 +53,12 @@ class ClientCommands:
             "client|no-evict": _switch,
             "client|no-touch": _switch,
             "client|reply": _reply_mode,
-            "client|unpause": lambda client, args: OK,
         }
 
     def _fields(self, client: Client) -> dict[str, object]:
         input_bytes, output_bytes = client.buffer_bytes
         blocked = client.blocked or (client.deferred and client.last_command == "wait")
-        flags = "x" * (client.queued >= 0) + "b" * blocked
+        flags = "x" * (client.queued >= 0) + "b" * blocked + "U" * (client.address == UNIX_ADDRESS)
         ids = self._host.frontend.databases
         # In Redis's order, on which some parsers rely.
         fields: dict[str, object] = {
@@ -81,7 +83,7 @@ class ClientCommands:
             "omem": output_bytes,
             "tot-mem": input_bytes + output_bytes,
             "events": "r",
-            "cmd": client.last_command or "NULL",
+            "cmd": SENT_AS.get(client.last_command, client.last_command or "NULL"),
             "user": shown(client.user or DEFAULT),
             "redir": -1,
             "resp": client.protocol,
@@ -187,6 +189,7 @@ def _switch(client: Client, args: list[bytes]) -> object:
 
 
 def _reply_mode(client: Client, args: list[bytes]) -> object:
-    if word(args[2]) in ("off", "skip"):
-        return Error("ERR CLIENT REPLY OFF and SKIP are not supported by Everwrite: use a pipeline")
-    return OK if word(args[2]) == "on" else SYNTAX
+    if (mode := word(args[2])) not in ("on", "off", "skip"):
+        return SYNTAX
+    client.set_replies(mode)
+    return OK

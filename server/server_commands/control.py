@@ -14,9 +14,11 @@ from everwrite.server.redis.arguments import LATER, OK, CommandError, shown, wor
 from everwrite.server.redis.resp import Error, Verbatim, encode
 from everwrite.server.server_commands import command_info
 from everwrite.server.server_commands.client_commands import ClientCommands
+from everwrite.server.server_commands.client_pause import ClientPause
 from everwrite.server.server_commands.compaction_commands import CompactionCommands
 from everwrite.server.server_commands.connection_commands import ConnectionCommands
 from everwrite.server.server_commands.diagnostics import Diagnostics
+from everwrite.server.server_commands.idle_clients import IdleClients
 from everwrite.server.server_commands.info import Totals, info_text
 from everwrite.server.server_commands.keyspace_info import KeyspaceInfo
 from everwrite.server.server_commands.memory_commands import memory_commands
@@ -42,6 +44,7 @@ class Control:
 
     Attributes:
         parameters: What CONFIG gets and sets.
+        idle_clients: Closes idle connections.
         kills: Where SCRIPT KILL goes.
         resets: Functions that RESET calls with the client.
         client_fields: Functions that give more fields of a client for CLIENT LIST; "flags" adds to its flags.
@@ -53,6 +56,7 @@ class Control:
         self.host = host
         self.parameters = Parameters(host)
         self.kills = ScriptKills(host)
+        self.idle_clients = IdleClients(host, self.parameters, self._is_monitor)
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.hello_fields: list[Callable[[], Mapping[str, object]]] = []
@@ -65,7 +69,7 @@ class Control:
         self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.databases).fields)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
         self._commands = {
-            "info": self._info,
+            "info": lambda client, args: self.info(args),
             "config|resetstat": self._reset_statistics,
             **command_info.COMMANDS,
             **memory_commands(host),
@@ -74,6 +78,7 @@ class Control:
             **compaction.handlers(),
             **self.kills.handlers(),
             **ClientCommands(host, self.client_fields).handlers(),
+            **ClientPause(host).handlers(),
             **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
             **ReplicationCommands(host).handlers(),
         }
@@ -138,8 +143,12 @@ class Control:
             return bool(keys)
         return not client.level and Level(self.host.frontend.level_of_keys(keys)).of_regions
 
-    def _info(self, client: Client, args: list[bytes]) -> object:
+    def info(self, args: list[bytes]) -> object:
+        """The reply to INFO with these arguments, the first of which is its name."""
         return Verbatim(info_text(self.host, [shown(arg) for arg in args[1:]], self.info_fields))
+
+    def _is_monitor(self, client: Client) -> bool:
+        return self._diagnostics is not None and bool(self._diagnostics.client_fields(client))
 
     def _script_memory(self) -> dict[str, int]:
         scripts = self.host.frontend.scripts

@@ -91,7 +91,7 @@ class Parameters:
         self.add("save", lambda: "", why="Everwrite writes no snapshots; use 'everwrite backup'")
         self.add("maxmemory", lambda: "0", why="Everwrite keeps data on disk and never evicts keys")
         self.add("maxmemory-policy", lambda: "noeviction", why="Everwrite keeps data on disk and never evicts keys")
-        self.add("timeout", lambda: "0", why="Everwrite does not close idle connections")
+        self.add("unixsocket", lambda: str(host.config.redis_socket or ""), why="it follows the setting redis_socket")
         self.add("requirepass", lambda: "", why="use the setting password_file, or ACL SETUSER")
         self.add("cluster-enabled", lambda: "no")
         self.add("databases", lambda: "16")
@@ -117,7 +117,7 @@ class Parameters:
         """
 
         def keep(text: str) -> None:
-            if text.lower() != get():
+            if text.lower() != get().lower():
                 raise ValueError(f"can't set immutable config: {why}")
 
         self._parameters[name] = Parameter(get, set or keep)

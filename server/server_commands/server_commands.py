@@ -24,7 +24,7 @@ logger = logging.getLogger("everwrite.frontend")
 _UNSUPPORTED: Final = {
     "replicaof slaveof": "every node accepts writes, and replication is set up by the node's peers",
     "sync psync replconf": "it does not speak Redis's replication protocol; 'everwrite backup' copies the data",
-    "failover client|pause": "nodes elect their leaders, and 'everwrite drain' moves traffic off a region",
+    "failover": "nodes elect their leaders, and 'everwrite drain' moves traffic off a region",
     "migrate": "every node serves every key; DUMP and RESTORE copy a key to another server",
     "shutdown": "send SIGTERM to the node's process, which hands over its work first",
     "debug": "it exposes Redis's internals; EW.WHY explains a key",

@@ -89,6 +89,19 @@ def test_expiry_invalidates(both: Both) -> None:
     assert both.ours.ask("get", "k") in (b"$-1\r\n", b"_\r\n")
 
 
+def test_the_removal_of_an_expired_key_is_not_reported_again(tmp_path: Path) -> None:
+    with served(tmp_path) as host, host.connect() as reader, host.connect() as writer:
+        reader.ask("hello", 3)
+        reader.ask("client", "tracking", "on", "bcast", "noloop")
+        for key in (b"reaped", b"rewritten"):
+            writer.ask("set", key, "v", "px", 200)
+            assert [decode(reader.reply())[-1] for _ in range(2)] == [[key], [key]]
+        writer.ask("set", "rewritten", "v")
+        host.call(host.store.reap_expired)
+        writer.ask("set", "end", 1)
+        assert invalidated(reader) == [b"rewritten"]
+
+
 def test_redirection(both: Both) -> None:
     target, reader = both.another(), both.another()
     ids = target.ask("client", "id")

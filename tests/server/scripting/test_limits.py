@@ -19,9 +19,9 @@ SPARSE = "local t = {" + "".join(f"[{2**power}]=1," for power in range(30)) + "}
 EXPONENTIAL = "local t = {('x'):rep(100)} for i = 1, 14 do t = {t, t, t, t, t, t} end "
 
 GLOBALS = """
-    _VERSION assert collectgarbage error gcinfo getmetatable ipairs load loadstring next pairs pcall rawequal rawget
+    _G _VERSION assert collectgarbage error gcinfo getmetatable ipairs load loadstring next pairs pcall rawequal rawget
     rawset select setmetatable tonumber tostring type unpack xpcall
-    bit cjson cmsgpack coroutine math os redis string struct table
+    bit cjson cmsgpack coroutine math os redis server string struct table
 """
 
 # Each runs for minutes or for ever, in little memory.
@@ -189,7 +189,8 @@ def test_only_the_allowed_globals_are_reachable(client: Peer) -> None:
         local seen, found = {}, {}
         local function visit(value, path)
             if type(value) ~= 'table' then found[#found + 1] = path .. ' ' .. type(value) return end
-            if seen[value] or value == KEYS or value == ARGV then return end
+            if value == KEYS or value == ARGV then return end
+            if seen[value] then found[#found + 1] = path .. ' alias' return end
             seen[value] = true
             assert(not pcall(rawset, value, 'x', 1), path .. ' is writable')
             for name, inner in pairs(value) do visit(inner, path .. '.' .. name) end

@@ -224,4 +224,11 @@ def test_differences(both: Both) -> None:
     for name in ("getfenv", "setfenv", "newproxy"):
         assert b"nonexistent global variable" in ours("eval", f"return {name}", 0)
     assert both.ask("eval", "return type(string.dump)", 0) == (b"nil", b"function")
-    assert isinstance(both.ask("eval", "return redis.call('info')", 0)[0], Error)
+    assert isinstance(both.ask("eval", "return redis.call('role')", 0)[0], Error)
+
+
+def test_info_and_the_server_alias(both: Both) -> None:
+    count = "redis.call('set', 'k', 1) return redis.call('info', 'keyspace'):match('db0:keys=(%d+)')"
+    assert both.ask("eval", count, 0) == (b"1", b"1")
+    assert both.ask("eval", "return redis.call('info'):match('# Server')", 0) == (b"# Server", b"# Server")
+    assert both.ours.ask("eval", "return {server == redis, server.call('get', 'k')}", 0) == b"*2\r\n:1\r\n$1\r\n1\r\n"

@@ -222,7 +222,6 @@ def test_what_makes_no_sense_here_says_so(node: Region) -> None:
         words = name.split("|")
         reply = node(*words, *["1"] * (abs(BY_NAME[name].arity) - len(words)))
         assert (type(reply), reply.decode()) == (Error, text)
-    assert b"not supported by Everwrite" in node("client", "reply", "off")
     assert node("lolwut").startswith(b"Everwrite ")
 
 
