@@ -27,6 +27,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.flush_history import record_flush
 
 # What one call of SCAN may do, whatever its COUNT and pattern say.
@@ -529,6 +530,19 @@ cdef void _record_flush(Store store, int database) noexcept with gil:
     record_flush(store, None if database == ALL_DATABASES else database)
 
 
+cdef bint _refuses_home(Call* call, int database) noexcept with gil:
+    """Whether this node may not write a database, because of its home. True: the error was replied."""
+    home = (<object>call.host).sessions.home_of([b"del", database_prefix(database)])
+    if home is None:
+        return False
+    error = (
+        f"CROSSSLOT the flush would write a database whose home is {home}; nothing was done: send the command "
+        "outside of transactions and scripts"
+    ).encode()
+    reply_error(call.reply, error)
+    return True
+
+
 cdef void _flush(Store store, Call* call, const int* databases, int count) noexcept nogil:
     cdef int i, database, status = Status.OK
     if call.count > 2 or (call.count == 2 and not (is_word(call.args[1], b"ASYNC") or is_word(call.args[1], b"SYNC"))):
@@ -536,6 +550,9 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
         return
     if not _has_all_keys(call):
         return
+    for i in range(count if call.host != NULL else 0):
+        if databases[i] and keys_in(store.keyspace, databases[i]) and _refuses_home(call, databases[i]):
+            return
     database = databases[0] if count == 1 else <int>ALL_DATABASES
     if keys_in(store.keyspace, database):
         _record_flush(store, database)
