@@ -6,6 +6,7 @@ import hashlib
 from typing import Final
 
 __all__ = [
+    "ALL_REGIONS",
     "DATABASES",
     "DATABASE_ID_MAX",
     "GENERATIONS",
@@ -16,10 +17,13 @@ __all__ = [
     "instance_id",
     "instances_prefix",
     "is_instance",
+    "is_regional_id",
     "reserved_range_end",
     "without_generation",
 ]
 
+# In place of a region: the instance that all regions share. Its tag is 0, so its generation 0 is the global database.
+ALL_REGIONS: Final = "*"
 DATABASES: Final = 16
 DATABASE_ID_MAX: Final = (1 << 31) - 1
 GENERATIONS: Final = 128
@@ -37,17 +41,23 @@ def database_number(database: int) -> int:
 
 
 def is_instance(database: int) -> bool:
-    """Whether an id is that of one region's instance of a regional database."""
+    """Whether an id is that of a regional instance, or of a later generation of a global database."""
     return database >= DATABASES
 
 
+def is_regional_id(database: int) -> bool:
+    """Whether an id is that of one region's instance of a regional database."""
+    return without_generation(database) >= DATABASES
+
+
 def instance_id(number: int, region: str, generation: int = 0) -> int:
-    """The id of a region's instance of a regional database. Raises ValueError for arguments out of range."""
+    """The id of a region's instance, or that of `ALL_REGIONS`. Raises ValueError for arguments out of range."""
     if not 0 <= generation < GENERATIONS:
         raise ValueError(f"an instance has a generation from 0 to {GENERATIONS - 1}, not {generation}")
     if not 0 < number < DATABASES:
         raise ValueError(f"a regional database has a number from 1 to {DATABASES - 1}, not {number}")
-    tag = int.from_bytes(hashlib.sha256(region.encode()).digest()[:8], "big") % _REGION_TAGS + 1
+    digest = hashlib.sha256(region.encode()).digest()
+    tag = 0 if region == ALL_REGIONS else int.from_bytes(digest[:8], "big") % _REGION_TAGS + 1
     return generation << _GENERATION_SHIFT | tag * DATABASES + number
 
 

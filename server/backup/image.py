@@ -11,6 +11,7 @@ from typing import Final
 from everwrite.api.database import Database
 from everwrite.bindings import access
 from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
     DATABASES,
     database_of,
     database_prefix,
@@ -56,7 +57,10 @@ class Image:
 
     def database_id(self, number: int, region: str) -> int:
         """The id of the database `number` of `region`, also if another region had taken it over."""
-        return instance_in(self._settings, number, region).id if number in self.regional else number
+        return instance_in(self._settings, number, region).id if number in self.regional else self._global_id(number)
+
+    def _global_id(self, number: int) -> int:
+        return instance_in(self._settings, number, ALL_REGIONS).id if number else 0
 
     def instances(self, number: int) -> set[int]:
         """The ids of a database's regional instances that have keys."""

@@ -23,9 +23,15 @@ def instance_arguments(command: Callable[..., None]) -> Callable[..., None]:
     return click.argument("number", type=NUMBER)(click.argument("region")(node_option(output_option(command))))
 
 
+def sealed_arguments(command: Callable[..., None]) -> Callable[..., None]:
+    """As `instance_arguments`, but a database with a home needs no region."""
+    command = click.argument("region", required=False)(node_option(output_option(command)))
+    return click.argument("number", type=NUMBER)(command)
+
+
 @click.group()
 def database() -> None:
-    """Take over and hand back regional databases."""
+    """Take over and hand back regional databases, and inspect sealed writes."""
 
 
 @database.command("list")
@@ -71,14 +77,15 @@ def hand_back(number: int, region: str, address: str, output: str, force: bool) 
 
 
 @database.command()
-@instance_arguments
-def unreplicated(number: int, region: str, address: str, output: str) -> None:
+@sealed_arguments
+def unreplicated(number: int, region: str | None, address: str, output: str) -> None:
     """List the writes that a takeover has left out.
 
-    They arrive when REGION returns. Each line has a key, and its values or elements that the takeover did not have.
+    They arrive when the lost region returns. Give its name as REGION for a regional database, and none after the
+    failover or sealed move of a home. Each line has a key, and its values or elements that the takeover did not have.
     With --output json, each line is a JSON object.
     """
-    query: dict[str, Any] = {"database": number, "region": region, "cursor": ""}
+    query: dict[str, Any] = {"database": number, "cursor": ""} | ({"region": region} if region else {})
     count = 0
     while query["cursor"] is not None:
         page = _call(address, "GET", f"/v1/databases/unreplicated?{urlencode(query)}")
@@ -94,12 +101,13 @@ def unreplicated(number: int, region: str, address: str, output: str) -> None:
 
 
 @database.command()
-@instance_arguments
+@sealed_arguments
 @click.option("--force", is_flag=True, help="Also if more unreplicated writes may arrive.")
-def discard(number: int, region: str, address: str, output: str, force: bool) -> None:
+def discard(number: int, region: str | None, address: str, output: str, force: bool) -> None:
     """Delete what takeovers have sealed.
 
-    That is the database as it was before, with the unreplicated writes. The keys that clients see stay.
+    That is the database as it was before, with the unreplicated writes. The keys that clients see stay. REGION is as
+    for `unreplicated`.
     """
     found = _post(address, "discard", database=number, region=region, force=force)
     click.echo(json.dumps(found, indent=2) if output == "json" else f"deleted {plural(found['keys'], 'sealed key')}")
@@ -129,11 +137,11 @@ def _tell_served(found: Any, output: str) -> None:
 
 
 def _row(instance: Any) -> tuple[str, ...]:
-    served = instance["served_by"]
-    served += f" as {instance['served_as']}" if served != instance["region"] else ""
+    served = instance["served_by"] or "any region"
+    served += f" as {instance['served_as']}" if instance["region"] not in (None, served) else ""
     served += ", moving: writes wait" if instance["moving"] else ""
     sealed = ", ".join(shown_time(each["at_ms"]) for each in instance["sealed"])
-    return str(instance["database"]), instance["region"], served, sealed or "-"
+    return str(instance["database"]), instance["region"] or "all", served, sealed or "-"
 
 
 def _text(shown: Any) -> str:

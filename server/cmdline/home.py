@@ -37,12 +37,25 @@ def show(address: str, output: str) -> None:
 @_database_option
 @click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
 @click.option(
+    "--seal",
+    is_flag=True,
+    help="With --force and --database: never merge the old home's late writes; see `everwrite database unreplicated`.",
+)
+@click.option(
     "--failover",
     type=click.Choice(["manual", "automatic"]),
     help="Whether a majority of the regions elects another home when this one fails. Default: as before, or manual.",
 )
 def move(
-    prefix: str, region: str, address: str, output: str, *, database: bool, force: bool, failover: str | None
+    prefix: str,
+    region: str,
+    address: str,
+    output: str,
+    *,
+    database: bool,
+    force: bool,
+    seal: bool,
+    failover: str | None,
 ) -> None:
     """Make REGION the home of the keys with PREFIX.
 
@@ -50,7 +63,7 @@ def move(
     every region must acknowledge the move.
     """
     fields = _keys(prefix, database=database) | ({"failover": failover} if failover else {})
-    _tell(_move(address, fields, region, force=force), output)
+    _tell(_move(address, fields | ({"seal": True} if seal else {}), region, force=force), output)
 
 
 @home.command()
@@ -87,6 +100,7 @@ def _tell(homes: Any, output: str) -> None:
     for each in homes:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
         since = "not finished: move it again" if each["moving"] else since
+        since += ", being copied: writes wait" if each.get("sealing") else ""
         name = f"database {each['database']}" if each.get("database") else each["prefix"]
         rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
     click.echo(columns(rows))

@@ -160,6 +160,10 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("instances", "alias"): _Kind("a number", _share, "read-only", "its database number in that region"),
     ("instances", "latest"): _Kind("a number", _share, "read-only", "generation that it was last copied to"),
     ("instances", "moving"): _Kind("on or off", _switch, "read-only", "whether it is being copied"),
+    ("instances", "sealed_ms"): _Kind("a number", _share, "read-only", "time of the last move that sealed a home"),
+    ("instances", "previous"): _Kind("a number", _share, "read-only", "generation that this move sealed"),
+    ("instances", "copied"): _Kind("a version vector", _of_node, "read-only", "log positions at the end of its copy"),
+    ("instances", "opened"): _Kind("a number", _share, "read-only", "database id that is being filled or deleted"),
     ("regions", "weight"): _Kind(
         "a number, 0 or more", _share, "the name server's `--weight`, or 1", "the region's share of clients; 0: none"
     ),
@@ -205,7 +209,9 @@ def _kind_of(path: str) -> _Kind:
     if kind is None or bool(name) != (section in NAMED) or len(name) > PREFIX_CHARACTERS_MAX:
         raise ConfigError(f"{path[:100]}: there is no such setting: there are {', '.join(paths())}")
     if section == "databases" and name not in map(str, range(1, DATABASES)):
-        why = "database 0 is always global, since HTTP serves it" if name == "0" else "there is no such database"
+        why = "there is no such database"
+        if name == "0":
+            why = "database 0 is always global, since HTTP serves it, and only its buckets can have a home"
         raise ConfigError(f"{path[:100]}: {why}: choose one from 1 to {DATABASES - 1}")
     return kind
 

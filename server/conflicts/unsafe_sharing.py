@@ -12,7 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import trio
 
 from everwrite.bindings.races import take_races, watch_races
-from everwrite.crdt.database_keys import database_of, database_prefix, is_instance, reserved_range_end
+from everwrite.crdt.database_keys import (
+    database_number,
+    database_of,
+    database_prefix,
+    is_regional_id,
+    reserved_range_end,
+)
 from everwrite.server.conf.global_settings import Settings, regional_in, shared_prefixes_in
 from everwrite.server.util.cadence import next_beat
 
@@ -107,14 +113,14 @@ class UnsafeSharing:
         for (key, kind, origin), count in races.items():
             database = database_of(key)
             name = key[len(database_prefix(database)) :]
-            internal = is_instance(database) or (database == 0 and reserved_range_end(key))
+            internal = is_regional_id(database) or (database == 0 and reserved_range_end(key))
             if origin >> 16 in neighbours or internal or name.startswith(allowed):
                 continue
-            group = Sharing(database, _prefix_of(name), kind)
+            group = Sharing(database_number(database), _prefix_of(name), kind)
             if group not in self.counts and len(self.counts) >= PREFIXES_MAX:
                 group = group._replace(prefix="")
             self.counts[group] += count
-            self._last[group] = trio.current_time(), key
+            self._last[group] = trio.current_time(), database_prefix(group.database) + name
         for group in sorted({*self.active()} - {*before}):
             logger.warning("%s [event=unsafe_sharing]", group)
 

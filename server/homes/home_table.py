@@ -8,6 +8,10 @@ moves the same keys meanwhile, and the new one begins with all that the old one 
 A move with `voters` is *automatic*: its region writes only under a lease from a majority of them, and another region
 takes over when that expires (lease_holder.py).
 
+A move of a database can *seal* the old home: the new one then writes only after it has copied the keys to a new
+generation (standby/home_sealer.py). `routes` gives the database's home to the generation that clients select, and
+fences the others.
+
 A region that is drained writes nothing any more: what its clients write goes to another region, whatever the key.
 
 Each node keeps what it was told in its own entries of the log, so that it counts after a restart, and whoever missed it
@@ -19,14 +23,27 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from everwrite.crdt.buckets import Buckets
-from everwrite.crdt.database_keys import DATABASES, database_of, database_prefix, instances_prefix
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    DATABASES,
+    GENERATIONS,
+    database_number,
+    database_of,
+    database_prefix,
+    instance_id,
+    instances_prefix,
+    is_regional_id,
+)
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
+from everwrite.server.conf.instance_settings import Instance
 from everwrite.server.peers.replicated_store import ReplicatedStore
 
 __all__ = ["ARRIVING", "HERE", "HomeTable", "Move", "Order", "database_with", "name_of"]
@@ -46,7 +63,8 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     An empty region: they have none; None: that of the next shorter prefix. `by`: the store whose node moves it, since
     two may do so in the same moment. `drained`: a region; then this is about what its clients write alone, the prefix
     is empty, and with `region` None it is as others again. `voters`: the regions that grant its leases, if it is
-    automatic. `acknowledged`: every node has stopped writing under earlier moves.
+    automatic. `acknowledged`: every node has stopped writing under earlier moves. `seal_ms`: the time of this or an
+    earlier move that seals the region `former`.
     """
 
     prefix: bytes
@@ -57,6 +75,8 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     drained: str = ""
     voters: tuple[str, ...] = ()
     acknowledged: bool = False
+    seal_ms: int = 0
+    former: str = ""
 
     @property
     def order(self) -> Order:
@@ -93,6 +113,10 @@ class HomeTable:
         self._drains: dict[str, Move] = {}
         # Homes that follow from the configuration of regional databases. They are neither stored nor listed.
         self.assigned: dict[bytes, Move] = {}
+        # By number, the global databases that have generations; and those of them whose copy is still on its way here.
+        self.generations: dict[int, Instance] = {}
+        self.copying: set[int] = set()
+        self._routes: dict[bytes, int] = {}
         self._entries: dict[bytes, bytes] = {}
         self._names: list[str] = []
         self._buckets = self._lapsed = Buckets({})
@@ -104,8 +128,10 @@ class HomeTable:
         self._leased: list[bytes] = []
         self.expires_at = math.inf
         self._automatic: list[Move] = []
-        # False while the node may have missed a move. It is then the home only of the `forced` prefixes.
+        # False while the node may have missed a move. It is then the home only of the `forced` prefixes and, once it
+        # has given up waiting, of buckets.
         self.confirmed = True
+        self.buckets_resumed = False
         self.forced: set[bytes] = set()
         # By prefix the number of its home; above HERE it isn't for this region to write such keys now.
         self.numbers: dict[bytes, int] = {}
@@ -147,6 +173,23 @@ class HomeTable:
         order, until = self.leases.get(move.prefix, (None, 0.0))
         return order == move.order and self._clock() < until
 
+    def lacks_seal(self, move: Move) -> bool:
+        """Whether the writes under a move wait for the new generation that its seal demands."""
+        instance = self.generations.get(database_with(move.prefix) or 0)
+        return move.seal_ms > (0 if instance is None else instance.sealed_ms)
+
+    def with_seal(self, move: Move) -> Move:
+        """A new move of a database as one that seals the current home; that of a bucket unchanged."""
+        if database_with(move.prefix) is None:
+            return move
+        before = self.newest(move.prefix)
+        former = before.former if self.lacks_seal(before) else before.region or ""
+        return replace(move, seal_ms=max(move.epoch >> 16, before.seal_ms + 1), former=former)
+
+    def served(self) -> list[Move]:
+        """The newest moves whose keys this node may write, at least once their seal is complete."""
+        return [move for move in self._moves.values() if move.region == self._region and self._has_taken_over(move)]
+
     def is_fenced(self) -> bool:
         """Whether writes of some prefix wait for the table to be confirmed."""
         return any(self._is_unconfirmed(move) for move in self._moves.values())
@@ -156,6 +199,12 @@ class HomeTable:
         keys, moves = list(keys), list(self._moves.values())
         if any(key.startswith(tuple(self.assigned)) for key in keys):
             return "the database is being moved or changing its scope, or this node has just started"
+        for at, database in enumerate(map(database_of, keys)):
+            number = database_number(database)
+            if number in self.generations and not is_regional_id(database):
+                if database != self.generations[number].id or number in self.copying:
+                    return f"the home of database {number} has moved, and its new keys have not reached every node"
+                keys[at] = database_prefix(number)
         places = Buckets({move.prefix: at for at, move in enumerate(moves, 1) if move.prefix in self.numbers})
         homes = [moves[at - 1] for key in keys if (at := places.level_of(key))]
         if any(move.region == self._region and self._lacks_lease(move) for move in homes):
@@ -165,6 +214,8 @@ class HomeTable:
                 f"{self._region} has restarted, and too few regions have confirmed that it is still the home of the "
                 "key (`everwrite home move --force` overrides this)"
             )
+        if any(map(self.lacks_seal, homes)):
+            return f"{self._region} is becoming the home of the key, and is still copying the database"
         return f"{self._region} is becoming the home of the key, but still lacks writes from other regions"
 
     def drained(self) -> dict[str, str]:
@@ -229,30 +280,47 @@ class HomeTable:
         automatic = [move for move in self._moves.values() if move.voters]
         leased = [move.prefix for move in automatic if numbers[move.prefix] == HERE and self.needs_leases]
         expires_at = min((self.leases[prefix][1] for prefix in leased), default=math.inf)
-        if (numbers, automatic, expires_at) == (self.numbers, self._automatic, self.expires_at):
+        routes = self._routes_of(numbers)
+        if (numbers, routes, automatic, expires_at) == (self.numbers, self._routes, self._automatic, self.expires_at):
             return False
         self.numbers, self._automatic, self._leased, self.expires_at = numbers, automatic, leased, expires_at
-        self._buckets, self._lapsed = Buckets(self.routes()), Buckets(self.lapsed_routes())
+        self._routes = routes
+        self._buckets, self._lapsed = Buckets(routes), Buckets(self.lapsed_routes())
         return True
 
     def routes(self) -> dict[bytes, int]:
-        """`numbers`, and entries that exempt regional databases from the homes of buckets, but not from a drain."""
-        if not self.numbers:
-            return {}
-        stand_in = self.drained().get(self._region)
-        number = self._names.index(stand_in, ARRIVING + 1) if stand_in else HERE
-        return {instances_prefix(database): number for database in range(1, DATABASES)} | self.numbers
+        """The number of the home of each stored prefix, as of the last `refresh`."""
+        return self._routes
 
     def lapsed_routes(self) -> dict[bytes, int]:
         """What replaces `routes` at `expires_at`."""
-        return self.routes() | dict.fromkeys(self._leased, ARRIVING)
+        return self._routes_of(self.numbers | dict.fromkeys(self._leased, ARRIVING))
+
+    def _routes_of(self, numbers: Mapping[bytes, int]) -> dict[bytes, int]:
+        if not (numbers or self.generations):
+            return {}
+        # Regional databases are exempt from the homes of buckets, but not from a drain.
+        stand_in = self.drained().get(self._region)
+        local = self._names.index(stand_in, ARRIVING + 1) if stand_in else HERE
+        routes = {instances_prefix(each): local for each in range(1, DATABASES) if each not in self.generations}
+        routes |= numbers
+        for number, instance in self.generations.items():
+            routes |= _generation_fences(number)
+            if instance.opened:
+                routes[database_prefix(instance.opened)] = local
+            del routes[current := database_prefix(instance.id)]
+            if home := ARRIVING if number in self.copying else numbers.get(database_prefix(number)):
+                routes[current] = home
+        return routes | {prefix: numbers[prefix] for prefix in self.assigned.keys() & numbers.keys()}
 
     def _number(self, move: Move, stand_in: str) -> int:
         region = move.region or stand_in
         if region and region != self._region:
             return self._names.index(region, ARRIVING + 1)
-        fenced = self._is_unconfirmed(move) or self._lacks_lease(move)
-        return HERE if self._has_arrived(move) and not fenced else ARRIVING
+        return HERE if self._has_taken_over(move) and not self.lacks_seal(move) else ARRIVING
+
+    def _has_taken_over(self, move: Move) -> bool:
+        return self._has_arrived(move) and not (self._is_unconfirmed(move) or self._lacks_lease(move))
 
     def _lacks_lease(self, move: Move) -> bool:
         return bool(move.voters) and self.needs_leases and not self.holds_lease(move)
@@ -263,7 +331,13 @@ class HomeTable:
     def _is_unconfirmed(self, move: Move) -> bool:
         # The voters of an automatic move tell of newer ones when they refuse its lease.
         exempt = bool(move.voters) or move.prefix in self.forced or move.prefix in self.assigned
+        exempt |= self.buckets_resumed and database_with(move.prefix) is None
         return not self.confirmed and move.region == self._region and not exempt
+
+
+@cache
+def _generation_fences(number: int) -> Mapping[bytes, int]:
+    return {database_prefix(instance_id(number, ALL_REGIONS, each)): ARRIVING for each in range(GENERATIONS)}
 
 
 def _order(move: Move) -> Order:

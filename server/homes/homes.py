@@ -111,7 +111,11 @@ class Homes:
         self.electorate: Callable[[], Awaitable[tuple[str, ...]]] | None = None
         # Gets `HomeTable.lapsed_routes`, and the `time.monotonic_ns` from which they apply; 0: never.
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
+        # Whether some of these keys are in a former generation of a regional database.
+        self.is_retired: Callable[[Sequence[bytes]], bool] = lambda _keys: False
         self.is_regional: Callable[[int], bool] = lambda _database: False
+        # Raises unless the cluster supports sealed moves; with True, unless one can be completed now.
+        self.check_sealing: Callable[[bool], Awaitable[None]] | None = None
         self.table = HomeTable(store, region, configured, trio.current_time)
         self.home_of = self.table.home_of
         self.home_of_all = self.table.home_of_all
@@ -165,6 +169,11 @@ class Homes:
             self._waiting -= 1
 
     # -- writes -----------------------------------------------------------------------------------
+
+    def refuses(self, keys: Sequence[bytes]) -> bool:
+        """Whether a write that has waited for the move of a regional database would now land in its sealed keys."""
+        # The nodes of a drained region delete sealed keys through their stand-in.
+        return self.is_retired(keys) and self._region not in self.table.drained().values()
 
     def question(self, keys: Sequence[bytes]) -> bytes:
         """What goes with a request to another region: about what is here of the keys that it writes."""
@@ -285,6 +294,7 @@ class Homes:
                 "moved_ms": move.epoch >> 16 or None,
                 "failover": "automatic" if move.voters else "manual",
                 "moving": move.cut is None,
+                "sealing": self.table.lacks_seal(move),
                 "written_here": here,
             }
             for move, here in self.table.moves()
@@ -305,13 +315,15 @@ class Homes:
         self.refresh()
         return [move.prefix for move, _ in self.table.moves() if move.region]
 
-    async def move(self, prefix: bytes, region: str, *, force: bool = False, automatic: bool | None = None) -> None:
+    async def move(
+        self, prefix: bytes, region: str, *, force: bool = False, automatic: bool | None = None, seal: bool = False
+    ) -> None:
         """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
 
         Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
         then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
-        `automatic`: whether the home fails over by itself; None: as before. Raises `ConfigError` if it cannot, and for
-        keys of a regional database.
+        `automatic`: whether the home fails over by itself; None: as before. `seal`: keep the old home's late writes
+        apart, instead of merging them. Raises `ConfigError` if either is impossible, and for a regional database.
         """
         if region and self.is_regional(number := database_of(prefix)):
             raise ConfigError(
@@ -325,10 +337,16 @@ class Homes:
         if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
             raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
         voters = await self._voters(prefix, region, force=force, automatic=automatic)
+        await self._check_seal(prefix, region, force=force, seal=seal, automatic=bool(voters))
         before = self.table.newest(prefix)
         epoch = max(take_timestamp(self._store), before.epoch + 1)
         # In a database without a home, the homes of buckets apply again.
         move = Move(prefix, epoch, self._store.store_id, region or (None if database_with(prefix) else ""))
+        if seal:
+            move = self.table.with_seal(move)
+        elif not (force and self.table.lacks_seal(before)):
+            # The new home, too, must not write to the sealed generation.
+            move = replace(move, seal_ms=before.seal_ms, former=before.former)
         cut: dict[int, int] = {}
         try:
             await self._tell_all(move, known, cut, force=force)
@@ -336,7 +354,7 @@ class Homes:
             # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
             # old home has written these keys. That isn't known when somebody else's move wasn't finished.
             if before.cut is not None:
-                undone = replace(move, region=before.region, cut=before.cut, voters=before.voters)
+                undone = replace(before, epoch=move.epoch, by=move.by, acknowledged=False)
                 with trio.CancelScope(shield=True):
                     await self._tell_all(undone, known, {}, force=True)
             raise
@@ -344,6 +362,15 @@ class Homes:
         await self._tell_all(replace(move, cut=cut, voters=voters, acknowledged=not force), known, {}, force=True)
         if self.table.newest(prefix).order[:2] != move.order[:2]:
             raise _refused("the same home was moved concurrently")
+
+    async def _check_seal(self, prefix: bytes, region: str, *, force: bool, seal: bool, automatic: bool) -> None:
+        before, is_database = self.table.newest(prefix), database_with(prefix) is not None
+        if seal and not (is_database and force and region and before.region):
+            raise ConfigError("only the forced move of a whole database from one home to another can be sealed")
+        if not (region or force) and self.table.lacks_seal(before):
+            raise _refused(f"{name_of(prefix)} is being copied after its last move: try again, or add --force")
+        if self.check_sealing is not None and (seal or (is_database and automatic and not force)):
+            await self.check_sealing(seal)
 
     async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
         voters = self.table.newest(prefix).voters

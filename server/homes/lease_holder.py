@@ -124,7 +124,8 @@ class HomeHolder:
         if move in sent.request.polled:
             if now < sent.sent_at + ROUND_SECONDS:
                 epoch = max(self._timestamp(), move.epoch + 1)
-                self._grantor.adopt(Move(move.prefix, epoch, self._store.store_id, self._region, voters=move.voters))
+                claim = Move(move.prefix, epoch, self._store.store_id, self._region, voters=move.voters)
+                self._grantor.adopt(self._table.with_seal(claim))
         elif move.cut is None:
             self._grantor.adopt(complete := replace(move, cut=sent.applied))
             self._elected(complete)

@@ -3,6 +3,9 @@
 A forced move skips the nodes that are down. A node that starts therefore executes no write as a home until its table
 is *confirmed*: by a confirmed data node of its region, by all other regions, or after PATIENCE_SECONDS by a majority of
 the regions. Regions that have never run do not count toward that majority, so a cluster's first region can start alone.
+
+The home of a bucket does not depend on other regions being up. It resumes without confirmation once the regions that
+have not answered have proved unreachable, and at the latest after BUCKET_PATIENCE_SECONDS.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ __all__ = ["MoveSync"]
 logger = logging.getLogger("everwrite.homes")
 
 PATIENCE_SECONDS: Final = 3.0
+BUCKET_PATIENCE_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 2.0
 POLL_SECONDS: Final = 1.0
 POLL_SOON_SECONDS: Final = 0.05
@@ -41,20 +45,36 @@ class _Known(msgspec.Struct, array_like=True, frozen=True):
 class MoveSync:
     """Confirms the table of `homes`. `met()` gives the regions that have ever run, as far as this node knows.
 
-    A node that `stores` no keys executes no writes, so it needs no confirmation.
+    `dialled()`: whether the first dial of every peer has succeeded or failed. A node that `stores` no keys executes no
+    writes, so it needs no confirmation.
     """
 
-    def __init__(self, homes: Homes, broadcast: Broadcast, *, met: Callable[[], Collection[str]], stores: bool) -> None:
+    def __init__(
+        self,
+        homes: Homes,
+        broadcast: Broadcast,
+        *,
+        met: Callable[[], Collection[str]],
+        dialled: Callable[[], bool],
+        stores: bool,
+    ) -> None:
         self._homes, self._table, self._broadcast = homes, homes.table, broadcast
-        self._met, self._stores = met, stores
+        self._met, self._dialled, self._stores = met, dialled, stores
         # The regions that have answered since the start, and since they last became reachable.
         self._heard: set[str] = set()
         self._current: set[str] = set()
         self._asking: set[str] = set()
+        # Whether this region's nodes were asked after all links had their chance to come up.
+        self._asked_neighbours = False
         self._began = trio.current_time()
         broadcast.handlers[MOVES] = self._answer
         self._table.confirmed = not (stores and broadcast.regions(None))
         homes.refresh()
+
+    def ready_reasons(self) -> list[str]:
+        """Why the node is not ready."""
+        waits = not self._table.buckets_resumed and self._table.is_fenced()
+        return ["asking the other regions whether a home was moved"] * waits
 
     async def run(self) -> None:
         """Ask the regions that may know more, until cancelled."""
@@ -68,7 +88,7 @@ class MoveSync:
                     self._asking.add(region)
                     nursery.start_soon(self._sync, region)
                 self._review()
-                starting = trio.current_time() < self._began + PATIENCE_SECONDS
+                starting = trio.current_time() < self._began + BUCKET_PATIENCE_SECONDS
                 await next_beat(POLL_SOON_SECONDS if starting and self._table.is_fenced() else POLL_SECONDS)
 
     async def fetch(self, region: str) -> Answers | None:
@@ -86,9 +106,11 @@ class MoveSync:
         return answers
 
     async def _sync(self, region: str) -> None:
+        dialled = self._dialled()
         try:
             if self._broadcast.relays(region):
                 await self.fetch(region)
+                self._asked_neighbours |= dialled and region == self._broadcast.region
             elif self._broadcast.regions(None).get(region):
                 self._note_heard(region)  # an earlier release tells its moves only by the log
         except msgspec.MsgspecError as error:
@@ -104,8 +126,13 @@ class MoveSync:
     def _review(self) -> None:
         if self._table.confirmed:
             return
-        others = {*self._broadcast.regions(None)}
+        regions = self._broadcast.regions(None)
+        others = {*regions}
         missing = others - self._heard
+        unreachable = self._asked_neighbours and not any(regions[each] for each in missing)
+        if unreachable or trio.current_time() >= self._began + BUCKET_PATIENCE_SECONDS:
+            self._table.buckets_resumed = True
+            self._homes.refresh()
         if missing and trio.current_time() < self._began + PATIENCE_SECONDS:
             return
         if len(missing.intersection(self._met())) <= len(others & self._heard):

@@ -247,9 +247,9 @@ class Pipelines:
             if words[0].lower() in (b"evalsha", b"evalsha_ro") and catalog.script(words[1].lower()) is None:
                 return False
             keys = keys_of(words)
-            return self._homes.home_of_all(keys) is None and all(
-                self._frontend.executes(key, run.level) for key in keys
-            )
+            if self._homes.home_of_all(keys) is not None or self._homes.refuses(keys):
+                return False
+            return all(self._frontend.executes(key, run.level) for key in keys)
 
         if self._frontend.is_draining or not (commands := [*takewhile(may_run, run.commands)]):
             return _Done()

@@ -6,6 +6,8 @@ confirmed that it is empty.
 
 Home regions do the fencing: an instance that was taken over has its holder as its home, and keys that nobody may write
 have a home whose move is unfinished.
+
+A global database whose home was sealed has generations too. A node selects the new one only when it has the whole copy.
 """
 
 from __future__ import annotations
@@ -20,10 +22,19 @@ from msgspec.structs import replace
 
 from everwrite.bindings import access
 from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import database_prefix, instance_id, instances_prefix, is_instance
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    database_of,
+    database_prefix,
+    instance_id,
+    instances_prefix,
+    is_regional_id,
+    without_generation,
+)
+from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, PeerError, Unavailable
-from everwrite.server.conf.global_settings import Settings, regional_in
-from everwrite.server.conf.instance_settings import database_ids, instances_in
+from everwrite.server.conf.global_settings import Settings, changed, regional_in
+from everwrite.server.conf.instance_settings import database_ids, instance_in, instances_in
 from everwrite.server.homes.home_table import Move
 from everwrite.server.peers.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.quorum.rpc import InTurn, Request, call_peers, everybody
@@ -34,6 +45,7 @@ if TYPE_CHECKING:
     from everwrite.server.peers.messages import Hello
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.frontend import Frontend
+    from everwrite.server.replicator.arrivals import Arrivals
 
 __all__ = ["Findings", "RegionalDatabases", "check_peer"]
 
@@ -48,7 +60,7 @@ class _Survey(msgspec.Struct, array_like=True, frozen=True):
     """To a node of each region, which passes it on. A node answers once it has applied the configuration `version`.
 
     The `changed` databases are to get their scope in `regional`; with `refused`, they keep the old one after all.
-    `watched`: the database ids whose use the nodes report.
+    `watched`: the database ids whose use the nodes report. `positions`: what data nodes wait to have applied.
     """
 
     changed: list[int] = []
@@ -57,13 +69,15 @@ class _Survey(msgspec.Struct, array_like=True, frozen=True):
     version: int = 0
     watched: list[int] = []
     passed_on: bool = False
+    positions: dict[int, int] = {}
 
 
 class Findings(msgspec.Struct, array_like=True, frozen=True):
     """The answers to a survey. Nodes are named REGION/NODE.
 
     `silent`: the nodes and regions that did not answer. `applied`: how far the others had applied each log.
-    `selected` and `stored`: the nodes at which a watched database id has clients, and keys.
+    `selected` and `stored`: the nodes at which a watched database id has clients, and keys. `behind`: those that
+    lack the survey's positions.
     """
 
     objections: list[str] = []
@@ -71,6 +85,7 @@ class Findings(msgspec.Struct, array_like=True, frozen=True):
     applied: dict[int, int] = {}
     selected: list[tuple[int, str]] = []
     stored: list[tuple[int, str]] = []
+    behind: list[str] = []
 
 
 _FINDINGS: Final = msgspec.msgpack.Decoder(Findings)
@@ -80,7 +95,8 @@ class RegionalDatabases:
     """Applies the settings `databases.N.scope` and `instances` to a node, and checks changes of scope.
 
     `regions(kind)` gives the other regions with their reachable nodes, with a `kind` only those that answer it.
-    `neighbours()` gives the other nodes of this region, and `version()` that of the configuration.
+    `neighbours()` gives the other nodes of this region, and `version()` that of the configuration. `stores`: this is a
+    data node.
     """
 
     def __init__(
@@ -89,16 +105,22 @@ class RegionalDatabases:
         frontend: Frontend,
         remote: Remote,
         homes: Homes,
+        arrivals: Arrivals,
         *,
         place: tuple[str, str],
         regions: Callable[[int | None], Mapping[str, Sequence[str]]],
         neighbours: Callable[[], Sequence[str]],
         version: Callable[[], int],
+        stores: bool,
     ) -> None:
         self._store, self._frontend, self._remote, self._homes = store, frontend, remote, homes
         self._region, self._node = place
         self._regions, self._neighbours, self._version = regions, neighbours, version
+        self._arrivals, self._stores = arrivals, stores
         self._settings: Settings = {}
+        # The positions of the copies that are still on their way, and the current ids of instances by their first ones.
+        self._awaited: list[dict[int, int]] = []
+        self._current: dict[int, int] = {}
         self._paused = False
         # By key prefix, until when a change of scope keeps this node from writing it.
         self._fences: dict[bytes, float] = {}
@@ -106,7 +128,19 @@ class RegionalDatabases:
         remote.servers[DATABASE_SCOPE] = self._serve
 
     async def run(self) -> None:
-        """Lift the fences of scope changes when their time is over, until cancelled."""
+        """Lift the fences of scope changes in time, and select copies that have arrived, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._select_copies)
+            await self._lift_fences()
+
+    async def _select_copies(self) -> None:
+        while True:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_after, self._changed, nursery.cancel_scope)
+                await self._arrivals.reach(*self._awaited)
+                self.follow(self._settings)
+
+    async def _lift_fences(self) -> None:
         while True:
             with trio.move_on_at(min(self._fences.values(), default=math.inf)):
                 await self._changed.wait()
@@ -114,8 +148,9 @@ class RegionalDatabases:
 
     def follow(self, settings: Settings) -> None:
         """Apply the settings. Clients are disconnected if their database number selects other keys from now on."""
-        before, ids = self._settings, database_ids(settings, self._region)
-        self._settings = settings
+        before, self._settings = self._settings, settings
+        ids = database_ids(self._follow_generations(settings), self._region)
+        self._current = {without_generation(each.id): each.id for each in instances_in(settings) if not each.is_global}
         if ids != self._frontend.databases:
             self._frontend.databases = ids
             # Their watched keys, queued commands and blocking commands belong to the former keys.
@@ -123,9 +158,32 @@ class RegionalDatabases:
                 if client.database not in ids:
                     self._frontend.close_client(client.id)
         # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
-        for prefix in _abandoned_prefixes(_survey_of(settings, before)):
+        for prefix in self._abandoned_prefixes(_survey_of(settings, before)):
             self._fences.pop(prefix, None)
         self._assign_homes()
+
+    def _follow_generations(self, settings: Settings) -> Settings:
+        """Tell the homes of the global databases' generations. Returns the settings with those that are usable here."""
+        table, regional, applied = self._homes.table, regional_in(settings), self._store.applied
+        table.generations, table.copying, self._awaited = {}, set(), []
+        for each in instances_in(settings):
+            if not each.is_global or each.number in regional:
+                continue
+            table.generations[each.number] = each
+            if self._stores and lack_of(applied, each.copy_positions):
+                self._awaited.append(each.copy_positions)
+                table.copying.add(each.number)
+                table.generations[each.number] = each._replace(generation=each.previous)
+                settings = changed(settings, table.generations[each.number].changes())
+        return settings
+
+    def is_sealing(self, number: int) -> bool:
+        """Whether the last move of a database's home still waits for its seal."""
+        return self._homes.table.lacks_seal(self._homes.table.newest(database_prefix(number)))
+
+    def is_retired(self, keys: Sequence[bytes]) -> bool:
+        """Whether one of these keys is in a former generation of a regional instance."""
+        return any(self._current.get(without_generation(each), each) != each for each in map(database_of, keys))
 
     def pause(self, paused: bool) -> None:
         """Make writes to the instances that this region serves wait, or let them go on."""
@@ -148,11 +206,11 @@ class RegionalDatabases:
         homes = {
             database_prefix(each.id): (each.writer, each.moving)
             for each in instances_in(self._settings)
-            if each.holder or each.moving
+            if (each.holder or each.moving) and not each.is_global
         }
         if self._paused:
             homes = {
-                database_prefix(each): (self._region, True) for each in self._frontend.databases if is_instance(each)
+                database_prefix(each): (self._region, True) for each in self._frontend.databases if is_regional_id(each)
             } | {prefix: home for prefix, home in homes.items() if home[0] != self._region}
         homes |= dict.fromkeys(self._fences, (self._region, True))
         self._homes.assign(
@@ -194,7 +252,7 @@ class RegionalDatabases:
 
     def _obstacles(self, survey: _Survey) -> Iterator[str]:
         for each in instances_in(self._settings):
-            if (each.holder or each.moving) and {each.number, each.alias} & {*survey.changed}:
+            if (each.holder or each.moving) and not each.is_global and {each.number, each.alias} & {*survey.changed}:
                 yield f"{each} is taken over: run `everwrite database hand-back {each.number} {each.region}` first"
         current, tags = self._regions(DATABASE_SCOPE), {instance_id(1, self._region): self._region}
         for region, nodes in self._regions(None).items():
@@ -204,7 +262,7 @@ class RegionalDatabases:
                 yield f"the names of the regions {other} and {region} have the same hash, so they would share keys"
 
     def _objections(self, survey: _Survey) -> Iterator[str]:
-        for number, prefix in zip(survey.changed, _abandoned_prefixes(survey), strict=True):
+        for number, prefix in zip(survey.changed, self._abandoned_prefixes(survey), strict=True):
             to_regional = number in survey.regional
             if self._has_keys(prefix):
                 # The key is not named: a user may change settings without the right to read it.
@@ -213,8 +271,17 @@ class RegionalDatabases:
                     f"database {number} is not empty at {self._region}/{self._node}: stop its clients, run FLUSHDB"
                     f"{more}, and try again"
                 )
-            if to_regional and any(each.startswith(prefix) for each in self._homes.homed_prefixes()):
+            if to_regional and any(database_of(each) == number for each in self._homes.homed_prefixes()):
                 yield f"keys of database {number} have a home region of their own: remove it first"
+
+    def _abandoned_prefixes(self, survey: _Survey) -> list[bytes]:
+        """The prefix that the keys of each changed database have before the change."""
+        return [
+            database_prefix(instance_in(self._settings, each, ALL_REGIONS).id)
+            if each in survey.regional
+            else instances_prefix(each)
+            for each in survey.changed
+        ]
 
     def _has_keys(self, prefix: bytes) -> bool:
         return any(key.startswith(prefix) for key, _ in access.keys(self._store, prefix, 1))
@@ -225,7 +292,11 @@ class RegionalDatabases:
         """Ask every node, once it has applied this node's configuration, how it uses these database ids."""
         return await self._ask_all(_Survey(version=self._version(), watched=[*watched]))
 
-    async def _ask_all(self, survey: _Survey) -> Findings:
+    async def survey_logs(self, regions: Collection[str], positions: Mapping[int, int]) -> Findings:
+        """Ask the nodes of some regions how far they have applied the logs. They wait briefly for `positions`."""
+        return await self._ask_all(_Survey(positions=dict(positions)), regions)
+
+    async def _ask_all(self, survey: _Survey, only: Collection[str] | None = None) -> Findings:
         request = Request(
             self._remote.ask, DATABASE_SCOPE, msgspec.msgpack.encode(survey), _FINDINGS.decode, SURVEY_SECONDS
         )
@@ -237,7 +308,8 @@ class RegionalDatabases:
 
         async with trio.open_nursery() as nursery:
             for region, nodes in {**self._regions(DATABASE_SCOPE), self._region: [self._node]}.items():
-                nursery.start_soon(ask, region, nodes)
+                if only is None or region in only:
+                    nursery.start_soon(ask, region, nodes)
         return _combined([findings for _, findings in sorted(found.items())])
 
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
@@ -249,6 +321,8 @@ class RegionalDatabases:
         with trio.move_on_at(deadline):
             while self._version() < survey.version:
                 await self._changed.wait()
+            if self._stores:
+                await self._arrivals.reach(survey.positions)
         silent = Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
         return msgspec.msgpack.encode(_combined([self._findings(survey), silent, *replies.answers.values()]))
 
@@ -257,40 +331,45 @@ class RegionalDatabases:
         if self._version() < survey.version:
             return Findings(silent=[name])
         if survey.refused:
-            self._lift(_abandoned_prefixes(survey))
+            self._lift(self._abandoned_prefixes(survey))
             return Findings()
         if objections := list(self._objections(survey)):
             return Findings(objections)
         if survey.changed:
             # A key that was written from now on would be hidden by the change.
-            self._fences |= dict.fromkeys(_abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
+            self._fences |= dict.fromkeys(self._abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
             self._assign_homes()
         selected = {client.database for client in self._frontend.clients()} if survey.watched else set()
         return Findings(
             applied=dict(self._store.applied),
             selected=[(each, name) for each in survey.watched if each in selected],
             stored=[(each, name) for each in survey.watched if self._has_keys(database_prefix(each))],
+            behind=[name] if self._stores and lack_of(self._store.applied, survey.positions) else [],
         )
 
 
 def check_peer(hello: Hello, settings: Settings) -> None:
-    """Raise `PeerError` for a node that would serve the regional databases as global ones."""
-    if not answers(hello, DATABASE_SCOPE) and (regional := regional_in(settings)):
+    """Raise `PeerError` for a node that would select the wrong keys of a regional or sealed database."""
+    if answers(hello, DATABASE_SCOPE):
+        return
+    reasons = [f"database {number} is regional" for number in regional_in(settings)]
+    reasons += [f"{each} was sealed" for each in instances_in(settings) if each.is_global and each.generation]
+    if reasons:
         raise PeerError(
-            f"peer {hello.region}/{hello.node} runs a release without regional databases, and database {regional[0]} "
-            "is regional: upgrade the peer",
+            f"peer {hello.region}/{hello.node} runs a release without regional databases, and {reasons[0]}: upgrade "
+            "the peer",
             cause="release_too_old",
         )
+
+
+async def _cancel_after(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
+    scope.cancel()
 
 
 def _survey_of(before: Settings, after: Settings) -> _Survey:
     regional = regional_in(after)
     return _Survey(sorted({*regional} ^ {*regional_in(before)}), regional)
-
-
-def _abandoned_prefixes(survey: _Survey) -> list[bytes]:
-    """The prefix that the keys of each changed database have before the change."""
-    return [database_prefix(each) if each in survey.regional else instances_prefix(each) for each in survey.changed]
 
 
 def _combined(parts: Sequence[Findings]) -> Findings:
@@ -300,4 +379,5 @@ def _combined(parts: Sequence[Findings]) -> Findings:
         dict(merge({}, *(part.applied for part in parts))),
         [each for part in parts for each in part.selected],
         [each for part in parts for each in part.stored],
+        [each for part in parts for each in part.behind],
     )

@@ -17,7 +17,6 @@ import trio
 
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.conf.consistency import Level
-from everwrite.server.conf.instance_settings import instances_in
 from everwrite.server.conf.version import software_version
 from everwrite.server.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
 from everwrite.server.inspection.key_report import key_report
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from everwrite.server.reactor.frontend import Frontend
     from everwrite.server.replicator.replication import Replicator
     from everwrite.server.ring_control.ring_host import LocalRegions, LocalRing
+    from everwrite.server.standby.service import Standby
 
 __all__ = ["InspectedNode", "Inspector"]
 
@@ -86,6 +86,8 @@ class InspectedNode(Protocol):
     def monitor(self) -> Monitor: ...
     @property
     def configuration(self) -> ConfigAgent: ...
+    @property
+    def standby(self) -> Standby: ...
     @property
     def sharing(self) -> UnsafeSharing: ...
     @property
@@ -327,7 +329,7 @@ class Inspector:
             vitals=node.monitor.vitals(),
             configuration_problem=node.configuration.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
-            takeovers=[text for each in instances_in(node.configuration.document.settings) if (text := each.problem())],
+            takeovers=node.standby.problems(),
             **self._placement(),
         )
 

@@ -37,9 +37,10 @@ class Feature(enum.IntFlag):
     BUSY_SIGNALS = 32
     STRING_EDITS = 64  # changes that hold only the edited parts of a string
     REPLACEMENTS = 128  # records that give concurrent replacements of a key one winner
+    HOME_SEALS = 256  # generations of global databases
 
 
-CLUSTER_WIDE: Final = int(Feature.REDIS_TYPES | Feature.STRING_EDITS | Feature.REPLACEMENTS)
+CLUSTER_WIDE: Final = int(Feature.REDIS_TYPES | Feature.STRING_EDITS | Feature.REPLACEMENTS | Feature.HOME_SEALS)
 # What every release that marks a cluster as new has. The mark outlives an upgrade, so it cannot vouch for more.
 _OF_NEW_CLUSTER: Final = int(Feature.REDIS_TYPES)
 # Beside the active features, in the file and in `FeatureNews`.

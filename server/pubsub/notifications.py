@@ -7,7 +7,7 @@ from functools import cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from everwrite.crdt.database_keys import database_number, database_of, database_prefix, is_instance
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix, is_regional_id
 from everwrite.server.commands.command_table import TABLE
 from everwrite.server.commands.rows import Row
 from everwrite.server.pubsub.topics import CHANNEL, REGIONAL, Publication
@@ -104,6 +104,8 @@ class Notifications:
         """The messages for a command that has run without an error; `index` is that of its row."""
         row = TABLE[index]
         side_effects, self._side_effects = self._side_effects, []
+        if keys and not self._is_selectable(keys[0][0]):
+            return
         if "m" in self._classes and not row.writes:
             for key, existed, _ in keys:
                 if not existed:
@@ -119,15 +121,19 @@ class Notifications:
 
     def of_expiry(self, key: bytes) -> list[Publication]:
         """The messages for a stored key that has expired. Every region publishes them for itself."""
-        return list(self._messages(REGIONAL, "expired", key)) if "x" in self._classes else []
+        return (
+            list(self._messages(REGIONAL, "expired", key)) if "x" in self._classes and self._is_selectable(key) else []
+        )
+
+    def _is_selectable(self, stored: bytes) -> bool:
+        """False for a standby copy, and for a generation that is sealed or being filled."""
+        return not (database := database_of(stored)) or database in self._databases()
 
     def _messages(self, kind: int, event: str, stored: bytes) -> Iterator[Publication]:
         database, key = split_database(stored)
         ids = self._databases() if database else [0]
         number = ids.index(database) if database in ids else database_number(database)
-        if is_instance(own := ids[number]):
-            if database not in (number, own):
-                return  # a standby copy
+        if is_regional_id(ids[number]):
             kind = REGIONAL
         if "K" in self._classes:
             yield kind, b"__keyspace@%d__:%b" % (number, key), event.encode()

@@ -93,6 +93,11 @@ cdef inline bint _is_listing(Executor executor, const Connection* c, const Comma
     return executor.forwarder.routes.lists_at_quorum(command, &c.parser, level)
 
 
+cdef enum:
+    # Of a database id. The later generations of a global database have no tag.
+    REGION_TAG_MASK = 0xfffff0
+
+
 cdef inline bint _counts_in_steps(Executor executor, const Connection* c, const Command* command) noexcept nogil:
     """Whether a client's command is DBSIZE on a regional database that may be too large to scan at once."""
     if not is_instance(c.database) or c.token or command == NULL or command.run != run_dbsize or c.parser.count != 1:
@@ -358,7 +363,7 @@ cdef class Executor:
         if c.database and command != NULL and (command.keyed or command.family == Family.FAMILY_READ):
             if not self.call.features & FEATURE_REDIS_TYPES:
                 refusal = ONLY_DATABASE_0
-            elif not is_instance(c.database) and is_instance(self.levels.databases[c.database]):
+            elif not is_instance(c.database) and self.levels.databases[c.database] & REGION_TAG_MASK:
                 refusal = NOW_REGIONAL  # the client's node has yet to hear of it
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
         if command != NULL and self.blocking.may_block[command.index] and c.token == 0 and refusal == NULL:

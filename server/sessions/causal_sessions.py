@@ -441,6 +441,8 @@ class Sessions:
             return None
         if self._homes is not None and self.home_of(asked.words) is not None:
             return await self._carry_out_at_home(asked, keys, seconds)
+        if self._homes is not None and _writes(asked.words) and self._homes.refuses(keys):
+            raise Unavailable("the database has moved; nothing was done (required 1, alive 0)", required=1, alive=0)
         if asked.positions is None:
             left = seconds
         elif _writes(asked.words):

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from everwrite.server.quorum.coordinator import Coordination
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.replicator.arrivals import Arrivals
+    from everwrite.server.standby.early_states import EarlyStates
 
 __all__ = ["KeyJobs"]
 
@@ -48,8 +49,11 @@ _DONE: Final = msgspec.msgpack.Decoder(Done)
 class KeyJobs:
     """Runs jobs in this region. They write as a client would, at LOCAL_QUORUM."""
 
-    def __init__(self, store: Database, coordination: Coordination, remote: Remote, arrivals: Arrivals) -> None:
+    def __init__(
+        self, store: Database, coordination: Coordination, remote: Remote, arrivals: Arrivals, early: EarlyStates
+    ) -> None:
         self._store, self._coordination, self._remote, self._arrivals = store, coordination, remote, arrivals
+        self.early = early
 
     async def run_everywhere(self, job: Job) -> list[Done]:
         """Run a job on all partitions, and return the result of each node. Raises `Unavailable`."""
@@ -74,6 +78,8 @@ class KeyJobs:
             await self._arrivals.reach(job.positions)
         if not job.force and lack_of(self._store.applied, job.positions):
             raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
+        if isinstance(job, Copy):
+            await self.early.fetch(job)
         # One cut of the logs, although writes of a returning region may arrive meanwhile.
         frozen = FrozenDatabase.of(self._store)
         try:

@@ -9,8 +9,8 @@ import msgspec
 from everwrite.server.conf.global_config import Document
 
 __all__ = [
-    "REQUESTS", "Clear", "Copy", "Current", "Discard", "Done", "Job", "LateKey", "ListLate", "News", "Order", "Outcome",
-    "Show", "ShowLate", "Transfer",
+    "REQUESTS", "Ahead", "Clear", "Copy", "Current", "Discard", "Done", "Job", "LateKey", "ListLate", "News", "Order",
+    "Outcome", "Show", "ShowLate", "States", "Transfer",
 ]  # fmt: skip
 
 
@@ -76,13 +76,17 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Copy(_Request, frozen=True, tag=6):
-    """Copy the keys to the database id `target`, after applying `positions` if that succeeds in time."""
+    """Copy the keys to the database id `target`, after applying `positions` if that succeeds in time.
+
+    The copy includes the keys that the regions `witnesses` have ahead of `positions`.
+    """
 
     database: int
     target: int
     positions: dict[int, int]
     force: bool
     partitions: frozenset[int] = frozenset()
+    witnesses: tuple[str, ...] = ()
 
 
 class Clear(_Request, frozen=True, tag=7):
@@ -120,6 +124,21 @@ class Done(msgspec.Struct, array_like=True, frozen=True):
     start: bytes | None = None
 
 
+class Ahead(_Request, frozen=True, tag=9):
+    """To a node, which passes it on in its region: the keys of a database id with writes beyond `positions`."""
+
+    database: int
+    positions: dict[int, int]
+    passed_on: bool = False
+
+
+class States(msgspec.Struct, array_like=True, frozen=True):
+    """The answer to `Ahead`: stored keys with their states, and the `Store.transaction_positions` of these."""
+
+    states: list[tuple[bytes, bytes]] = []
+    transactions: dict[int, int] = {}
+
+
 Order = Transfer | Discard | Show | ShowLate
 Job = Copy | Clear | ListLate
-REQUESTS: Final = msgspec.msgpack.Decoder(Current | Order | Job)
+REQUESTS: Final = msgspec.msgpack.Decoder(Current | Order | Job | Ahead)

@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.cluster_config.config_agent import refused
 from everwrite.server.conf.global_settings import regional_in
-from everwrite.server.conf.instance_settings import Instance, instance_in
+from everwrite.server.conf.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.peers.request_kinds import INSTANCES
 from everwrite.server.quorum.rpc import InTurn, Request, call_peers
 from everwrite.server.standby.messages import (
     REQUESTS,
+    Ahead,
     Current,
     Discard,
     Job,
@@ -62,7 +63,8 @@ class Standby:
     """Serves the requests of the kind INSTANCES.
 
     `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. `neighbours()` gives
-    the reachable data nodes of this region, and `stores()` whether this node is one.
+    the reachable data nodes of this region, and `stores()` whether this node is one. `home(number)` gives the home of a
+    database, if it has one.
     """
 
     def __init__(
@@ -79,8 +81,9 @@ class Standby:
         expelled: Callable[[], Collection[str]],
         neighbours: Callable[[], Sequence[str]],
         stores: Callable[[], bool],
+        home: Callable[[int], str | None],
     ) -> None:
-        self.region, self.startup = region, startup
+        self.region, self.startup, self._home = region, startup, home
         self._configuration, self._remote = configuration, remote
         self._transfers, self._jobs, self._seals = transfers, jobs, seals
         self._regions, self._expelled, self._neighbours, self._stores = regions, expelled, neighbours, stores
@@ -105,10 +108,23 @@ class Standby:
             raise ConfigError(outcome.error) if outcome.invalid else refused(outcome.error)
         return outcome.result
 
+    def problems(self) -> list[str]:
+        """What an operator still has to do after takeovers and sealed moves."""
+        instances = instances_in(self._configuration.document.settings)
+        return [text for each in instances if (text := each.problem())] + [
+            f"{each} has sealed keys of its former home {seal.writer}: see `everwrite database unreplicated "
+            f"{each.number}`, then run `everwrite database discard {each.number}`"
+            for each in instances
+            if each.is_global
+            for seal in self._seals.of(each)
+        ]
+
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
         request = REQUESTS.decode(payload)
         if isinstance(request, Current):
             return msgspec.msgpack.encode(self.startup.answer(request))
+        if isinstance(request, Ahead):
+            return msgspec.msgpack.encode(await self._jobs.early.answer(request))
         if isinstance(request, Job):
             return msgspec.msgpack.encode(await self._jobs.run_here(request))
         return msgspec.msgpack.encode(await self._outcome(request))
@@ -147,14 +163,12 @@ class Standby:
 
     async def _carry_out(self, order: Order) -> object:
         known = sorted({self.region, *self._regions(), *self._expelled()})
-        regional = regional_in(self._configuration.document.settings)
+        settings = self._configuration.document.settings
         if isinstance(order, Show):
-            return [self._shown(number, region) for number in regional for region in known]
-        if order.number not in regional:
-            raise ConfigError(f"database {order.number} is not regional: see `everwrite database list`")
-        for region in (order.region, *([order.to] if isinstance(order, Transfer) else [])):
-            if region not in known:
-                raise ConfigError(f"there is no region {region}: the regions are {', '.join(known)}")
+            listed = [(number, region) for number in regional_in(settings) for region in known]
+            listed += [(each.number, each.region) for each in instances_in(settings) if each.is_global]
+            return [self._shown(*each) for each in sorted(listed)]
+        self._check(order, known)
         if isinstance(order, ShowLate):
             return await self._late_page(order)
         if isinstance(order, Discard):
@@ -165,6 +179,19 @@ class Standby:
             keys = await self._transfers.transfer(order)
         return {**self._shown(order.number, order.region), "keys": keys}
 
+    def _check(self, order: Transfer | Discard | ShowLate, known: Sequence[str]) -> None:
+        is_regional = order.number in regional_in(self._configuration.document.settings)
+        if order.region == ALL_REGIONS and not isinstance(order, Transfer):
+            if is_regional and not self._seals.of(self._instance(order.number, ALL_REGIONS)):
+                raise ConfigError(f"database {order.number} is regional: name the region that was taken over")
+            return
+        if not is_regional:
+            advice = "see `everwrite database list`" if isinstance(order, Transfer) else "leave out the region"
+            raise ConfigError(f"database {order.number} is not regional: {advice}")
+        for region in (order.region, *([order.to] if isinstance(order, Transfer) else [])):
+            if region not in known:
+                raise ConfigError(f"there is no region {region}: the regions are {', '.join(known)}")
+
     def _instance(self, number: int, region: str) -> Instance:
         return instance_in(self._configuration.document.settings, number, region)
 
@@ -172,8 +199,8 @@ class Standby:
         instance = self._instance(number, region)
         return {
             "database": number,
-            "region": region,
-            "served_by": instance.writer,
+            "region": None if instance.is_global else region,
+            "served_by": self._home(number) if instance.is_global else instance.writer,
             "served_as": instance.alias or number,
             "generation": instance.generation,
             "moving": instance.moving,

@@ -23,7 +23,7 @@ __all__ = ["Startup"]
 # A region that starts during a partition serves its instances after this time.
 PAUSE_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 1.0
-POLL_SECONDS: Final = 0.05
+RETRY_SECONDS: Final = 0.5
 
 _NEWS: Final = msgspec.msgpack.Decoder(News)
 
@@ -46,7 +46,12 @@ class Startup:
         self._configuration, self._databases, self._call = configuration, databases, call
         self._regions, self._neighbours = regions, neighbours
         self.paused = bool(regional_in(configuration.document.settings) and regions())
+        self._greeted = trio.Event()
         databases.pause(self.paused)
+
+    def peer_greeted(self) -> None:
+        """A link has come up, so there may be another node to ask."""
+        self._greeted.set()
 
     def ready_reasons(self) -> list[str]:
         """Why the node is not ready."""
@@ -56,8 +61,12 @@ class Startup:
         """Ask until the pause can end."""
         heard: set[str] = set()
         with trio.move_on_after(PAUSE_SECONDS):
-            while self.paused and not await self._ask(heard):  # noqa: ASYNC110 - links come up without an event
-                await trio.sleep(POLL_SECONDS)
+            while self.paused:
+                self._greeted = trio.Event()
+                if await self._ask(heard):
+                    break
+                with trio.move_on_after(RETRY_SECONDS):
+                    await self._greeted.wait()
         self.paused = False
         self._databases.pause(False)
 

@@ -1,7 +1,8 @@
-"""Moves an instance to this region, for a takeover or a hand-back (docs/internals/protocols/instances.md).
+"""Moves an instance to this region: a takeover, a hand-back, or the seal of a database's former home.
 
-Invariant: only one region ever executes the writes of a generation. A move copies the keys to a new generation, so
-whatever the former writer still sends lands in the old one, which no client selects.
+Invariant: a region that takes over never writes the generation of the former writer. A move copies the keys to a new
+one, so whatever the former writer still sends lands in the old one, which no client selects. The protocol is in
+docs/internals/protocols/instances.md.
 """
 
 from __future__ import annotations
@@ -11,15 +12,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from everwrite.crdt.database_keys import DATABASES, GENERATIONS, instance_id
+import trio
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, GENERATIONS, database_of, instance_id
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError
 from everwrite.server.cluster_config.config_agent import Wish, refused
 from everwrite.server.conf.instance_settings import Instance, database_ids, instance_in, instances_in
-from everwrite.server.standby.messages import Clear, Copy, Discard, Transfer
+from everwrite.server.standby.messages import Clear, Copy, Discard, ListLate, Transfer
 from everwrite.server.standby.seals import Seal
 
 if TYPE_CHECKING:
     from everwrite.server.cluster_config.config_agent import ConfigAgent
+    from everwrite.server.homes.home_table import Move
     from everwrite.server.homes.regional_databases import Findings, RegionalDatabases
     from everwrite.server.standby.key_jobs import KeyJobs
     from everwrite.server.standby.seals import Seals
@@ -29,13 +34,17 @@ __all__ = ["Transfers"]
 logger = logging.getLogger("everwrite.standby")
 
 CHANGE_ATTEMPTS: Final = 10
+# A failover must not fail for want of a free generation, so it discards the oldest one beyond this.
+HOME_SEALS_MAX: Final = GENERATIONS - 8
+RETRY_SECONDS: Final = 0.25
 
 
 class Transfers:
-    """Carries out orders whose database is regional, and whose regions exist.
+    """Carries out orders whose instance and regions exist.
 
     `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. `drained()` gives the
-    stand-in of each drained region. Methods raise `ConfigError` for a refused order, or another `EverwriteError`.
+    stand-in of each drained region, and `origins()` the region and node of each origin. Methods raise `ConfigError` for
+    a refused order, or another `EverwriteError`.
     """
 
     def __init__(
@@ -49,16 +58,17 @@ class Transfers:
         regions: Callable[[], Mapping[str, Sequence[str]]],
         expelled: Callable[[], Collection[str]],
         drained: Callable[[], Mapping[str, str]],
+        origins: Callable[[], Mapping[int, tuple[str, str]]],
         now_ms: Callable[[], int],
     ) -> None:
         self._configuration, self._databases, self._jobs, self._seals = configuration, databases, jobs, seals
         self._region, self._regions, self._expelled = region, regions, expelled
-        self._drained, self._now_ms = drained, now_ms
+        self._drained, self._origins, self._now_ms = drained, origins, now_ms
 
     async def transfer(self, order: Transfer) -> int:
         """Move an instance as ordered, and return the number of keys that were copied."""
         # The decisions below need the current configuration.
-        await self._change(Wish())
+        await self.prepare()
         before = self._instance(order.number, order.region)
         holder = "" if order.to == order.region else order.to
         if (before.holder, before.alias) == (holder, order.alias):
@@ -73,7 +83,7 @@ class Transfers:
             fenced = await self._databases.survey()
             if before.moving:
                 await self._jobs.run_everywhere(Clear(instance_id(order.number, order.region, before.latest)))
-            seal, copied = await self._copy(before, after, fenced, force=order.force)
+            seal, copied = await self._copy(before, after, before.writer, fenced.applied, force=order.force)
             await self._replace(moving, after)
         except EverwriteError:
             with suppress(EverwriteError):
@@ -88,6 +98,75 @@ class Transfers:
             with suppress(EverwriteError):
                 await self._delete(seal, fenced.applied, force=False)
         return copied
+
+    async def prepare(self) -> None:
+        """Make sure that the configuration is current and can be changed."""
+        await self._change(Wish())
+
+    async def seal_home(self, move: Move, is_home: Callable[[], bool]) -> None:
+        """Give the database of a move its new generation, as long as `is_home()`. The move itself fences the writes."""
+        # The former home can still look reachable, and a request to it would wait for the link's timeout.
+        await self._change(Wish(), suspect=move.former)
+        before = self._instance(database_of(move.prefix), ALL_REGIONS)
+        if before.sealed_ms >= move.seal_ms:
+            return
+        if len(seals := self._seals.of(before)) >= HOME_SEALS_MAX:
+            await self._delete(min(seals, key=lambda seal: seal.at_ms), {}, force=True)
+            before = self._instance(before.number, ALL_REGIONS)
+        latest = self._free_generation(before)
+        moving = before._replace(latest=latest, moving=True, opened=instance_id(before.number, ALL_REGIONS, latest))
+        await self._replace(before, moving)
+        after = moving._replace(
+            generation=latest, previous=before.generation, sealed_ms=move.seal_ms, moving=False, opened=0
+        )
+        try:
+            positions = dict(merge(move.cut or {}, before.copy_positions))
+            _, copied = await self._copy(before, after, move.former, positions, force=False)
+            await self._replace(moving, after.with_copy(await self._replicate_copy(move, is_home)))
+        except EverwriteError:
+            with suppress(EverwriteError):
+                await self._abort(moving)
+            raise
+        logger.warning(
+            "%s is written by %s now, and late writes of %s are kept apart: %d keys copied [event=home_sealed]",
+            after, self._region, move.former, copied,
+        )  # fmt: skip
+        if before.moving:
+            await self._clear(before.number, ALL_REGIONS, Clear(instance_id(before.number, ALL_REGIONS, before.latest)))
+
+    async def _replicate_copy(self, move: Move, is_home: Callable[[], bool]) -> dict[int, int]:
+        """Wait until a majority of the regions has the copy, which the next home may need. Returns its positions."""
+        applied, origins = (await self._databases.survey_logs([self._region], {})).applied, self._origins()
+        positions = {origin: at for origin, at in applied.items() if origins.get(origin, ("",))[0] == self._region}
+        # The former home may be slow to answer, and is rarely needed.
+        asked = self._reachable() - {move.former} | {self._region}
+        while is_home():
+            findings = await self._databases.survey_logs(asked, positions)
+            holders = asked - {*findings.silent} - {name.partition("/")[0] for name in findings.behind}
+            voters = {*move.voters} or asked
+            if 2 * len(holders & voters) > len(voters) and is_home():
+                return positions
+            await trio.sleep(RETRY_SECONDS)
+            asked = self._reachable()
+        raise refused("the home has moved again, or has lost its lease")
+
+    def _reachable(self) -> set[str]:
+        return {self._region, *(region for region, nodes in self._regions().items() if nodes)}
+
+    async def discard_if_empty(self, seal: Seal) -> bool:
+        """Delete a sealed generation that has no late writes. False: it is too early to tell."""
+        if seal.writer not in self._reachable() or self._unheard(seal.writer, found := await self._databases.survey()):
+            return False
+        if (await self._databases.survey_logs([self._region], found.applied)).behind:
+            return False
+        start: bytes | None = b""
+        while start is not None:
+            done = await self._jobs.run_everywhere(ListLate(seal.id, seal.positions, start))
+            if any(each.late for each in done):
+                return True
+            start = min((each.start for each in done if each.start is not None), default=None)
+        await self._delete(seal, found.applied, force=False)
+        return True
 
     async def discard(self, order: Discard) -> int:
         """Delete the sealed generations of an instance, and return the number of their keys."""
@@ -147,20 +226,25 @@ class Transfers:
 
     def _free_generation(self, instance: Instance) -> int:
         taken = {instance.generation, instance.latest, *(seal.generation for seal in self._seals.of(instance))}
+        if instance.is_global:
+            # The key counts of a database's generation 0 include those of the others.
+            taken.add(0)
         for step in range(1, GENERATIONS):
             if (generation := (instance.latest + step) % GENERATIONS) not in taken:
                 return generation
         raise ConfigError(f"{instance} has too many sealed generations: run `everwrite database discard`")
 
-    async def _copy(self, before: Instance, after: Instance, fenced: Findings, *, force: bool) -> tuple[Seal, int]:
+    async def _copy(
+        self, before: Instance, after: Instance, former: str, positions: dict[int, int], *, force: bool
+    ) -> tuple[Seal, int]:
         # Generation numbers wrap around, and a discarded one may have received late writes.
         await self._jobs.run_everywhere(Clear(after.id))
-        positions, copied = fenced.applied, 0
+        copied, witnesses = 0, tuple(sorted(self._reachable() - {former}))
         if after.writer not in self._expelled():
-            done = await self._jobs.run_everywhere(Copy(before.id, after.id, positions, force))
+            done = await self._jobs.run_everywhere(Copy(before.id, after.id, positions, force, witnesses=witnesses))
             positions = {origin: min(each.positions.get(origin, 0) for each in done) for origin in done[0].positions}
             copied = sum(each.keys for each in done)
-        seal = Seal(before.number, before.region, before.generation, before.writer, self._now_ms(), positions)
+        seal = Seal(before.number, before.region, before.generation, former, self._now_ms(), positions)
         self._seals.add(seal)
         return seal, copied
 
@@ -170,9 +254,25 @@ class Transfers:
         await self._jobs.run_everywhere(Clear(instance_id(moving.number, moving.region, moving.latest)))
 
     async def _delete(self, seal: Seal, positions: dict[int, int], *, force: bool) -> int:
-        done = await self._jobs.run_everywhere(Clear(seal.id, positions, force))
+        keys = await self._clear(seal.number, seal.region, Clear(seal.id, positions, force))
         self._seals.remove(seal)
-        return sum(each.keys for each in done)
+        return keys
+
+    async def _clear(self, number: int, region: str, job: Clear) -> int:
+        if region != ALL_REGIONS:
+            return sum(each.keys for each in await self._jobs.run_everywhere(job))
+        await self.prepare()
+        closed = self._instance(number, region)._replace(opened=0)
+        if job.database == closed.id or self._databases.is_sealing(number):
+            raise refused(f"{closed} is being copied after a move of its home: try again")
+        # Ends a seal that was abandoned, and makes one that has only just begun start again.
+        opened = closed._replace(opened=job.database, moving=False)
+        await self._replace(self._instance(number, region), opened)
+        try:
+            return sum(each.keys for each in await self._jobs.run_everywhere(job))
+        finally:
+            with suppress(EverwriteError):
+                await self._replace(opened, opened._replace(opened=0))
 
     async def _replace(self, before: Instance, after: Instance) -> None:
         """Compare and set an instance in the configuration."""
@@ -184,10 +284,10 @@ class Transfers:
                 return await self._change(Wish(after.changes(), expected=document.version))
         raise refused(f"{before} was moved concurrently: see `everwrite database list`")
 
-    async def _change(self, wish: Wish) -> None:
-        """Change the configuration, whose leader may be the lost region."""
+    async def _change(self, wish: Wish, suspect: str = "") -> None:
+        """Change the configuration. This region takes the leadership from an unreachable or `suspect` leader."""
         leader = self._configuration.document.leader
-        if leader not in ("", self._region) and not self._regions().get(leader):
+        if leader not in ("", self._region) and (leader == suspect or not self._regions().get(leader)):
             try:
                 await self._configuration.change(Wish(leader=self._region))
             except Unavailable as error:

@@ -70,6 +70,7 @@ class Failover:
             lambda: sync.reasons(trio.current_time()),
             self.health.disk_failures,
             regions.standby.startup.ready_reasons,
+            regions.move_sync.ready_reasons,
         )
         self.auto_join: AutoJoin | None = None
         if config.auto_join:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.failover.drains import Drains
 from everwrite.server.homes.broadcast import Broadcast
 from everwrite.server.homes.database_homes import move_databases
@@ -12,10 +13,13 @@ from everwrite.server.homes.homes import Homes
 from everwrite.server.homes.lease_agent import LeaseAgent
 from everwrite.server.homes.move_sync import MoveSync
 from everwrite.server.homes.regional_databases import RegionalDatabases, check_peer
+from everwrite.server.peers.features import Feature
 from everwrite.server.peers.request_kinds import CONFIG, INSTANCES, POSITIONS, PROVE
 from everwrite.server.quorum.counter_rights import Rights
 from everwrite.server.ring_control.convergence import Convergence
 from everwrite.server.ring_control.ring_host import LocalComparing, LocalRegions
+from everwrite.server.standby.early_states import EarlyStates
+from everwrite.server.standby.home_sealer import HomeSealer
 from everwrite.server.standby.key_jobs import KeyJobs
 from everwrite.server.standby.seals import Seals
 from everwrite.server.standby.service import Standby
@@ -76,6 +80,7 @@ class Regions:
             self.homes,
             broadcast,
             met=lambda: {region for region, _ in core.origin_names().values()},
+            dialled=lambda: all(peer.connections or peer.errors for peer in replicator.peers if peer.address),
             stores="data" in config.roles,
         )
         self.homes.leases_changed = redis.frontend.set_home_leases
@@ -107,16 +112,16 @@ class Regions:
         routing.serial.has_home = self.homes.has_own
         neighbours = coordination.living_neighbours
         self.configuration = self.control.configuration(config, partial(core.reachable, CONFIG), neighbours, remote)
-        self.databases, self.standby = self._regional_databases(core, redis, messaging, routing, members)
+        self.databases, self.standby, self.home_sealer = self._instances(core, redis, messaging, routing, members)
 
-    def _regional_databases(
+    def _instances(
         self,
         core: Core,
         redis: RedisServer,
         messaging: Messaging,
         routing: Routing,
         members: Callable[[int | None], dict[str, list[str]]],
-    ) -> tuple[RegionalDatabases, Standby]:
+    ) -> tuple[RegionalDatabases, Standby, HomeSealer]:
         store, membership, region = core.store, core.membership, core.config.region
         configuration, remote, neighbours = self.configuration, routing.remote, routing.coordination.living_neighbours
         regions = partial(members, INSTANCES)
@@ -125,28 +130,40 @@ class Regions:
             redis.frontend,
             remote,
             self.homes,
+            messaging.arrivals,
             place=(region, core.config.node),
             regions=members,
             neighbours=core.other_nodes,
             version=lambda: configuration.document.version,
+            stores="data" in core.config.roles,
         )
         databases.follow(configuration.document.settings)
         configuration.followers.append(databases.follow)
         configuration.before_change.append(databases.check)
-        self.homes.is_regional = databases.is_regional
+        self.homes.is_regional, self.homes.is_retired = databases.is_regional, databases.is_retired
         # Last, because it acts: no later check may refuse the change.
         configuration.before_change.append(partial(move_databases, self.homes))
         configuration.after_change.append(databases.confirm)
         core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
         redis.control.info_fields["everwrite"].append(databases.info)
-        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals)
+        early = EarlyStates(store, routing.coordination, messaging.arrivals, remote.ask, region=region, regions=regions)
+        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals, early)
         seals = Seals(store, messaging.transport.local_write)
         transfers = Transfers(
             configuration, databases, jobs, seals, region=region, regions=regions,
-            expelled=lambda: membership.left_out, drained=self.homes.drained, now_ms=store.now_ms,
+            expelled=lambda: membership.left_out, drained=self.homes.drained, origins=core.origin_names,
+            now_ms=store.now_ms,
+        )  # fmt: skip
+        sealer = HomeSealer(
+            self.homes, transfers, seals,
+            coordinates=lambda: membership.stores and all(core.config.node < other for other in neighbours()),
+            supported=lambda: core.replicator.features.is_active(Feature.HOME_SEALS),
         )  # fmt: skip
         startup = Startup(configuration, databases, remote.ask, regions=regions, neighbours=neighbours)
-        return databases, Standby(
+        core.replicator.hello_checks.append(lambda _hello: startup.peer_greeted())
+        standby = Standby(
             configuration, remote, transfers, jobs, seals, startup, region=region, regions=regions,
             expelled=lambda: membership.left_out, neighbours=neighbours, stores=lambda: membership.stores,
+            home=lambda number: self.homes.table.newest(database_prefix(number)).region,
         )  # fmt: skip
+        return databases, standby, sealer

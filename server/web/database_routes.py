@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from everwrite.crdt.database_keys import DATABASES
+from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
 from everwrite.server.standby.messages import Discard, Order, Show, ShowLate, Transfer
 from everwrite.server.web.bodies import json_body, json_response
 from everwrite.server.web.error_responses import bad_request
@@ -40,6 +40,14 @@ class InstanceChoice(msgspec.Struct, forbid_unknown_fields=True):
     force: bool = False
 
 
+class SealedChoice(msgspec.Struct, forbid_unknown_fields=True):
+    """A `database` with a home, or the instance of a regional one that belongs to `region`."""
+
+    database: Number
+    region: RegionName | None = None
+    force: bool = False
+
+
 class InstanceTakeover(InstanceChoice, kw_only=True):
     """The region `to`, by default the node's, is to serve the instance as the database `alias`."""
 
@@ -55,8 +63,8 @@ def _cursor(text: str) -> bytes:
 
 
 _QUERY: Final = (
-    choice("database", "The regional database. Default: 1.", [str(number) for number in range(1, DATABASES)]),
-    Parameter("region", "The region whose instance was taken over.", required=True),
+    choice("database", "The database. Default: 1.", [str(number) for number in range(1, DATABASES)]),
+    Parameter("region", "The region whose instance was taken over; none for a database with a home."),
     Parameter("cursor", "The cursor of the previous page.", parse=_cursor),
 )
 _RUNNING: Final = {202: "Still running: repeat the request to wait for its result."}
@@ -71,7 +79,7 @@ def database_routes(host: StandbyHost) -> list[Route]:
         return json_response({"running": True}, 202) if result is None else json_response(msgspec.json.decode(result))
 
     async def show(_request: Request) -> Response:
-        """List the instances of the regional databases."""
+        """List the instances of the regional databases, and the databases whose home was sealed."""
         return await answer(Show())
 
     @describe(body=InstanceTakeover, other_statuses=_RUNNING)
@@ -90,15 +98,16 @@ def database_routes(host: StandbyHost) -> list[Route]:
 
     @describe(query=_QUERY, other_statuses=_RUNNING)
     async def unreplicated(request: Request) -> Response:
-        """List a page of the writes that a takeover has left out."""
+        """List a page of the writes that a takeover or a sealed move has left out."""
         query = parse_query(request.scope["query_string"], _QUERY)
-        return await answer(ShowLate(int(query.get("database", 1)), query["region"], query.get("cursor", b"")))
+        number, region = int(query.get("database", 1)), query.get("region", ALL_REGIONS)
+        return await answer(ShowLate(number, region, query.get("cursor", b"")))
 
-    @describe(body=InstanceChoice, other_statuses=_RUNNING)
+    @describe(body=SealedChoice, other_statuses=_RUNNING)
     async def discard(request: Request) -> Response:
         """Delete the sealed generations of an instance."""
-        body = await json_body(request, InstanceChoice, _EXAMPLE)
-        return await answer(Discard(body.database, body.region, body.force))
+        body = await json_body(request, SealedChoice, _EXAMPLE)
+        return await answer(Discard(body.database, body.region or ALL_REGIONS, body.force))
 
     return [
         Route("/v1/databases", show),

@@ -24,7 +24,7 @@ class HomesHost(Protocol):
         """Every bucket that has a home, see docs/reference/http.md."""
         ...
 
-    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> None:
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool) -> None:
         """Move a home; see `homes.Homes.move`."""
         ...
 
@@ -37,6 +37,7 @@ class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
     region: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     force: bool = False
     failover: Literal["manual", "automatic"] | None = None
+    seal: bool = False
 
     def __post_init__(self) -> None:
         if (self.prefix is None) == (self.database is None):
@@ -60,7 +61,7 @@ def home_routes(host: HomesHost) -> list[Route]:
         """Move the home region of a bucket or database."""
         body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
         automatic = None if body.failover is None else body.failover == "automatic"
-        await host.move(body.stored_prefix, body.region or "", force=body.force, automatic=automatic)
+        await host.move(body.stored_prefix, body.region or "", force=body.force, automatic=automatic, seal=body.seal)
         return json_response(host.shown())
 
     return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from everwrite.crdt.database_keys import is_instance
+from everwrite.crdt.database_keys import is_regional_id
 from everwrite.server.commands.rows import Row
 from everwrite.server.redis.arguments import CommandError, shown
 
@@ -34,7 +34,7 @@ def _publish(call: StoreCall) -> object:
     shard = len(name) > len("publish")
     if channel == SWITCH_MASTER and not shard:
         raise CommandError("ERR the channel +switch-master is reserved for the node's own Sentinel events")
-    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=is_instance(call.database))
+    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=is_regional_id(call.database))
 
 
 def _is_shard(call: StoreCall) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import Unavailable
 from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import SESSION
@@ -27,21 +28,56 @@ def test_a_former_home_never_writes_although_stale_nodes_answer_first(missed: li
     play("a0 a1 b0 c0", main)
 
 
-def test_an_isolated_home_waits_after_a_restart_until_it_is_forced() -> None:
+def test_the_isolated_home_of_a_database_waits_after_a_restart_until_it_is_forced() -> None:
     async def main(world: World) -> None:
+        prefix = database_prefix(2)
+        await world.nodes["a0"].homes.move(prefix, "a")
         world.kill("a0", "b0")
+        world.dialled = True
         world.start("a0")
         homes = world.nodes["a0"].homes
+        known = homes.table.known()
         with pytest.raises(Unavailable, match="a has restarted, and too few regions have confirmed"):
-            await homes.write([KEY], SESSION, b"", Level.ONE, 5.0)
+            await homes.write([prefix + KEY], SESSION, b"", Level.ONE, 10.0)
         assert world.writers(b"cart") == ["a0"]
         with pytest.raises(Unavailable, match="region b can't be reached"):
-            await homes.move(b"jobs:", "a")
-        assert (world.writers(), homes.table.known()) == ([], [])
-        await homes.move(b"jobs:", "a", force=True)
-        assert world.writers() == ["a0"]
+            await homes.move(prefix, "a")
+        assert (world.writers(prefix + KEY), homes.table.known()) == ([], known)
+        await homes.move(prefix, "a", force=True)
+        assert world.writers(prefix + KEY) == ["a0"]
 
     play("a0 b0", main)
+
+
+@pytest.mark.parametrize("names", ["a0 b0", "a0 b0 c0"])
+@pytest.mark.parametrize(("dialled", "seconds"), [(True, 0.2), (False, 5.2)])
+def test_the_home_of_a_bucket_resumes_while_all_other_regions_are_down(
+    names: str, dialled: bool, seconds: float
+) -> None:
+    async def main(world: World) -> None:
+        world.kill(*names.split())
+        world.dialled = dialled
+        world.start("a0")
+        sync = world.nodes["a0"].sync
+        await world.never_writes("a0", seconds - 0.3)
+        assert sync.ready_reasons()
+        await trio.sleep(0.4)
+        assert (world.writers(), sync.ready_reasons()) == (["a0"], [])
+
+    play(names, main)
+
+
+@pytest.mark.parametrize("down", ["b0", "a1"])
+def test_a_former_home_of_a_bucket_asks_every_reachable_node_before_it_resumes(down: str) -> None:
+    async def main(world: World) -> None:
+        world.kill("a0")
+        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        world.kill(down, "c0")
+        world.dialled = True
+        world.start("a0")
+        await world.never_writes("a0", 7)
+
+    play("a0 a1 b0 c0", main)
 
 
 @pytest.mark.parametrize(

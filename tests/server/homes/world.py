@@ -45,7 +45,9 @@ class Node:
             regions=regions, neighbours=neighbours, changed=lambda _numbers: None, joined=lambda: None,
         )  # fmt: skip
         self.broadcast = Broadcast(remote, place=(region, name), regions=regions, neighbours=neighbours)
-        self.sync = MoveSync(self.homes, self.broadcast, met=lambda: world.met, stores=True)
+        self.sync = MoveSync(
+            self.homes, self.broadcast, met=lambda: world.met, dialled=lambda: world.dialled, stores=True
+        )
         self.leases = LeaseAgent(
             store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
             living=lambda: [other for other in neighbours() if other in world.nodes], tunnelled=lambda _region: False,
@@ -69,6 +71,8 @@ class World:
         self.nodes: dict[str, Node] = {}
         self.isolated: set[str] = set()
         self.outdated: set[str] = set()
+        # Whether dials of unreachable nodes fail at once, instead of timing out.
+        self.dialled = False
         self.nursery: trio.Nursery
 
     def reaches(self, name: str, other: str, kind: int | None) -> bool:

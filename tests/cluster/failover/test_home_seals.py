@@ -1,0 +1,192 @@
+"""The seal of a database's former home, with real processes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from tests.cluster.consistency.test_regional_databases import set_scope
+from tests.cluster.consistency.test_takeover import content, fill
+from tests.cluster.failover.test_homes import configure, home_at, links, nodes, reply_of
+from tests.cluster.links import Links
+from tests.cluster.processes import HOST, Node, everwrite, http_get
+from tests.support import eventually
+
+__all__ = ["links", "nodes"]
+
+pytestmark = pytest.mark.slow
+
+
+def run(node: Node, *words: object, check: bool = True) -> Any:
+    return everwrite(*map(str, words), f"--node={HOST}:{node.http_port}", cwd=Path.cwd(), check=check)
+
+
+def late(node: Node, database: int) -> dict[str, list[str]]:
+    page = json.loads(http_get(node.http_port, f"/v1/databases/unreplicated?database={database}")[1])
+    return {each["key"]["text"]: [element["value"]["text"] for element in each["elements"]] for each in page["writes"]}
+
+
+def sealed(node: Node, database: int) -> list[str]:
+    """The former homes whose generations are kept."""
+    listed = json.loads(http_get(node.http_port, "/v1/databases")[1])
+    return [seal["written_by"] for each in listed if each["database"] == database for seal in each["sealed"]]
+
+
+def content_at(node: Node, database: int) -> Any:
+    """None if the node has changed the generation meanwhile."""
+    with node.client(db=database) as client, suppress(redis.ConnectionError, KeyError):
+        return content(client)
+    return None
+
+
+def filled(nodes: list[Node], database: int, **settings: str) -> Any:
+    """Give a database the home `a`, and keys of every type that all regions have. Returns its content."""
+    changes = {f"databases.{database}.{name}": value for name, value in {"home": "a", **settings}.items()}
+    assert configure(nodes[0], {**changes}) == ""
+    reply_of(nodes[0], "DEL", "jobs", database=database)
+    with nodes[0].client(db=database) as client:
+        fill(client)
+        written = content(client)
+    eventually(lambda: all(content_at(node, database) == written for node in nodes))
+    return written
+
+
+def write_late(old: Node, database: int) -> None:
+    with old.client(db=database) as client:
+        assert (client.lpop("jobs"), client.rpush("jobs", "late"), client.incr("id")) == (b"first", 3, 4)
+
+
+def seal(node: Node, database: int) -> None:
+    words = "home", "move", "--database", database, node.region, "--force", "--seal"
+    eventually(lambda: run(node, *words, check=False).returncode == 0, seconds=60)
+
+
+@pytest.fixture
+def opened() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack
+
+
+def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
+    nodes: list[Node], links: Links, opened: ExitStack
+) -> None:
+    a, b, c = nodes
+    replicated = filled(nodes, 2)
+    assert "only the forced move of a whole database" in run(b, "home", "move", "x:", "b", "--seal", check=False).stderr
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    write_late(a, 2)
+    a.end()
+    seal(b, 2)
+    assert reply_of(c, "DEL", "absent", database=2) == 0
+    assert content_at(b, 2) == content_at(c, 2) == replicated
+    assert [reply_of(node, "INCR", "id", database=2) for node in (b, c)] == [4, 5]
+    moved_on = content_at(b, 2)
+
+    links.heal()
+    a.launch()
+    eventually(lambda: late(c, 2) == {"id": ["4"], "jobs": ["late"]}, seconds=60)
+    eventually(lambda: content_at(a, 2) == moved_on, seconds=60)
+    assert content_at(b, 2) == content_at(c, 2) == moved_on
+    assert (reply_of(a, "LPOP", "jobs", database=2), reply_of(a, "DBSIZE", database=2)) == (b"first", len(moved_on))
+    problems = json.loads(http_get(c.http_port, "/v1/cluster")[1])["problems"]
+    assert [each for each in problems if each.startswith("database 2 has sealed keys of its former home a")]
+
+    # The database is still global: messages reach every region.
+    publisher = opened.enter_context(b.client(db=2))
+    subscriber = opened.enter_context(opened.enter_context(c.client(db=2)).pubsub())
+    subscriber.subscribe("news")
+
+    def is_delivered() -> bool:
+        publisher.publish("news", "moved")
+        return bool((subscriber.get_message() or {}).get("data") == b"moved")
+
+    eventually(is_delivered)
+    with pytest.raises(redis.ResponseError, match="flush would write a database whose home is b"):
+        opened.enter_context(c.client(db=2)).eval("return redis.call('flushdb')", 0)
+    assert "database 2 is not empty" in configure(b, {"databases.2.home": None, "databases.2.scope": "regional"})
+
+    assert f"deleted {len(replicated)} sealed keys" in run(c, "database", "discard", 2).stdout
+    assert (sealed(c, 2), reply_of(a, "LRANGE", "jobs", 0, -1, database=2)) == ([], [b"second", b"third"])
+
+
+@pytest.mark.soak
+def test_an_automatic_failover_seals_a_home_that_was_cut_off(nodes: list[Node], links: Links) -> None:
+    a, b, c = nodes
+    replicated = filled(nodes, 3, failover="automatic")
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    write_late(a, 3)
+    eventually(lambda: home_at(b, 3) != "a", seconds=60, what="another region takes over")
+    assert reply_of(c, "DEL", "absent", database=3) == 0
+    assert content_at(c, 3) == replicated
+    assert reply_of(b, "INCRBY", "id", 10, database=3) == 13
+    moved_on = content_at(b, 3)
+    links.heal()
+    eventually(lambda: late(b, 3) == {"id": ["4"], "jobs": ["late"]}, seconds=60)
+    eventually(lambda: all(content_at(node, 3) == moved_on for node in nodes), seconds=60)
+
+    def missed() -> int:
+        return sum(each["writes"] for each in json.loads(http_get(b.http_port, "/v1/regions/missed")[1]))
+
+    eventually(lambda: missed() >= 3, seconds=60, what="the late writes count as the RPO")
+
+    # A planned move needs no seal, and stays in the generation.
+    run(a, "home", "move", "--database", 3, "a")
+    assert (reply_of(c, "INCR", "id", database=3), sealed(a, 3)) == (14, ["a"])
+
+
+@pytest.mark.soak
+def test_a_forced_move_merges_unless_it_is_sealed(nodes: list[Node], links: Links) -> None:
+    a, b, c = nodes
+    filled(nodes, 4)
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    write_late(a, 4)
+    run(b, "home", "move", "--database", 4, "b", "--force")
+    assert reply_of(b, "INCR", "id", database=4) == 4
+    links.heal()
+    eventually(lambda: [reply_of(node, "GET", "id", database=4) for node in nodes] == [b"5"] * 3, seconds=60)
+    assert sealed(b, 4) == []
+
+
+@pytest.mark.soak
+def test_a_sealed_database_is_restored_and_changes_its_scope(nodes: list[Node], tmp_path: Path) -> None:
+    a, b, c = nodes
+    replicated = filled(nodes, 5)
+    for node in (b, c):
+        seal(node, 5)
+        assert reply_of(a, "DEL", "absent", database=5) == 0
+    eventually(lambda: sealed(c, 5) == [], seconds=60, what="generations without late writes are deleted")
+    assert reply_of(a, "INCR", "id", database=5) == 4
+    run(a, "backup", tmp_path)
+    assert reply_of(a, "FLUSHDB", database=5)
+    run(b, "restore", tmp_path, "--database=5", "--existing=replace")
+    assert content_at(c, 5) == replicated | {b"id": (b"4", -1)}
+
+    assert configure(a, {"databases.5.home": None}) == ""
+    assert reply_of(a, "FLUSHDB", database=5)
+    eventually(lambda: set_scope(a.http_port, 5, "regional")[0] == 200, seconds=60)
+    assert [reply_of(node, "INCR", "id", database=5) for node in nodes] == [1, 1, 1]
+
+
+@pytest.mark.soak
+def test_a_write_at_global_quorum_survives_the_seal(nodes: list[Node], links: Links) -> None:
+    a, b, c = nodes
+    filled(nodes, 6)
+    links.cut(a.name, b.name)
+    with a.client(db=6, single_connection_client=True) as client:
+        client.execute_command("EW.CONSISTENCY", "GLOBAL_QUORUM")
+        assert client.set("balance", 100)
+    a.end()
+    seal(b, 6)
+    assert reply_of(c, "INCR", "balance", database=6) == 101
+    links.heal()
+    a.launch()
+    a.wait_ready()
