@@ -23,7 +23,7 @@ from everwrite.crdt.clock import merge
 from everwrite.errors import Stale, Unavailable
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.request_kinds import POSITIONS
-from everwrite.server.quorum.rpc import Call, Quorum, Request, Threshold, call_peers
+from everwrite.server.quorum.rpc import Call, InTurn, Quorum, Request, Threshold, call_peers
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -38,7 +38,12 @@ APPLY_SECONDS_MIN: Final = 5.0
 RENEWED_PART: Final = 0.25
 RENEWED_SECONDS_MIN: Final = 0.01
 
+# After a region's name: the node answers for its whole region.
+_RELAY: Final = b"\0"
+
 _POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
+# An earlier release answers with its own positions alone, which this refuses.
+_RELAYED: Final = msgspec.msgpack.Decoder(tuple[dict[int, int]])
 
 
 class Watermarks:
@@ -184,20 +189,36 @@ class Watermarks:
 
     async def positions(self, region: str) -> dict[int, int] | None:
         """How far the logs of a region's nodes have come; None: too few have answered."""
-        thresholds = [Threshold(self._regions().get(region, ()), self._required(region))]
+        nodes, required = self._regions().get(region, ()), self._required(region)
+        if region != self._own_region and 0 < len(nodes) < required:
+            # With gateways, a node has links to only some nodes of another region.
+            relay = Request(self._call, POSITIONS, region.encode() + _RELAY, _RELAYED.decode, 2 * ANSWER_SECONDS)
+            first = (await call_peers(relay, InTurn(lambda: nodes))).first
+            return None if first is None else first[0]
+        thresholds = [Threshold(nodes, required)]
         request = Request(self._call, POSITIONS, region.encode(), _POSITIONS.decode, ANSWER_SECONDS)
         quorum = Quorum(lambda: thresholds)
         replies = await call_peers(request, quorum)
         return merge(*replies.answers.values()) if quorum.is_met(replies) else None
 
-    async def serve(self, _payload: bytes, _seconds: float) -> bytes:
-        """Tell how far this node has the logs of its region's nodes. Raises `Unavailable` when it stores nothing."""
+    async def serve(self, payload: bytes, _seconds: float) -> bytes:
+        """Tell how far this node has the logs of its region's nodes, or how far the region has, if asked to relay.
+
+        Raises `Unavailable` when it stores nothing, or when too few of its neighbours answer.
+        """
         if not self._stores():
             raise Unavailable("this node has no replica that counts toward a quorum", required=1, alive=0)
+        if not payload.endswith(_RELAY):
+            return msgspec.msgpack.encode(self._own_positions())
+        if (others := await self.positions(self._own_region)) is None:
+            raise Unavailable(f"too few nodes of {self._own_region} have answered", required=1, alive=0)
+        return msgspec.msgpack.encode([merge(others, self._own_positions())])
+
+    def _own_positions(self) -> dict[int, int]:
         names = origin_names(self._store)
         applied = self._store.applied
         here = {origin: timestamp for origin, timestamp in applied.items() if self._is_near(names.get(origin))}
-        return msgspec.msgpack.encode({**here, self._store.origin: applied.get(self._store.origin, 0)})
+        return {**here, self._store.origin: applied.get(self._store.origin, 0)}
 
     def _is_near(self, name: tuple[str, str] | None) -> bool:
         return name is not None and name[0] == self._own_region

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from everwrite.api.database import Database
-from everwrite.errors import Stale
+from everwrite.errors import Stale, Unavailable
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.peers.request_kinds import POSITIONS
@@ -230,3 +230,28 @@ def test_a_node_tells_of_its_region_alone() -> None:
 
     trio.run(main)
     store.close()
+
+
+@pytest.mark.parametrize(
+    ("neighbour", "relays", "expected"), [(True, True, 9), (False, True, None), (True, False, None)]
+)
+def test_a_node_with_one_link_to_a_region_has_its_quorum_asked(
+    neighbour: bool, relays: bool, expected: int | None
+) -> None:
+    async def call(node: str, _kind: int, payload: bytes, seconds: float) -> Outcome:
+        if node == "eu-1":
+            return Outcome(msgspec.msgpack.encode({FAR: 9}) if neighbour else None)
+        try:
+            return Outcome(await gateway.serve(payload if relays else b"eu", seconds))
+        except Unavailable as error:
+            return Outcome(None, str(error))
+
+    def node_in(region: str, linked: str, required: int) -> Watermarks:
+        store, links = open_store(required), {"eu": [linked]}
+        return Watermarks(
+            store, Arrivals(store), own_region=region, regions=lambda: links, required=lambda _: required, call=call
+        )
+
+    gateway, asking = node_in("eu", "eu-1", 1), node_in("us", "eu/eu-0", 2)
+    positions = trio.run(asking.positions, "eu")
+    assert (positions and positions[FAR]) == expected
