@@ -13,6 +13,7 @@ from everwrite.crdt.database_keys import database_of
 from everwrite.errors import EverwriteError
 from everwrite.server.cluster_config.config_agent import refused
 from everwrite.server.homes.home_table import Move, name_of
+from everwrite.server.util.cadence import next_beat
 
 if TYPE_CHECKING:
     from everwrite.server.homes.homes import Homes
@@ -24,6 +25,7 @@ __all__ = ["HomeSealer"]
 logger = logging.getLogger("everwrite.standby")
 
 RETRY_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.05
 IDLE_SECONDS: Final = 5.0
 
 
@@ -58,14 +60,14 @@ class HomeSealer:
                         nursery.start_soon(self._seal, move)
                 # The table shows neither a new coordinator nor, while a seal is missing, a lease or a cut.
                 waiting = any(self._table.lacks_seal(move) for move, _ in self._table.moves())
-                with trio.move_on_after(RETRY_SECONDS / 10 if waiting else float("inf")):
+                with trio.move_on_after(POLL_SECONDS if waiting else float("inf")):
                     await self._homes.table_changed()
 
     async def _check(self, at_once: bool) -> None:
         if not self._supported():
             raise refused("a home can be sealed only after every node has started with this release")
         if at_once:
-            await self._transfers.prepare()
+            await self._transfers.check_seal()
 
     async def _seal(self, move: Move) -> None:
         try:
@@ -82,7 +84,7 @@ class HomeSealer:
     async def _discard_empty(self) -> None:
         inspected: list[Seal] = []
         while True:
-            await trio.sleep(IDLE_SECONDS)
+            await next_beat(IDLE_SECONDS)
             for move in self._table.served() if self._table.generations and self._coordinates() else ():
                 instance = self._table.generations.get(database_of(move.prefix))
                 if instance is None or self._table.lacks_seal(move):

@@ -100,8 +100,14 @@ class Transfers:
         return copied
 
     async def prepare(self) -> None:
-        """Make sure that the configuration is current and can be changed."""
+        """Make sure that the configuration is current."""
         await self._change(Wish())
+
+    async def check_seal(self) -> None:
+        """Raise `Unavailable` if a seal could not change the configuration, and so would block its database."""
+        await self.prepare()
+        if not self._configuration.statistics()["configuration_changeable"]:
+            raise self._no_majority(refused("a majority of the regions has to agree to a seal; nothing was done"))
 
     async def seal_home(self, move: Move, is_home: Callable[[], bool]) -> None:
         """Give the database of a move its new generation, as long as `is_home()`. The move itself fences the writes."""

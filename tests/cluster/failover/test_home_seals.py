@@ -177,6 +177,22 @@ def test_a_sealed_database_is_restored_and_changes_its_scope(nodes: list[Node], 
 
 
 @pytest.mark.soak
+def test_a_seal_without_a_majority_is_refused_before_the_home_moves(nodes: list[Node]) -> None:
+    a, b, c = nodes
+    filled(nodes, 7)
+    eventually(lambda: run(b, "config", "lead", "b", check=False).returncode == 0, seconds=60)
+    a.end()
+    c.end()
+    eventually(lambda: b"everwrite_configuration_changeable 0" in http_get(b.http_port, "/metrics")[1], seconds=60)
+    refusal = run(b, "home", "move", "--database", 7, "b", "--force", "--seal", check=False).stderr
+    assert ("config lead b --force" in refusal, home_at(b, 7)) == (True, "a")
+    for node in (a, c):
+        node.launch()
+    for node in (a, c):
+        node.wait_ready()
+
+
+@pytest.mark.soak
 def test_a_write_at_global_quorum_survives_the_seal(nodes: list[Node], links: Links) -> None:
     a, b, c = nodes
     filled(nodes, 6)

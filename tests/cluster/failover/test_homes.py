@@ -131,21 +131,24 @@ def make_automatic(nodes: list[Node], database: int) -> None:
 
 def test_a_paused_home_is_replaced_and_pops_nothing_when_it_resumes(nodes: list[Node]) -> None:
     a, b, _ = nodes
-    make_automatic(nodes, 5)
+    # A bucket, because the failover of a database would disconnect the worker.
+    move(a, prefix="paused:", region="a", failover="automatic")
+    assert reply_of(a, "RPUSH", "paused:q", *range(100)) == 100
+    eventually(lambda: [reply_of(node, "LLEN", "paused:q") for node in nodes] == [100] * 3)
     with Peer(a.redis_port) as worker:
-        worker.send(request("SELECT", 5))
+        worker.send(request("PING"))
         worker.reply()
         a.process.send_signal(signal.SIGSTOP)
         try:
-            eventually(lambda: home_at(b, 5) != "a", seconds=60, what="another region takes over")
-            assert len(reply_of(b, "LPOP", "q", 100, database=5)) == 100
+            eventually(lambda: home_at(b, "paused:") != "a", seconds=60, what="another region takes over")
+            assert len(reply_of(b, "LPOP", "paused:q", 100)) == 100
             # The node finds these in its socket before it hears from any peer.
-            worker.send(request("LPOP", "q") + request("EVAL", "return redis.call('lpop', 'q')", 0))
+            worker.send(request("LPOP", "paused:q") + request("EVAL", "return redis.call('lpop', 'paused:q')", 0))
         finally:
             a.process.send_signal(signal.SIGCONT)
         assert worker.reply().startswith((b"$-1", b"-UNAVAILABLE"))
         assert b"CROSSSLOT" in worker.reply()
-    assert reply_of(a, "INCR", "after", database=5) == 1
+    assert reply_of(a, "INCR", "paused:after") == 1
 
 
 @pytest.mark.soak

@@ -56,6 +56,18 @@ def test_only_the_selected_and_the_opened_generation_can_be_written() -> None:
     assert (writable(), table.home_of(key_in(1, b"jobs:1"))) == ([1], "c")
 
 
+def test_a_later_generation_is_written_only_under_the_lease() -> None:
+    now = 0.0
+    table = HomeTable(open_store(1), "b", {}, lambda: now)
+    table.generations = {2: Instance(2, ALL_REGIONS, generation=1, sealed_ms=9)}
+    table.leases[PREFIX] = (move := Move(PREFIX, 9 << 16, 1, "b", {}, voters=("a", "b", "c"), seal_ms=9)).order, 4.5
+    table.take(move)
+    assert table.home_of(key_in(1)) is None
+    now = 4.5
+    assert table.home_of(key_in(1)) == "b"
+    assert "has no lease" in table.obstacle([key_in(1)])
+
+
 def test_later_moves_inherit_an_unfinished_seal_unless_they_are_forced() -> None:
     async def main(world: World) -> None:
         homes = world.nodes["b0"].homes
