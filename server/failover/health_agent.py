@@ -33,6 +33,7 @@ from everwrite.server.failover.health import (
     FIRST_SECONDS,
     LATE_SECONDS,
     LOOK_SECONDS,
+    PAUSE_SECONDS,
     Finding,
     Health,
     Report,
@@ -135,6 +136,8 @@ class DiskProbe:
         # The system call alone: waits for the store's lock say that the node is busy, not that its disk is slow.
         self._fsyncs: deque[float] = deque(maxlen=SYNCS)
         self._since: float | None = None
+        self._committing = False
+        self._looked = time.monotonic()  # by the event loop
         self._error = ""
 
     async def run(self) -> None:
@@ -157,13 +160,15 @@ class DiskProbe:
     def _try(self) -> None:
         longest = 0.0
         for sync in (self._write, self._commit):
-            self._since = began = time.monotonic()
+            self._since, self._committing = time.monotonic(), sync is self._commit
             # Of its failures the store tells itself.
             with suppress(EverwriteError):
                 sync()
-            longest = max(longest, time.monotonic() - began)
+            # A long command stalls the event loop with the store's lock held, which says nothing about the disk.
+            ended = min(time.monotonic(), self._looked + PAUSE_SECONDS if self._committing else math.inf)
+            longest = max(longest, ended - self._since)
         self._took.append(longest)
-        self._since = None
+        self._since, self._committing = None, False
 
     def _write(self) -> None:
         try:
@@ -183,9 +188,12 @@ class DiskProbe:
         return median(list(self._fsyncs)) if self._fsyncs else None
 
     def finding(self) -> tuple[Finding, str]:
-        """How the disk is, and why it isn't well."""
-        since, took = self._since, list(self._took)
-        busy = 0.0 if since is None else time.monotonic() - since
+        """How the disk is, and why it isn't well. A pause between calls counts as a stall of the event loop."""
+        now = time.monotonic()
+        if now - self._looked > PAUSE_SECONDS and self._committing:
+            self._since = now
+        self._looked, since, took = now, self._since, list(self._took)
+        busy = 0.0 if since is None else now - since
         if busy > HANGING_SECONDS:
             return Finding.DOWN, f"the disk hangs: a sync has taken {busy:.0f} s so far"
         if self._error:

@@ -50,16 +50,24 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class DialMonitor(msgspec.Struct, frozen=True):
-    """While `connection` lasts, receive the busy signals of its peer from `address`, and call `peer_busy` for them."""
+    """While `connection` lasts, receive the busy signals of its peer from `address`, and call `peer_busy` for them.
+
+    `far`: the peer is in another region.
+    """
 
     connection: int
     address: str
+    far: bool
 
 
 class Monitored(msgspec.Struct, frozen=True):
-    """This accepted connection is a monitor connection until its `Close`; the replicator no longer reads it."""
+    """This accepted connection is a monitor connection until its `Close`; the replicator no longer reads it.
+
+    `far`: its peer is in another region.
+    """
 
     connection: int
+    far: bool
 
 
 class SendFrame(msgspec.Struct, frozen=True):

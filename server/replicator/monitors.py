@@ -1,6 +1,6 @@
 """Monitor connections: a stalled node signals on them that it is busy, and can be asked to kill its script.
 
-Each node dials one to every other node of its region. docs/internals/protocols/leases.md has the protocol.
+Each node dials one to every node whose log it follows. docs/internals/protocols/leases.md has the protocol.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ class _Watched:
     """A dialled connection. `waiting`: where the answers to its kill requests go, in order."""
 
     tls: TlsSocket
+    far: bool
     busy_until: float = -math.inf
     waiting: deque[Callable[[bytes], object]] = field(default_factory=deque)
 
@@ -60,9 +61,18 @@ class Monitors:
     # -- the dialling end
 
     async def watch(
-        self, address: str, expected: Identity, context: Callable[[], ssl.SSLContext], on_busy: Callable[[], object]
+        self,
+        address: str,
+        expected: Identity,
+        context: Callable[[], ssl.SSLContext],
+        on_busy: Callable[[], object],
+        *,
+        far: bool,
     ) -> None:
-        """Call `on_busy` whenever the peer `expected` signals. Redials until cancelled."""
+        """Call `on_busy` whenever the peer `expected` signals. Redials until cancelled.
+
+        A `far` peer is in another region: it defers no timeouts, and gets no kill requests.
+        """
         while True:
             try:
                 with trio.fail_after(DIAL_SECONDS) as dialling:
@@ -74,7 +84,7 @@ class Monitors:
                         tls.write(encode_frame(Monitor()))
                         await tls.flush()
                         dialling.deadline = math.inf
-                        await self._receive(_Watched(tls), on_busy)
+                        await self._receive(_Watched(tls, far), on_busy)
             except (*CONNECTION_ERRORS, trio.TooSlowError, PeerError) as error:
                 # The replication link reports the same faults.
                 logger.debug("no busy signals from peer %s: %r", expected, error)
@@ -92,8 +102,9 @@ class Monitors:
                 if len(answers) > len(watched.waiting) or len(rest) > ANSWER_BYTES_MAX:
                     raise PeerError("it sent something other than signals and answers", cause="garbage")
                 if SIGNAL in data:
-                    watched.busy_until = trio.current_time() + BUSY_SECONDS
-                    self._watchdog.note_stall()
+                    if not watched.far:
+                        watched.busy_until = trio.current_time() + BUSY_SECONDS
+                        self._watchdog.note_stall()
                     on_busy()
                 for answer in answers:
                     watched.waiting.popleft()(answer)
@@ -128,11 +139,11 @@ class Monitors:
 
     # -- the accepting end
 
-    async def serve(self, tls: TlsSocket) -> None:
+    async def serve(self, tls: TlsSocket, *, far: bool) -> None:
         """Signal on an accepted connection until it ends. Nothing else may read from it or write to it."""
         if tls.descriptor < 0:
             return
-        self._watchdog.add(tls)
+        self._watchdog.add(tls, far=far)
         self._served.add(tls)
         try:
             with suppress(*CONNECTION_ERRORS):

@@ -269,7 +269,8 @@ class Replicator:
         for link in (peer.receiver, peer.sender):
             if link is not None:
                 link.session.busy(now)
-        self.leases.peer_busy(now, hello.node, hello.origin)
+        if peer.region == self.identity.region:
+            self.leases.peer_busy(now, hello.node, hello.origin)
         return self.finish(now, stirred=not self.region.steady)
 
     def disconnected(self, now: float, connection: int, reason: str) -> list[Effect]:
@@ -609,8 +610,8 @@ class Replicator:
             told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
             self._log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
             signals = self.settings.busy_timeout and hello.features & self.features.own & Feature.BUSY_SIGNALS.value
-            if signals and link.settings is self._near_settings and peer.address is not None:
-                self._emit(DialMonitor(session.connection, peer.address))
+            if signals and peer.address is not None:
+                self._emit(DialMonitor(session.connection, peer.address, peer.region != self.identity.region))
         self._order_links()
         self.watching.greeted(link)
         if self.pubsub is not None:
@@ -619,15 +620,15 @@ class Replicator:
     def _accept_monitor(self, now: float, link: Receiver | Sender) -> None:
         """Hand a connection over to the shell, for as long as its peer follows this node's log."""
         session = link.session
-        senders = (peer.sender for peer in self.peers if peer.region == self.identity.region)
+        senders = (peer.sender for peer in self.peers)
         sender = next((each for each in senders if each and each.session.identity == session.identity), None)
         self._drop(now, link)
         if sender is None:
-            self._emit(Close(session.connection, "only a connected node of the region gets busy signals"))
+            self._emit(Close(session.connection, "only a connected node gets busy signals"))
             return
         self._close_monitor(sender.session.connection)
         self._monitors[sender.session.connection] = session.connection
-        self._emit(Monitored(session.connection))
+        self._emit(Monitored(session.connection, session.identity.region != self.identity.region))
 
     def _close_monitor(self, connection: int) -> None:
         if (monitor := self._monitors.pop(connection, None)) is not None:

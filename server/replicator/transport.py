@@ -92,6 +92,7 @@ class Transport:
         self._connections = pump.connections
         self._dials: dict[int, trio.CancelScope] = {}
         self._monitoring: dict[int, trio.CancelScope] = {}  # by the connection that each one lasts as long as
+        self._tunnelled: set[int] = set()  # connections whose peers have no address to monitor
         self._handshakes = 0
         self._counters: Counter[str] = Counter()
         self._tls_logged_at = float("-inf")
@@ -265,15 +266,15 @@ class Transport:
         match effect:
             case Dial(number, address):
                 nursery.start_soon(self._dial, number, address)
-            case DialMonitor(number, _) if number in self._connections:
+            case DialMonitor(number, _, _) if number in self._connections and number not in self._tunnelled:
                 self.watchdog.start(self.pump.descriptor)
                 self._monitoring[number] = trio.CancelScope()
                 identity = Identity(*peer_identity(self._connections[number].tls))
                 nursery.start_soon(self._monitor, effect, identity, self._monitoring[number])
-            case Monitored(number) if number in self._connections:
+            case Monitored(number, far) if number in self._connections:
                 self.watchdog.start(self.pump.descriptor)
                 self.pump.stop_reading(self._connections[number])
-                nursery.start_soon(self._serve_monitor, self._connections[number])
+                nursery.start_soon(self._serve_monitor, self._connections[number], far)
             case Close(number, _):
                 if (connection := self._connections.get(number)) is not None:
                     self.monitors.forget(connection.tls)
@@ -345,10 +346,10 @@ class Transport:
             self.perform(self.replicator.peer_busy(trio.current_time(), dial.connection))
 
         with scope:
-            await self.monitors.watch(dial.address, identity, context, busy)
+            await self.monitors.watch(dial.address, identity, context, busy, far=dial.far)
 
-    async def _serve_monitor(self, connection: PeerConnection) -> None:
-        await self.monitors.serve(connection.tls)
+    async def _serve_monitor(self, connection: PeerConnection, far: bool) -> None:
+        await self.monitors.serve(connection.tls, far=far)
         connection.end_input()
 
     async def _accept(self, tcp: trio.SocketStream) -> None:
@@ -411,6 +412,8 @@ class Transport:
         """Move bytes both ways until either side ends it."""
         connection = PeerConnection(number, tls, lambda: self.replicator.taken(trio.current_time(), number), self.pump)
         self._connections[number] = connection
+        if tunnelled is not None:
+            self._tunnelled.add(number)
         reasons: list[str] = []
         try:
             self.perform(begin())
@@ -425,6 +428,7 @@ class Transport:
             if (monitoring := self._monitoring.pop(number, None)) is not None:
                 monitoring.cancel()
             del self._connections[number]
+            self._tunnelled.discard(number)
             self._connection_ended.set()
             tls.close()
         reason = _failure(tunnelled) or (reasons[0] if reasons else "closed")

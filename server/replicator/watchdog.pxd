@@ -9,6 +9,7 @@ from everwrite.util.threads cimport ew_position, ew_raise, pthread_cond_t, pthre
 
 cdef struct Outlet:
     int descriptor
+    bint far                            # its peer is in another region
     size_t signal_bytes
     size_t sent                         # of `records`
     Buffer records                      # encrypted

@@ -1,15 +1,17 @@
-"""Detects stalls of the event loop, and tells the region's nodes that this one is busy rather than dead.
+"""Detects stalls of the event loop, and tells other nodes that this one is busy rather than dead.
 
 A stalled loop may hold the GIL, so the thread cannot encrypt. Each peer therefore has a TLS connection of its own
 (monitors.py). The loop encrypts the signals in advance, and the thread only sends the next record.
 
 Thread safety: all methods belong to the loop's thread.
-Invariant: a stall is signalled for at most `limit_seconds`, and a stopped process signals nothing.
+Invariant: a stall is signalled for at most `limit_seconds`, and a stopped process signals nothing. Other regions get
+signals only while the process computes, so a hanging disk does not delay their failover.
 """
 
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 from libc.string cimport memmove
+from libc.time cimport CLOCKS_PER_SEC, clock, clock_t
 
 from everwrite.server.util.poller cimport POLLIN, pollfd, ppoll, timespec
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
@@ -34,6 +36,7 @@ cdef enum:
     # The loop is stalled when this many looks in a row find the same work undone. With the heartbeat interval, that
     # stays below the silence at which peers suspect a node.
     STALLED_LOOKS = 3
+    COMPUTING_MS = 5    # of CPU time between two looks
 
 
 cdef inline Outlet* _outlets(Watchdog watchdog) noexcept nogil:
@@ -88,10 +91,13 @@ cdef class Watchdog:
         if self.thread is not None:
             self.thread.join()
 
-    def add(self, tls):
-        """Send busy signals on a `TlsSocket` until `remove`. Only `send` may write anything else to it."""
+    def add(self, tls, *, bint far=False):
+        """Send busy signals on a `TlsSocket` until `remove`. Only `send` may write anything else to it.
+
+        `far`: it leads to another region.
+        """
         cdef Outlet outlet
-        outlet.descriptor, outlet.signal_bytes, outlet.sent = tls.descriptor, 0, 0
+        outlet.descriptor, outlet.far, outlet.signal_bytes, outlet.sent = tls.descriptor, far, 0, 0
         buffer_init(&outlet.records)
         pthread_mutex_lock(&self.mutex)
         failed = put_bytes(&self.outlets, &outlet, sizeof(outlet))
@@ -178,6 +184,7 @@ cdef class Watchdog:
         cdef uint64_t steps, seen = 0
         cdef int64_t looks = 0, now, began = 0
         cdef size_t i
+        cdef clock_t cpu_before = 0, cpu = 0
         cdef pollfd watched
         cdef timespec at_once = timespec(0, 0)
         pthread_mutex_lock(&self.mutex)
@@ -187,10 +194,12 @@ cdef class Watchdog:
                 seen, looks, began = steps, 0, now
             if steps & 1 or ppoll(&watched, 1, &at_once, NULL) > 0:
                 looks += 1
+                cpu_before, cpu = cpu, clock()
             if looks >= STALLED_LOOKS and now - began < self.limit_ns:
                 ew_raise(&self.grace_until, now + self.grace_ns)
                 for i in range(_outlet_count(self)):
-                    _send_records(_outlets(self) + i, _outlets(self)[i].signal_bytes)
+                    if not _outlets(self)[i].far or cpu - cpu_before >= COMPUTING_MS * CLOCKS_PER_SEC // 1000:
+                        _send_records(_outlets(self) + i, _outlets(self)[i].signal_bytes)
                 self.spent = _outlet_count(self) > 0
             ew_cond_wait_ms(&self.changed, &self.mutex, LOOK_MS)
         pthread_mutex_unlock(&self.mutex)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import pytest
 import redis
 
 from tests.cluster.leader_faults import leader_of
-from tests.cluster.processes import HOST, READY_SECONDS, Node, Region, running_region
+from tests.cluster.processes import HOST, READY_SECONDS, Node, Region, http_get, running_lab, running_region
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
@@ -79,6 +80,19 @@ def test_clients_wait_for_a_script_and_kill_one_from_any_node(tmp_path: Path, po
         with pytest.raises(redis.ResponseError, match="NOTBUSY"):
             second.script_kill()
         assert elections(region) == before
+
+
+def test_other_regions_do_not_take_a_busy_one_for_down(tmp_path: Path) -> None:
+    with running_lab(tmp_path, regions=2) as lab:
+        busy, other = lab.regions
+
+        def state() -> str | None:
+            regions = json.loads(http_get(lab.port(other, "http"), "/v1/health")[1])["regions"]
+            return next((each["state"] for each in regions if each["region"] == busy), None)
+
+        eventually(lambda: state() == "healthy", seconds=READY_SECONDS)
+        assert lab.client(busy).eval(WRITE_AND_SPIN, 1, "n", 3.5) == 1
+        assert state() not in ("unhealthy", "recovering")
 
 
 @pytest.mark.parametrize("suspended", [False, pytest.param(True, marks=pytest.mark.soak)])

@@ -484,6 +484,20 @@ def test_a_store_that_hangs_alone_is_noticed(tmp_path: Path, monkeypatch: pytest
     trio.run(run)
 
 
+def test_a_long_command_is_not_taken_for_a_hanging_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+
+    def wait_for_the_lock() -> None:
+        nonlocal now
+        now += 20.0
+
+    monkeypatch.setattr("everwrite.server.failover.health_agent.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(DiskProbe, "_write", lambda probe: None)
+    probe = DiskProbe(tmp_path, wait_for_the_lock)
+    probe._try()
+    assert probe.finding() == (Finding.WELL, "")
+
+
 def test_what_stalls_again_and_again_is_taken_for_down() -> None:
     cluster = Cluster(7, 3, 1)
     while cluster.now < 600.0:
