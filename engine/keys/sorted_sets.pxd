@@ -26,6 +26,10 @@ cdef struct Members:
     uint64_t last          # the farthest score of interest, sortable
 
 
+cdef enum:
+    SELECTED_BYTES_MIN = 6     # what a reply or a change adds to a member
+
+
 cdef enum BoundKind:
     BOUND_NONE = 0
     BOUND_INCLUDED = 1
@@ -47,6 +51,7 @@ cdef struct MemberRange:
     bint reverse
     uint64_t offset        # members to skip, in the direction of the run
     uint64_t limit
+    size_t bytes_max       # of the members of a selection, with SELECTED_BYTES_MIN for each
 
 
 cdef struct Selection:
@@ -85,7 +90,8 @@ cdef int members_next(Keyspace keys, Members* it, Slice* member, double* score) 
 cdef void members_close(Keyspace keys, Members* it) noexcept nogil
 
 cdef MemberRange all_members(bint reverse) noexcept nogil
-# Copy the members of a range to `memory`, replacing its contents. 1, 0 when there is no such key, or an error.
+# Copy the members of a range to `memory`, replacing its contents. 1, 0 when there is no such key, or an error:
+# ERR_TOO_LARGE beyond `bytes_max`, usually after a megabyte has been copied.
 cdef int op_sorted_set_select(
     Keyspace keys, Slice key, const MemberRange* wanted, Buffer* memory, Selection* found
 ) noexcept nogil

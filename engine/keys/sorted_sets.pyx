@@ -1,7 +1,7 @@
 """Sorted sets; see sorted_sets.pxd."""
 
 from libc.math cimport INFINITY, isfinite, isnan, nextafter
-from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport SIZE_MAX, UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcpy
 
@@ -27,6 +27,7 @@ from everwrite.util.status cimport Status, fault_corrupt, fault_key
 
 cdef enum:
     COUNTED_BY_WALK = 16    # members of a range, in a sorted set that has its index of ranks already
+    UNMEASURED_SELECTION_BYTES = 1 << 20
 
 
 cdef struct Position:
@@ -306,6 +307,7 @@ cdef MemberRange all_members(bint reverse) noexcept nogil:
     whole.reverse = reverse
     whole.offset = 0
     whole.limit = UINT64_MAX
+    whole.bytes_max = SIZE_MAX
     return whole
 
 
@@ -399,16 +401,38 @@ cdef int _index_records(Buffer* memory, Selection* found) noexcept nogil:
     return Status.OK
 
 
+cdef int _measure_selection(Keyspace keys, Slice key, const MemberRange* wanted) noexcept nogil:
+    """OK, ERR_TOO_LARGE if the members of a range exceed its `bytes_max`, or another error."""
+    cdef Position at
+    cdef uint64_t left = wanted.limit
+    cdef size_t total = 0
+    at.it = NULL
+    cdef int status = _seek_offset(keys, key, wanted, &at)
+    while status > 0 and left:
+        total += at.member.size + SELECTED_BYTES_MIN
+        left -= 1
+        status = _advance(keys, wanted, &at) if total <= wanted.bytes_max else fault_key(Status.ERR_TOO_LARGE, key)
+    members_close(keys, at.it)
+    return min(status, 0)
+
+
 cdef int op_sorted_set_select(
     Keyspace keys, Slice key, const MemberRange* wanted, Buffer* memory, Selection* found
 ) noexcept nogil:
     cdef Position at
     cdef Record record
+    cdef bint measured = False
+    cdef uint64_t most
     cdef int status
     at.it = NULL
     found.count = memory.size = 0
     status = _seek_offset(keys, key, wanted, &at) if wanted.limit else keys.begin_as(key, KIND_SORTED_SET)
+    most = min(wanted.limit, head_count(&keys.head, KIND_SORTED_SET))
     while status > 0 and found.count < wanted.limit:
+        if memory.size > UNMEASURED_SELECTION_BYTES and not measured:
+            measured = (memory.size // found.count + 1) * most > wanted.bytes_max
+            if measured and (status := _measure_selection(keys, key, wanted)) < 0:
+                break
         record.score = at.score
         record.size = at.member.size
         if put_bytes(memory, &record, sizeof(Record)) | put_bytes(memory, at.member.data, at.member.size):

@@ -4,10 +4,12 @@ A short request can name one large value many times, or a whole collection. Meas
 is done only once a reply grows at a rate that would take it past the limit.
 """
 
+from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
 from everwrite.server.redis.dispatch cimport Call, Command
 from everwrite.server.redis.resp cimport Reply, ReplyFailure
 from everwrite.util.coding cimport Slice
+from everwrite.util.status cimport Status, last_fault
 
 cdef enum:
     UNMEASURED_BYTES_MAX = 1 << 20
@@ -29,6 +31,20 @@ cdef inline bint reply_fits(Reply* reply, size_t more_bytes) noexcept nogil:
     if not reply.failed and reply.out.size + more_bytes > reply.limit:
         reply.failed = ReplyFailure.REPLY_TOO_LARGE
     return not reply.failed
+
+
+cdef inline size_t result_room(const Call* call, bint stores) noexcept nogil:
+    """How many bytes a command's result may have, as a reply or, with `stores`, as writes."""
+    return <size_t>GROUP_BYTES_LIMIT if stores else call.reply.limit - min(call.reply.out.size, call.reply.limit)
+
+
+cdef inline int refuse_result(Call* call, bint stores) noexcept nogil:
+    """Have the dispatcher name the limit that a result exceeds, in place of the handler's reply to the status."""
+    if stores:
+        last_fault().offset = GROUP_BYTES_LIMIT
+    else:
+        call.reply.failed = ReplyFailure.REPLY_TOO_LARGE
+    return Status.ERR_TOO_LARGE
 
 
 # A lower bound of the reply to a command that reads strings, fields, or a whole hash or set; else 0. Counting stops

@@ -8,20 +8,16 @@ from everwrite.keys.collections cimport op_cardinality, op_set_add, op_set_conta
 from everwrite.keys.generic cimport op_delete
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.replica.store cimport Store
-from everwrite.server.redis.counts cimport least_argument
+from everwrite.server.commands.algebra_sizes cimport Operation, check_algebra_size
 from everwrite.server.commands.replacing cimport end_replacement
-from everwrite.server.redis.dispatch cimport Call, note_lookup
+from everwrite.server.commands.reply_sizes cimport refuse_result, result_room
+from everwrite.server.redis.counts cimport least_argument
+from everwrite.server.redis.dispatch cimport FAMILY_WRITE, Call, note_lookup
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error
 from everwrite.server.redis.resp cimport reply_bulk, reply_error, reply_set
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, put_bytes, slice_compare, slice_equal
 from everwrite.util.slice_stack cimport stack_push, stack_slices
 from everwrite.util.status cimport Status
-
-
-cdef enum Operation:
-    INTERSECTION
-    UNION
-    DIFFERENCE
 
 
 cdef struct Operand:
@@ -34,6 +30,7 @@ cdef struct Result:
     Buffer array            # of slices that point into it
     uint64_t count
     uint64_t limit          # stop at this count; 0: none
+    size_t room             # for the bytes of distinct members
     bint counts_only
 
 
@@ -41,7 +38,7 @@ cdef Result _result() noexcept nogil:
     cdef Result result
     buffer_init(&result.stack)
     buffer_init(&result.array)
-    result.count = result.limit = 0
+    result.count = result.limit = result.room = 0
     result.counts_only = False
     return result
 
@@ -78,7 +75,7 @@ cdef int _collect(
     """Add the members of a set that are in all `others` (`inside`), or in none."""
     cdef Elements* it
     cdef Slice member, value
-    cdef size_t i
+    cdef size_t i, before = result.stack.size
     cdef int found, status = elements_open(store.keyspace, key, KIND_SET, &it)
     while status > 0 and (result.limit == 0 or result.count < result.limit):
         status = elements_next(store.keyspace, it, &member, &value)
@@ -93,6 +90,8 @@ cdef int _collect(
             result.count += 1
             if not result.counts_only and stack_push(&result.stack, member) != 0:
                 status = Status.ERR_MEMORY
+            elif result.stack.size - before > result.room:
+                status = Status.ERR_TOO_LARGE
     elements_close(store.keyspace, it)
     return min(status, 0)
 
@@ -125,6 +124,8 @@ cdef int _unite(Store store, const Operand* operands, size_t count, Result* resu
         if status == Status.OK and i and (i == count - 1 or result.count > 2 * distinct + 4096):
             status = _deduplicate(result)
             distinct = result.count
+            if status == Status.OK and result.stack.size > result.room:
+                status = Status.ERR_TOO_LARGE
         if status < 0:
             break
     return status
@@ -133,9 +134,9 @@ cdef int _unite(Store store, const Operand* operands, size_t count, Result* resu
 cdef int _compute(Store store, Call* call, int operation, size_t first, size_t count, Result* result) noexcept nogil:
     """Combine the `count` sets that the arguments name from position `first` on."""
     cdef Operand operand
-    cdef Operand* operands
     cdef size_t i
-    cdef int status
+    cdef bint stores = call.command.family == FAMILY_WRITE
+    cdef int status = Status.OK
     for i in range(count):
         operand.key = call.args[first + i]
         status = op_cardinality(store.keyspace, operand.key, KIND_SET, &operand.size)
@@ -144,7 +145,15 @@ cdef int _compute(Store store, Call* call, int operation, size_t first, size_t c
         note_lookup(call, operand.size > 0)
         if put_bytes(call.scratch, &operand, sizeof(Operand)) != 0:
             return Status.ERR_MEMORY
-    operands = <Operand*>call.scratch.data
+    result.room = result_room(call, stores)
+    if not result.counts_only:
+        status = check_algebra_size(store.keyspace, call, operation, call.args + first, count, stores)
+    if status >= 0:
+        status = _combine_sets(store, operation, <Operand*>call.scratch.data, count, result)
+    return refuse_result(call, stores) if status == Status.ERR_TOO_LARGE else status
+
+
+cdef int _combine_sets(Store store, int operation, Operand* operands, size_t count, Result* result) noexcept nogil:
     if operation == Operation.DIFFERENCE:
         return _collect(store, operands[0].key, operands + 1, _distinct(operands + 1, count - 1), False, result)
     count = _distinct(operands, count)

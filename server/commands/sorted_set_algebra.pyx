@@ -11,6 +11,8 @@ from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.keys.sorted_sets cimport Members, members_close, members_next, members_open, op_sorted_set_score
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.algebra_sizes cimport Operation, check_algebra_size
+from everwrite.server.commands.reply_sizes cimport refuse_result, result_room
 from everwrite.server.commands.scored_members cimport (
     Scored, ScoredList, scored_add, scored_at, scored_free, scored_init, scored_seal, scored_store,
 )
@@ -61,6 +63,7 @@ cdef struct Algebra:
     bint with_scores
     int64_t limit              # of COMBINE_COUNT; 0: none
     int64_t counted
+    size_t room                # for the bytes of the result's members
     ScoredList found           # `order` is nonzero for a member that a difference has removed
     size_t* slots              # open addressing: 1 + an index into `found`
     size_t slot_count
@@ -123,6 +126,13 @@ cdef inline Slice _found_member(const Algebra* work, size_t index) noexcept nogi
     return slice_of(work.found.names.data + item.offset, item.member.size)
 
 
+cdef int _add_found(Algebra* work, Slice member, double score) noexcept nogil:
+    # A difference collects its whole first input, and may still end up small.
+    if work.found.names.size > work.room and work.combination != Combination.COMBINE_DIFFERENCE:
+        return Status.ERR_TOO_LARGE
+    return scored_add(&work.found, member, score, 0)
+
+
 cdef size_t* _slot_of(Keyspace keys, Algebra* work, Slice member) noexcept nogil:
     """The slot that has a member, or the empty one that would."""
     cdef size_t at = hash64(member, keys.lsm.seed) & (work.slot_count - 1)
@@ -165,7 +175,7 @@ cdef int _unite_input(Keyspace keys, Algebra* work, const Input* source) noexcep
             known.score = _aggregated(work.aggregate, known.score, _number(walk.score * source.weight))
         else:
             slot[0] = work.found.count + 1
-            status = scored_add(&work.found, walk.member, _number(walk.score * source.weight), 0) or 1
+            status = _add_found(work, walk.member, _number(walk.score * source.weight)) or 1
     _input_close(keys, &walk)
     return status
 
@@ -185,7 +195,7 @@ cdef int _intersect_inputs(Keyspace keys, Algebra* work) noexcept nogil:
             total = _aggregated(work.aggregate, total, score * work.inputs[i].weight)
         work.counted += found > 0
         if found > 0 and work.combination != Combination.COMBINE_COUNT:
-            found = scored_add(&work.found, walk.member, total, 0)
+            found = _add_found(work, walk.member, total)
         if found < 0:
             status = found
     _input_close(keys, &walk)
@@ -326,6 +336,16 @@ cdef bint _parse_algebra_options(Call* call, size_t at, Algebra* work) noexcept 
     return True
 
 
+cdef int _check_size(Keyspace keys, Call* call, size_t first, Algebra* work) noexcept nogil:
+    cdef int operation = Operation.INTERSECTION
+    work.room = result_room(call, work.stores)
+    if work.combination == Combination.COMBINE_COUNT:
+        return Status.OK
+    if work.combination != Combination.COMBINE_INTERSECTION:
+        operation = Operation.UNION if work.combination == Combination.COMBINE_UNION else Operation.DIFFERENCE
+    return check_algebra_size(keys, call, operation, call.args + first, work.input_count, work.stores)
+
+
 cdef void _run_algebra(Store store, Call* call, int combination, bint stores) noexcept nogil:
     cdef Algebra work
     cdef size_t first = 3 if stores else 2
@@ -336,10 +356,10 @@ cdef void _run_algebra(Store store, Call* call, int combination, bint stores) no
     if not _parse_algebra_options(call, first + work.input_count, &work):
         return
     scored_init(&work.found)
-    cdef int status = _combine_inputs(store.keyspace, &work)
+    cdef int status = _check_size(store.keyspace, call, first, &work) or _combine_inputs(store.keyspace, &work)
     free(work.slots)
     if status < 0:
-        reply_status(call.reply, status)
+        reply_status(call.reply, refuse_result(call, stores) if status == Status.ERR_TOO_LARGE else status)
     elif combination == Combination.COMBINE_COUNT:
         reply_integer(call.reply, work.counted)
     elif stores:

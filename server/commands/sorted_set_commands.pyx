@@ -18,6 +18,7 @@ from everwrite.keys.sorted_sets cimport (
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.collection_commands cimport random_elements, scan_elements
 from everwrite.server.commands.replacing cimport end_replacement
+from everwrite.server.commands.reply_sizes cimport refuse_result, result_room
 from everwrite.server.redis.dispatch cimport Call, client_key, note_lookup
 from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity
 from everwrite.server.redis.resp cimport Reply, reply_array, reply_bulk, reply_error, reply_integer, reply_null
@@ -417,6 +418,15 @@ cdef bint _parse_query(Keyspace keys, Call* call, size_t key_at, int by, bint re
 # ---- reading ranges ----
 
 
+cdef int _select_members(
+    Keyspace keys, Call* call, Slice key, MemberRange members, bint stores, Selection* found
+) noexcept nogil:
+    """As `op_sorted_set_select` into call.scratch, within the limit of a reply or, with `stores`, of writes."""
+    members.bytes_max = result_room(call, stores)
+    cdef int status = op_sorted_set_select(keys, key, &members, call.scratch, found)
+    return refuse_result(call, stores) if status == Status.ERR_TOO_LARGE else status
+
+
 cdef void _reply_selection(Reply* reply, const Selection* found, int shape) noexcept nogil:
     cdef size_t i
     reply_array(reply, found.count * (2 if shape == Shape.SHAPE_FLAT else 1))
@@ -438,7 +448,7 @@ cdef void _reply_range(Keyspace keys, Call* call, int by, bint reverse) noexcept
     cdef int status
     if not _parse_query(keys, call, 1, by, reverse, &query):
         return
-    status = op_sorted_set_select(keys, call.args[1], &query.members, call.scratch, &found)
+    status = _select_members(keys, call, call.args[1], query.members, False, &found)
     if status < 0:
         reply_status(call.reply, status)
         return
@@ -489,7 +499,7 @@ cdef void run_zrangestore(Store store, Call* call) noexcept nogil:
     cdef int status
     if not _parse_query(store.keyspace, call, 2, By.BY_OPTION, False, &query):
         return
-    status = op_sorted_set_select(store.keyspace, call.args[2], &query.members, call.scratch, &found)
+    status = _select_members(store.keyspace, call, call.args[2], query.members, True, &found)
     if status < 0:
         reply_status(call.reply, status)
     else:
@@ -522,7 +532,7 @@ cdef void run_zlexcount(Store store, Call* call) noexcept nogil:
 cdef int _take_range(Keyspace keys, Call* call, Slice key, const MemberRange* members, Selection* found) noexcept nogil:
     """Remove the members of a range as one change. Their copies are in call.scratch. A Status."""
     cdef int64_t removed = 0
-    cdef int status = op_sorted_set_select(keys, key, members, call.scratch, found)
+    cdef int status = _select_members(keys, call, key, members[0], True, found)
     if status < 0 or found.count == 0:
         return min(status, 0)
     return op_remove_elements(keys, key, KIND_SORTED_SET, found.members, found.count, &removed)
