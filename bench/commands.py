@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import hiredis
 from command_patterns import KEYS, PATTERNS, WHOLE_KEY, Command, Pattern, many_keys, member
+from loads import settle
 from processes import HOST, Server, cpu_seconds, environment, everwrite, redis_server
 
 DEPTH_MAX = 50
@@ -152,6 +153,8 @@ class Comparison:
         """The medians of rounds that take about `seconds`. The first round may build an index, and does not count."""
         self.prepare(pattern)
         self.round(pattern, 1)
+        # Else the pattern would be charged with the flushes and the freeing that earlier ones have caused.
+        settle([client.server.pid for client in self.clients])
         rounds = [self.round(pattern, 1)]
         if (slowest := max(rounds[0])) < seconds:
             depth = max(1, min(DEPTH_MAX, int(seconds / slowest)))

@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport REGISTERS_BYTES, Kind, element_decode
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
-from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.coding cimport Slice, load_u64, slice_of
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -67,6 +67,8 @@ cdef void sketch_raise(uint8_t* group, const uint8_t* packed) noexcept nogil:
     cdef size_t i
     cdef size_t j
     for i in range(SKETCH_GROUP // 4):
+        if not packed[3 * i] | packed[3 * i + 1] | packed[3 * i + 2]:
+            continue
         four[0] = packed[3 * i] & 63
         four[1] = (packed[3 * i] >> 6 | packed[3 * i + 1] << 2) & 63
         four[2] = (packed[3 * i + 1] >> 4 | packed[3 * i + 2] << 4) & 63
@@ -113,14 +115,20 @@ cdef int64_t sketch_count(const uint8_t* registers) noexcept nogil:
     cdef double histogram[64]
     cdef double z
     cdef int k
-    cdef size_t i
+    cdef size_t start, i
+    cdef uint32_t zeros = 0
     memset(counts, 0, sizeof(counts))
-    for i in range(0, SKETCH_REGISTERS, 4):
-        # Neighbours are often equal: one row for all would make each addition wait for the one before.
-        counts[0][registers[i]] += 1
-        counts[1][registers[i + 1]] += 1
-        counts[2][registers[i + 2]] += 1
-        counts[3][registers[i + 3]] += 1
+    for start in range(0, SKETCH_REGISTERS, 16):
+        if not load_u64(registers + start) | load_u64(registers + start + 8):
+            zeros += 16
+            continue
+        for i in range(start, start + 16, 4):
+            # Neighbours are often equal: one row for all would make each addition wait for the one before.
+            counts[0][registers[i]] += 1
+            counts[1][registers[i + 1]] += 1
+            counts[2][registers[i + 2]] += 1
+            counts[3][registers[i + 3]] += 1
+    counts[0][0] += zeros
     for k in range(64):
         histogram[k] = counts[0][k] + counts[1][k] + counts[2][k] + counts[3][k]
     if histogram[0] == SKETCH_REGISTERS:

@@ -131,7 +131,11 @@ cdef inline bint _goes_before(const Source* a, const Source* b, bint backwards) 
 
 
 cdef inline bint _same_key(const Source* a, const Source* b) noexcept nogil:
-    return a.head == b.head and slice_equal(a.key, b.key)
+    cdef size_t size = a.key.size
+    # Neighbouring keys have long prefixes in common, so the last byte tells most of them apart.
+    if size != b.key.size or a.head != b.head or (size and a.key.data[size - 1] != b.key.data[size - 1]):
+        return False
+    return slice_equal(a.key, b.key)
 
 
 cdef void _enter_source(Merge* m, Source* source) noexcept nogil:

@@ -14,7 +14,7 @@ from everwrite.server.redis.replies cimport is_word, reply_count, reply_status, 
 from everwrite.server.redis.resp cimport reply_error, reply_integer
 from everwrite.server.redis.values cimport integer_argument
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, load_u64, slice_of,
+    Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, load_u64, slice_of, store_u64,
 )
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
@@ -168,30 +168,30 @@ cdef int _operation(Slice word) noexcept nogil:
     return NOT if is_word(word, b"NOT") else 0
 
 
+cdef inline uint64_t _combined(uint64_t held, uint64_t given, int operation) noexcept nogil:
+    if operation == AND:
+        return held & given
+    if operation == OR:
+        return held | given
+    return held ^ given if operation == XOR else ~given
+
+
 cdef int _combine(Buffer* result, Slice value, int operation) noexcept nogil:
     """Apply the operation to `result` and `value`; the shorter one is padded with zeros."""
+    cdef size_t i, whole = value.size & ~<size_t>7
     cdef uint8_t* into
-    cdef size_t i
     if value.size > result.size:
         if buffer_reserve(result, value.size - result.size) < 0:
             return Status.ERR_MEMORY
         memset(result.data + result.size, 0, value.size - result.size)
         result.size = value.size
     into = result.data
-    if operation == AND:
-        for i in range(value.size):
-            into[i] &= value.data[i]
-        if result.size > value.size:
-            memset(into + value.size, 0, result.size - value.size)
-    elif operation == OR:
-        for i in range(value.size):
-            into[i] |= value.data[i]
-    elif operation == XOR:
-        for i in range(value.size):
-            into[i] ^= value.data[i]
-    else:
-        for i in range(value.size):
-            into[i] = ~value.data[i]
+    for i in range(0, whole, 8):
+        store_u64(into + i, _combined(load_u64(into + i), load_u64(value.data + i), operation))
+    for i in range(whole, value.size):
+        into[i] = <uint8_t>_combined(into[i], value.data[i], operation)
+    if operation == AND and result.size > value.size:
+        memset(into + value.size, 0, result.size - value.size)
     return Status.OK
 
 
