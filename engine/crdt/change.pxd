@@ -7,7 +7,7 @@ that tells what it builds on; a *full state* carries the key whole, and builds o
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, Vector
-from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Head, Row
+from everwrite.crdt.state cimport MAX_KEY, SPACE_SYSTEM, SPACE_USER, Element, Head, Row
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, get_slice, get_u8, get_u64, get_varint, load_u64, reader_left, reader_of, slice_of,
 )
@@ -151,4 +151,6 @@ cdef int put_dot(Buffer* into, Dot dot) noexcept nogil
 # The record that precedes a floor with a fraction; nothing for 0.
 cdef int put_floor_fraction(Buffer* into, uint64_t origin, uint64_t fraction) noexcept nogil
 cdef int put_floor_list(Buffer* into, const Row* rows, size_t size) noexcept nogil
+# The part that resets the live increments of an element.
+cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil
 cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil

@@ -384,6 +384,17 @@ cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil:
     return 0
 
 
+cdef int put_element_reset(Buffer* into, int kind, Slice name, const Element* element) noexcept nogil:
+    return (
+        put_u8(into, PartTag.PART_ELEMENT)
+        or put_u8(into, <uint8_t>kind)
+        or put_slice(into, name)
+        or put_u8(into, 0)
+        or put_varint(into, 0)
+        or put_floor_list(into, element.rows, element.row_count)
+    )
+
+
 cdef int put_clear(Buffer* into, int mask, const Head* head, const Vector* background) noexcept nogil:
     """Remove, of the kinds in `mask`, every element write that the key's context covers, of rows and background."""
     cdef ContextWalk walk

@@ -56,7 +56,7 @@ cdef enum Limit:
     USED_NAME = 24
     GIVEN_NAME = 32
     RANK_LEVELS_MAX = 16
-    LEVELS_CLEARED = 255      # in place of a collection's levels: its entries are void
+    LEVELS_CLEARED = 255      # in place of a collection's levels: it is being freed
     REGISTERS_BYTES = 48      # an element of a HyperLogLog: 64 registers of six bits
     SHOWN_BYTES = 40          # the text of a counter
     MAX_KEY = 65536
@@ -204,6 +204,7 @@ cdef int element_encode(const Element* element, Buffer* into) noexcept nogil
 cdef int element_value_size(int kind) noexcept nogil
 cdef int element_add_dot(Element* element, Dot dot, Slice value) noexcept nogil
 cdef bint element_live(const Element* element) noexcept nogil
+cdef bint element_has_increments(const Element* element) noexcept nogil   # that no floor has reset
 # Whether a key holds a kind while this element of it is alive: of a bounded counter, only its creations tell.
 cdef bint element_counts(int kind, Slice name) noexcept nogil
 

@@ -556,6 +556,15 @@ cdef int element_decode(Element* element, Slice stored) noexcept nogil:
     cdef Slice value
     cdef int status
     element_clear(element)
+    if count == 1 and element.capacity:
+        # Most elements are one write and no rows, and scans decode little else.
+        element.dots[0].dot = _get_dot(&r)
+        element.dots[0].value = get_slice(&r)
+        if r.failed:
+            return Status.ERR_DECODE
+        element.size, count = 1, 0
+        if reader_left(&r) == 1 and r.at[0] == 0:
+            return Status.OK
     for _i in range(count):
         dot = _get_dot(&r)
         value = get_slice(&r)
@@ -580,9 +589,11 @@ cdef int element_encode(const Element* element, Buffer* into) noexcept nogil:
 
 
 cdef bint element_live(const Element* element) noexcept nogil:
+    return element.size != 0 or element_has_increments(element)
+
+
+cdef bint element_has_increments(const Element* element) noexcept nogil:
     cdef size_t i
-    if element.size:
-        return True
     for i in range(element.row_count):
         if row_live(&element.rows[i]):
             return True

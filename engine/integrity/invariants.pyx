@@ -121,7 +121,7 @@ _FAULTS = {
 
 cdef inline bint _tells_of_pending_index(const Head* head) noexcept nogil:
     cdef const Collection* held = head_find(head, KIND_STREAM)
-    return held != NULL and held.levels != 0
+    return held != NULL and held.levels != 0 and not head_is_cleared(head, KIND_STREAM)
 
 
 cdef class _Level:
@@ -310,7 +310,9 @@ cdef class _Census:
         if key.data[0] == SPACE_USER and head_find(&self.head, KIND_FIELD_TTL) != NULL:
             self.field_ttls += head_count(&self.head, KIND_FIELD_TTL)
             self.deadlines += self.head.field_deadline != 0
-            if first_indexed(self.store.keyspace.lsm, name, 0) != self.head.field_deadline:
+            if self.head.field_deadline != (
+                0 if head_is_cleared(&self.head, KIND_FIELD_TTL) else first_indexed(self.store.keyspace.lsm, name, 0)
+            ):
                 self.blame(name, Fault.WRONG_FIELD_DEADLINE)
         return self.check_pending_index(name, True) if _tells_of_pending_index(&self.head) else Status.OK
 
@@ -333,8 +335,10 @@ cdef class _Census:
         if size + 13 > key.size:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
-        self.indexed_field_ttls += 1
         status = self.store.keyspace.load(SPACE_USER, name)
+        if status == 1 and head_is_cleared(&self.store.keyspace.head, KIND_FIELD_TTL):
+            return Status.OK
+        self.indexed_field_ttls += 1
         if status == 1:
             status = self.store.keyspace.load_element(
                 KIND_FIELD_TTL, slice_of(key.data + 13 + size, key.size - 13 - size)
@@ -450,8 +454,12 @@ cdef class _Census:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK
         size = <size_t>key.data[1] << 24 | <size_t>key.data[2] << 16 | <size_t>key.data[3] << 8 | key.data[4]
-        if size + 7 <= key.size and key.data[size + 5] == KIND_STREAM:
-            return self.check_pending_index(slice_of(key.data + 5, size), False)
+        if size + 7 <= key.size:
+            status = self.store.keyspace.load(SPACE_USER, slice_of(key.data + 5, size))
+            if status < 0 or head_is_cleared(&self.store.keyspace.head, key.data[size + 5]):
+                return min(status, 0)
+            if key.data[size + 5] == KIND_STREAM:
+                return self.check_pending_index(slice_of(key.data + 5, size), False)
         if size + 7 > key.size or key.data[size + 6] == 0 or value.size != 8:
             self.blame(key, Fault.BAD_KEY)
             return Status.OK

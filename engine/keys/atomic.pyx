@@ -14,11 +14,12 @@ from everwrite.util.status cimport Status, fault_corrupt
 
 
 cdef int atomic_begin(Keyspace keys) noexcept nogil:
+    # First, so that a rollback after a refusal changes nothing.
+    _save_counts(keys, &keys.counts)
     if keys.errors.failed:
         return Status.ERR_FAILED
     if keys.errors.refused:
         return keys.errors.refused
-    _save_counts(keys, &keys.counts)
     keys.lsm.active.undo = &keys.undo
     keys.atomic = True
     keys.log.batch_begin()

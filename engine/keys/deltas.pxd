@@ -22,6 +22,9 @@ cdef int put_element(
 ) noexcept nogil
 # Write a tombstone to the key that `begin` named, whether or not anything is there; 1.
 cdef int put_tombstone(Keyspace keys) noexcept nogil
+# After the removal of a key was too large for one change: reset the increments of its elements in changes of their own,
+# and load it again. Not within a group.
+cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil
 
 # Whether this store's next increment of the loaded key, or element, begins its running total anew, where nothing
 # of the old one is left, or may be left anywhere: `row` is its own. The change then carries a floor of `zero` under

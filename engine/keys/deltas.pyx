@@ -4,18 +4,19 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport (
     ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_EXPIRED, REGISTER_TOMBSTONE,
-    Change, change_parse, put_change, put_clear, put_deadline_over, put_dot, put_expiry, put_floor_fraction,
-    put_floor_list, put_floors, put_register,
+    Change, change_parse, put_change, put_clear, put_deadline_over, put_dot, put_element_reset, put_expiry,
+    put_floor_fraction, put_floor_list, put_floors, put_register,
 )
 from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, KINDS_WITH_ROWS, Kind, Row, element_decode, head_context, head_deadline, head_live_kinds,
-    head_string_live, row_live, rows_find,
+    DECIMAL_ROW, KINDS_WITH_ROWS, Kind, Row, element_decode, element_has_increments, head_context, head_deadline,
+    head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
 from everwrite.keys.elements cimport cover_elements
+from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport merge_change
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -28,6 +29,7 @@ from everwrite.util.status cimport Status, fault_corrupt, fault_key, last_fault
 cdef enum:
     # Of the length of a value that `delta` doesn't hold, where `delta` has a zero.
     LENGTH_BYTES_MAX = 4
+    RESETS_BYTES = 32 << 20     # of one change of `reset_increments`
 
 
 cdef int delta_begin(Keyspace keys) noexcept nogil:
@@ -104,43 +106,50 @@ cdef int _log_large(Keyspace keys) noexcept nogil:
 # ---- parts of a delta ----
 
 
-cdef int _put_element_floors(Keyspace keys, int kind) noexcept nogil:
-    """The floors of every element (a map's field, say) with live increments, as an element part each."""
+cdef int _put_kind_resets(Keyspace keys, int kind, size_t bytes_max) noexcept nogil:
     cdef Walk walk
     cdef Slice name
-    cdef size_t i
     cdef int status = keys.walk_elements(kind, &walk)
     walk.now_ms = live_elements_view(kind)
-    while status >= 0:
+    while status >= 0 and keys.delta.size <= bytes_max:
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
         if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
             status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-            break
-        for i in range(keys.element.row_count):
-            if row_live(&keys.element.rows[i]):
-                status = (
-                    put_u8(&keys.delta, PART_ELEMENT)
-                    | put_u8(&keys.delta, <uint8_t>kind)
-                    | put_slice(&keys.delta, name)
-                    | put_u8(&keys.delta, 0)
-                    | put_varint(&keys.delta, 0)
-                    | put_floor_list(&keys.delta, keys.element.rows, keys.element.row_count)
-                )
-                break
+        elif element_has_increments(&keys.element):
+            status = put_element_reset(&keys.delta, kind, name, &keys.element)
     walk_free(&walk, keys.lsm)
-    return status if status < 0 else Status.OK
+    return min(status, 0)
+
+
+cdef int _put_element_resets(Keyspace keys, int mask, size_t bytes_max) noexcept nogil:
+    """A part with the floors of each element that has live increments, until the delta exceeds `bytes_max`."""
+    cdef int kind, status = Status.OK
+    if mask & KINDS_WITH_ROWS and not lacks_increments(keys):
+        for kind in range(Kind.KIND_MAP, Kind.KIND_SEQUENCE):
+            if mask & KINDS_WITH_ROWS & (1 << kind):
+                status = status or _put_kind_resets(keys, kind, bytes_max)
+    return status
+
+
+cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil:
+    cdef size_t empty
+    cdef int status = Status.OK
+    last_fault().offset = 0
+    while status == Status.OK:
+        status = min(keys.begin(key), 0) or delta_begin(keys)
+        empty = keys.delta.size
+        status = status or _put_element_resets(keys, head_live_kinds(&keys.head), RESETS_BYTES)
+        if keys.delta.size == empty:
+            break
+        status = status or delta_end(keys)
+    return status
 
 
 cdef int _put_clears(Keyspace keys, int mask, bint deletes) noexcept nogil:
     cdef size_t start = keys.delta.size
-    cdef int status = Status.OK
-    cdef int kind
-    if mask & KINDS_WITH_ROWS:
-        for kind in range(Kind.KIND_MAP, Kind.KIND_SEQUENCE):
-            if mask & KINDS_WITH_ROWS & (1 << kind) and status == Status.OK:
-                status = _put_element_floors(keys, kind)
+    cdef int status = _put_element_resets(keys, mask, GROUP_BYTES_LIMIT)
     if deletes and keys.delta.size > start:
         # The fields are being counted. Concurrent increments survive a delete, and must still expire.
         mask &= ~(1 << Kind.KIND_FIELD_TTL)

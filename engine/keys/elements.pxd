@@ -3,7 +3,7 @@
 Thread safety: everything needs the keyspace's lock.
 Invariants: an element without dots and rows has no entry, nor has an amount of a bounded counter whose creation has
 none; a kind that has an entry has a collection in the head; the collection's count is the number of the kind's live
-elements. The entries of a cleared collection do not count as elements; see freeing.pxd.
+elements. A cleared collection's entries are not its elements; see freeing.pxd.
 """
 
 from everwrite.crdt.clock cimport Dot

@@ -9,12 +9,12 @@ from everwrite.crdt.digest cimport element_item, no_sum, sum_add, sum_subtract
 from everwrite.crdt.join cimport CHANGED, CONFLICT, Seen, join_element
 from everwrite.crdt.scores cimport SCORE_SIZE, element_score, store_score
 from everwrite.crdt.state cimport (
-    CREATION_NAME, ELEMENT_KIND_COUNT, KIND_BOUNDED, KIND_SORTED_SET, MAX_STATE, SHOWN_BYTES, Collection, Element, Kind,
-    Row, Sum, element_clear, element_counts, element_decode, element_encode, element_key, element_live, head_collection,
-    head_encode, head_find, head_is_cleared, head_row, show_element,
+    CREATION_NAME, ELEMENT_KIND_COUNT, KIND_BOUNDED, KIND_SORTED_SET, KINDS_WITH_ROWS, MAX_STATE, SHOWN_BYTES,
+    Collection, Element, Kind, Row, Sum, element_clear, element_counts, element_decode, element_encode, element_key,
+    element_live, head_collection, head_encode, head_find, head_is_cleared, head_row, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.freeing cimport defer_clear, finish_clear
+from everwrite.keys.freeing cimport defer_clear, finish_clear, reset_element
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator, Pin, pin_init, pin_release
@@ -44,20 +44,46 @@ cdef int _cover(Keyspace keys, uint64_t origin, uint64_t timestamp) noexcept nog
     return Status.OK
 
 
+cdef int _walk_states(Keyspace keys, int kind, Walk* walk) noexcept nogil:
+    """As `walk_elements`, but also along the floors that a cleared collection keeps; for `_next_state`."""
+    cdef int status = keys.walk_elements(kind, walk)
+    if KINDS_WITH_ROWS >> kind & 1 and head_is_cleared(&keys.head, kind):
+        status = status or element_key(&walk.prefix, keys.loaded_key(), kind, slice_of(NULL, 0))
+        status = status or element_key(&walk.edge, keys.loaded_key(), kind, slice_of(NULL, 0))
+    return status
+
+
+cdef int _next_state(Keyspace keys, int kind, Walk* walk, Slice* name, Slice* state) noexcept nogil:
+    """The next element and its encoded state: 1, 0 at the end, or an error. Uses `their_element` and `encoded`."""
+    cdef int status
+    while (status := walk_next(walk, keys.lsm, name)) > 0:
+        state[0] = keys.lsm.value(walk.it)
+        if not head_is_cleared(&keys.head, kind):
+            break
+        if element_decode(&keys.their_element, state[0]) < 0:
+            return fault_corrupt(b"key state", 0, b"an element can't be decoded")
+        if reset_element(&keys.their_element):
+            keys.encoded.size = 0
+            status = element_encode(&keys.their_element, &keys.encoded) or 1
+            state[0] = buffer_slice(&keys.encoded)
+            break
+    return status
+
+
 cdef int cover_elements(Keyspace keys) noexcept nogil:
     cdef Walk walk
-    cdef Slice name
+    cdef Slice name, state
     cdef int status = Status.OK
     cdef int i
     if keys.horizon.size == 0 or keys.background() == &keys.horizon:
         return Status.OK
     for i in range(keys.head.collection_count):
-        status = keys.walk_elements(keys.head.collections[i].kind, &walk)
+        status = _walk_states(keys, keys.head.collections[i].kind, &walk)
         while status >= 0:
-            status = walk_next(&walk, keys.lsm, &name)
+            status = _next_state(keys, keys.head.collections[i].kind, &walk, &name, &state)
             if status <= 0:
                 break
-            if element_decode(&keys.their_element, keys.lsm.value(walk.it)) < 0:
+            if element_decode(&keys.their_element, state) < 0:
                 status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
             elif _cover_element(keys, &keys.their_element) < 0:
                 status = Status.ERR_MEMORY
@@ -120,7 +146,7 @@ cdef int _note_exported(Keyspace keys) noexcept nogil:
 cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
     """The loaded key as a full-state change named by `dot` (0, 0: none). Lasts: appended to `into`."""
     cdef Walk walk
-    cdef Slice name
+    cdef Slice name, state
     cdef int failed
     cdef int status
     cdef int kind
@@ -136,13 +162,13 @@ cdef int encode_state(Keyspace keys, Buffer* into, Dot dot) noexcept nogil:
         return Status.ERR_MEMORY
     for i in range(keys.head.collection_count):
         kind = keys.head.collections[i].kind
-        status = keys.walk_elements(kind, &walk)
+        status = _walk_states(keys, kind, &walk)
         while status >= 0:
-            status = walk_next(&walk, keys.lsm, &name)
+            status = _next_state(keys, kind, &walk, &name, &state)
             if status <= 0:
                 break
             failed = put_u8(into, PART_ELEMENT_STATE) | put_u8(into, <uint8_t>kind)
-            failed |= put_slice(into, name) | put_slice(into, keys.lsm.value(walk.it))
+            failed |= put_slice(into, name) | put_slice(into, state)
             if failed:
                 status = Status.ERR_MEMORY
             elif into.size > MAX_STATE:
@@ -216,7 +242,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
         # Nothing to keep: the context of the key tells that the element was removed.
         status = keys.lsm.remove(buffer_slice(&keys.element_key)) if present else Status.OK
     else:
-        if head_is_cleared(&keys.head, kind) and (status := finish_clear(keys, kind)) < 0:
+        if (status := finish_clear(keys, kind)) < 0:
             return status
         keys.encoded.size = 0
         if element_encode(&keys.element, &keys.encoded) < 0:
@@ -258,7 +284,7 @@ cdef int _is_ended(Keyspace keys, int kind) noexcept nogil:
 
 cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* parts) noexcept nogil:
     """`_sweep` for every kind in the mask that this side or, with `parts`, the other has elements of."""
-    cdef int status = before_clear(keys, mask) if parts == NULL else Status.OK
+    cdef int status = (defer_clear(keys, mask, seen) or before_clear(keys, mask)) if parts == NULL else Status.OK
     cdef int kind
     if status < 0:
         return status
@@ -266,7 +292,7 @@ cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* par
         if mask >> kind & 1 and (
             head_find(&keys.head, kind) != NULL or (parts != NULL and head_find(&keys.theirs, kind) != NULL)
         ):
-            status = _skips_sweep(keys, kind, seen, parts)
+            status = _skips_sweep(keys, kind, parts)
             if status == 0:
                 status = _sweep(keys, kind, seen, parts)
             if status < 0:
@@ -274,13 +300,13 @@ cdef int sweep_kinds(Keyspace keys, int mask, const Seen* seen, const Slice* par
     return Status.OK
 
 
-cdef int _skips_sweep(Keyspace keys, int kind, const Seen* seen, const Slice* parts) noexcept nogil:
+cdef int _skips_sweep(Keyspace keys, int kind, const Slice* parts) noexcept nogil:
     """1 if the collection is cleared and stays so, 0 if it is ready for `_sweep`, or an error."""
     cdef Reader r
     cdef Part part
     cdef int status
     if not head_is_cleared(&keys.head, kind):
-        return defer_clear(keys, kind, seen) if parts == NULL else 0
+        return 0
     if parts == NULL:
         return 1
     r = reader_of(parts[0])

@@ -5,7 +5,7 @@ from libc.stdint cimport INT64_MAX, int64_t
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments
 from everwrite.keys.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport LsmIterator
@@ -163,6 +163,8 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
             for i in range(keys.head.collection_count):
                 removed += <int>min(keys.head.collections[i].count, 1 << 20)
             status = _remove(keys, bound != NULL)
+            if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
+                status = reset_increments(keys, slice_of(due.data + 9, due.size - 9)) or _remove(keys, bound != NULL)
         if status >= 0:
             status = keys.lsm.next(it)
     keys.lsm.iterator_free(it)

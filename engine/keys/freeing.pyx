@@ -2,22 +2,47 @@
 
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t
 
+from everwrite.crdt.change cimport PART_CLEAR, PART_ELEMENT, Part, part_next, put_element_reset
 from everwrite.crdt.clock cimport Dot
-from everwrite.crdt.digest cimport no_sum
+from everwrite.crdt.digest cimport element_item, no_sum, sum_add
 from everwrite.crdt.join cimport Seen, seen_covers
 from everwrite.crdt.state cimport (
-    KINDS_WITH_ROWS, LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FREEING, SPACE_ORDER, SPACE_USER, Collection, ContextWalk,
-    Kind, collection_key, context_next, context_walk, element_decode, head_collection, head_count, head_encode,
-    head_find, head_is_cleared,
+    DECIMAL_ROW, KINDS_WITH_ROWS, LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER,
+    SPACE_RANK, SPACE_USER, Collection, ContextWalk, Element, Kind, Row, collection_key, context_next, context_walk,
+    element_decode, element_encode, element_free, element_has_increments, element_init, element_live, head_collection,
+    head_count, head_encode, head_find, head_is_cleared, row_live,
 )
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, get_bytes, put_bytes, put_u8,
+    reader_left, reader_of, slice_equal, slice_of,
+)
 from everwrite.util.status cimport Status, fault_corrupt
 
 cdef enum:
-    DEFERRED_KINDS = 1 << Kind.KIND_SET | 1 << Kind.KIND_MAP | 1 << Kind.KIND_SORTED_SET | 1 << Kind.KIND_SEQUENCE
+    RANKED_KINDS = 1 << Kind.KIND_SORTED_SET | 1 << Kind.KIND_SEQUENCE | 1 << Kind.KIND_STREAM
+    DEFERRED_KINDS = RANKED_KINDS | 1 << Kind.KIND_SET | 1 << Kind.KIND_MAP | 1 << Kind.KIND_FIELD_TTL
+
+
+cdef bint reset_element(Element* element) noexcept nogil:
+    cdef Row* row
+    cdef size_t i
+    element.size = 0
+    for i in range(element.row_count):
+        row = &element.rows[i]
+        if row_live(row):
+            row.floor, row.floor_total, row.floor_fraction = row.counter, row.total, row.fraction & ~DECIMAL_ROW
+    return element.row_count != 0
+
+
+cdef int _decode_walked(Keyspace keys, const Walk* walk, Element* element) noexcept nogil:
+    if element_decode(element, keys.lsm.value(walk.it)) < 0:
+        return fault_corrupt(b"key state", 0, b"an element can't be decoded")
+    return Status.OK
 
 
 cdef int _put_task_key(Buffer* into, Slice key, int kind) noexcept nogil:
@@ -40,71 +65,161 @@ cdef bint _covers_context(Keyspace keys, int kind, const Seen* seen) noexcept no
     return True
 
 
-cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen) noexcept nogil:
-    """Whether a clear leaves no entry: it covers every write, and no element has counter rows. 1, 0, or an error."""
+cdef int _covers_element(Keyspace keys, int kind, Slice name, const Seen* seen, Reader* resets) noexcept nogil:
+    """Whether a clear removes the writes of `keys.element`, and the next of `resets` its increments."""
+    cdef Slice reset
+    cdef size_t i
+    for i in range(keys.element.size):
+        if not seen_covers(seen, keys.element.dots[i].dot):
+            return False
+    if not element_has_increments(&keys.element):
+        return True
+    keys.encoded.size = 0
+    if put_element_reset(&keys.encoded, kind, name, &keys.element):
+        return Status.ERR_MEMORY
+    reset = get_bytes(resets, keys.encoded.size)
+    return not resets.failed and slice_equal(reset, buffer_slice(&keys.encoded))
+
+
+cdef int _covers_elements(Keyspace keys, int kind, const Seen* seen, Slice resets) noexcept nogil:
+    """Whether `resets` and a clear do to each element exactly what `reset_element` does. 1, 0, or an error."""
+    cdef Reader r = reader_of(resets)
     cdef Walk walk
     cdef Slice name
-    cdef size_t i
-    cdef bint covers = True
-    cdef int status = keys.walk_elements(kind, &walk)
-    while status >= 0 and covers:
+    if resets.size == 0 and (not KINDS_WITH_ROWS >> kind & 1 or lacks_increments(keys)):
+        if _covers_context(keys, kind, seen):
+            return True
+    cdef int covers = True, status = keys.walk_elements(kind, &walk)
+    walk.now_ms = live_elements_view(kind)
+    while status >= 0 and covers > 0:
         status = walk_next(&walk, keys.lsm, &name)
         if status <= 0:
             break
-        if element_decode(&keys.element, keys.lsm.value(walk.it)) < 0:
-            status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-            break
-        covers = keys.element.row_count == 0
-        for i in range(keys.element.size):
-            covers &= seen_covers(seen, keys.element.dots[i].dot)
+        covers = _decode_walked(keys, &walk, &keys.element) or _covers_element(keys, kind, name, seen, &r)
     walk_free(&walk, keys.lsm)
-    return status if status < 0 else covers
+    return status if status < 0 else covers if covers <= 0 else reader_left(&r) == 0
 
 
-cdef int defer_clear(Keyspace keys, int kind, const Seen* seen) noexcept nogil:
-    cdef Collection* held
-    cdef Buffer task
-    cdef int i, status = 1
-    if not (keys.defers_clears and DEFERRED_KINDS >> kind & 1) or head_count(&keys.head, kind) < DEFERRED_ELEMENTS_MIN:
-        return 0
-    for i in range(keys.head.collection_count):
-        if keys.head.collections[i].kind != kind and keys.head.collections[i].count:
-            return 0    # the head has one checksum for the elements of all kinds
-    if KINDS_WITH_ROWS >> kind & 1 or not _covers_context(keys, kind, seen):
-        status = _covers_elements(keys, kind, seen)
-    if status <= 0:
-        return status
-    buffer_init(&task)
-    status = _put_task_key(&task, keys.loaded_key(), kind)
-    if status == Status.OK:
-        status = keys.lsm.put(buffer_slice(&task), slice_of(NULL, 0))
-    buffer_free(&task)
-    if status < 0:
-        return status
-    held = head_collection(&keys.head, kind)
+cdef int _mark_cleared(Keyspace keys, int kind) noexcept nogil:
+    cdef Collection* held = head_collection(&keys.head, kind)
     held.count, held.levels = 0, LEVELS_CLEARED
-    keys.head.sum = no_sum()
+    if kind == Kind.KIND_FIELD_TTL:
+        keys.head.field_deadline = 0
     keys.all_freed = False
+    return _put_task_key(&keys.encoded, keys.loaded_key(), kind) or keys.lsm.put(
+        buffer_slice(&keys.encoded), empty_slice()
+    )
+
+
+cdef int _sum_remaining(Keyspace keys) noexcept nogil:
+    """Compute the head's checksum anew: it has one for the elements of all kinds."""
+    cdef Walk walk
+    cdef Slice name
+    cdef int i, kind, status = Status.OK
+    keys.head.sum = no_sum()
+    for i in range(keys.head.collection_count):
+        kind = keys.head.collections[i].kind
+        status = keys.walk_elements(kind, &walk)
+        while status == Status.OK:
+            status = walk_next(&walk, keys.lsm, &name)
+            if status <= 0:
+                break
+            status = _decode_walked(keys, &walk, &keys.element)
+            sum_add(&keys.head.sum, element_item(&keys.element, kind, name))
+        walk_free(&walk, keys.lsm)
+        if status < 0:
+            break
+    return status
+
+
+cdef inline bint _is_deferrable(Keyspace keys, int kind) noexcept nogil:
+    return keys.defers_clears and DEFERRED_KINDS >> kind & 1 and head_count(&keys.head, kind) >= DEFERRED_ELEMENTS_MIN
+
+
+cdef int _defer_kinds(Keyspace keys, int mask, const Seen* seen, int reset_kind, Slice resets) noexcept nogil:
+    cdef bint marked = False
+    cdef int i, kind, status
+    for i in range(keys.head.collection_count):
+        kind = keys.head.collections[i].kind
+        if not (mask >> kind & 1 and _is_deferrable(keys, kind)):
+            continue
+        # The TTL of a live field is looked up without the head.
+        if kind == Kind.KIND_FIELD_TTL and not head_is_cleared(&keys.head, Kind.KIND_MAP):
+            continue
+        status = _covers_elements(keys, kind, seen, resets if kind == reset_kind else empty_slice())
+        if status > 0:
+            marked, status = True, _mark_cleared(keys, kind)
+        if status < 0:
+            return status
+    return _sum_remaining(keys) if marked else Status.OK
+
+
+cdef int defer_clear(Keyspace keys, int mask, const Seen* seen) noexcept nogil:
+    return _defer_kinds(keys, mask, seen, Kind.KIND_NONE, empty_slice())
+
+
+cdef int defer_resets(Keyspace keys, int kind, const uint8_t* first, Reader* parts, Dot dot) noexcept nogil:
+    cdef Reader clear = parts[0], ahead = parts[0]
+    cdef Part part
+    cdef Seen seen
+    cdef int status
+    if not _is_deferrable(keys, kind):
+        return 0
+    while (status := part_next(&ahead, &part)) == 1 and part.tag == PART_ELEMENT:
+        clear = ahead
+    if status != 1 or part.tag != PART_CLEAR:
+        return 0
+    seen = Seen(NULL, 0, part.dots, part.dot_count, True, dot)
+    status = _defer_kinds(keys, part.kind, &seen, kind, slice_of(first, clear.at - first))
+    if status < 0 or not head_is_cleared(&keys.head, kind):
+        return status
+    parts[0] = clear
     return 1
 
 
+cdef inline bint _has_space(int kind, int space) noexcept nogil:
+    if space == SPACE_RANK:
+        return RANKED_KINDS >> kind & 1
+    if space == SPACE_ORDER:
+        return kind == Kind.KIND_SORTED_SET
+    return space == SPACE_ELEMENT or (space == SPACE_FIELD_EXPIRY and kind == Kind.KIND_FIELD_TTL)
+
+
+cdef int _free_counted(Keyspace keys, const Walk* walk, Element* element) noexcept nogil:
+    """Free an element that may have counters. Their floors stay until garbage collection."""
+    cdef int status = _decode_walked(keys, walk, element)
+    if status < 0 or not element_live(element):
+        return status
+    if not reset_element(element):
+        return keys.lsm.remove(keys.lsm.key(walk.it))
+    keys.encoded.size = 0
+    return element_encode(element, &keys.encoded) or keys.lsm.put(keys.lsm.key(walk.it), buffer_slice(&keys.encoded))
+
+
 cdef int64_t _free_space(Keyspace keys, int space, int kind, Buffer* position, int64_t limit) noexcept nogil:
-    """Remove up to `limit` entries of the loaded key in a space, from the entry key `position` on, and advance that."""
+    """Free up to `limit` entries of the loaded key in a space, behind the entry key `position`, and advance that."""
+    cdef bint counted = space == SPACE_ELEMENT and KINDS_WITH_ROWS >> kind & 1
+    cdef Element element
     cdef Walk walk
     cdef Slice rest
     cdef int64_t freed = 0
     cdef int status = walk_init(&walk, keys.lsm) | collection_key(&walk.prefix, space, keys.loaded_key())
-    if space == SPACE_ELEMENT:
+    if space == SPACE_ELEMENT or space == SPACE_RANK:
         status |= put_u8(&walk.prefix, <uint8_t>kind)
-    rest = buffer_slice(position if position.size and position.data[0] == space else &walk.prefix)
+    walk.beyond_edge = position.size and position.data[0] == space
+    rest = buffer_slice(position if walk.beyond_edge else &walk.prefix)
     status = Status.ERR_MEMORY if status | put_bytes(&walk.edge, rest.data, rest.size) else Status.OK
+    element_init(&element)
     while status >= 0 and freed < limit:
         status = walk_next(&walk, keys.lsm, &rest)
         if status <= 0:
             break
         rest, position.size = keys.lsm.key(walk.it), 0
-        status = Status.ERR_MEMORY if put_bytes(position, rest.data, rest.size) else keys.lsm.remove(rest)
+        status = put_bytes(position, rest.data, rest.size) or (
+            _free_counted(keys, &walk, &element) if counted else keys.lsm.remove(rest)
+        )
         freed += 1
+    element_free(&element)
     walk_free(&walk, keys.lsm)
     return status if status < 0 else freed
 
@@ -115,6 +230,7 @@ cdef int64_t _free_collection(Keyspace keys, int kind, int64_t limit) noexcept n
     cdef Pin pin
     cdef Slice stored
     cdef int64_t freed = 0, status
+    cdef int space
     buffer_init(&task)
     buffer_init(&position)
     pin_init(&pin)
@@ -125,11 +241,10 @@ cdef int64_t _free_collection(Keyspace keys, int kind, int64_t limit) noexcept n
     if status == 1 and put_bytes(&position, stored.data, stored.size):
         status = Status.ERR_MEMORY
     pin_release(&pin)
-    if status >= 0 and not (position.size and position.data[0] == SPACE_ORDER):
-        status = freed = _free_space(keys, SPACE_ELEMENT, kind, &position, limit)
-    if 0 <= status and freed < limit and kind == Kind.KIND_SORTED_SET:
-        status = _free_space(keys, SPACE_ORDER, kind, &position, limit - freed)
-        freed += status
+    for space in range(position.data[0] if position.size else <int>SPACE_ELEMENT, SPACE_FIELD_EXPIRY + 1):
+        if status >= 0 and freed < limit and _has_space(kind, space):
+            status = _free_space(keys, space, kind, &position, limit - freed)
+            freed += status
     if status >= 0 and freed < limit:
         head_collection(&keys.head, kind).levels = 0
         status = keys.lsm.remove(buffer_slice(&task))
@@ -141,7 +256,8 @@ cdef int64_t _free_collection(Keyspace keys, int kind, int64_t limit) noexcept n
 
 
 cdef int finish_clear(Keyspace keys, int kind) noexcept nogil:
-    return <int>min(_free_collection(keys, kind, INT64_MAX), 0)
+    cdef int64_t status = _free_collection(keys, kind, INT64_MAX) if head_is_cleared(&keys.head, kind) else 0
+    return finish_clear(keys, Kind.KIND_FIELD_TTL) if status >= 0 and kind == Kind.KIND_MAP else <int>min(status, 0)
 
 
 cdef int _run_task(Keyspace keys, Slice task, int limit) noexcept nogil:

@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.change cimport put_expiry
 from everwrite.crdt.state cimport head_deadline, head_kind
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_tombstone
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_tombstone, reset_increments
 from everwrite.keys.fast_path cimport delete_quick
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.util.coding cimport Slice
@@ -25,11 +25,14 @@ cdef int op_delete(Keyspace keys, Slice key) noexcept nogil:
 
 
 cdef int _delete(Keyspace keys, Slice key) noexcept nogil:
-    cdef int status = keys.begin(key)
-    if status == 0 and head_kind(&keys.head):
-        # The key or all its fields have expired. Another replica may have extended a TTL, which would bring it back.
-        return min(put_tombstone(keys), 0)
-    return status if status <= 0 else put_tombstone(keys)
+    cdef int status, kind = keys.begin(key)
+    # Also if the key or all its fields have expired: another replica may have extended a TTL, and would bring it back.
+    if kind < 0 or not head_kind(&keys.head):
+        return kind
+    status = put_tombstone(keys)
+    if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
+        status = reset_increments(keys, key) or put_tombstone(keys)
+    return status if kind else min(status, 0)
 
 
 cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms) noexcept nogil:

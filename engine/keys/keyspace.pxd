@@ -122,6 +122,7 @@ cdef class Keyspace:
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint all_freed                 # it is known to have no work
+    cdef Buffer increment_hints         # see increment_hints.pxd
     cdef int64_t field_time_ms          # see `field_time`; 0: not read yet
 
     # ---- ordered writes; see replica/ordered_writes.pyx ----

@@ -12,12 +12,13 @@ from everwrite.crdt.field_expiry cimport visible_kind
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport (
-    MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init, element_key,
-    put_entry_key, head_clear, head_context, head_decode, head_expired, head_free, head_init, head_is_cleared,
-    head_kind, show,
+    KINDS_WITH_ROWS, MAX_KEY, SPACE_USER, Head, Kind, element_clear, element_decode, element_free, element_init,
+    element_key, put_entry_key, head_clear, head_context, head_decode, head_expired, head_free, head_init,
+    head_is_cleared, head_kind, show,
 )
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.change_log cimport ChangeLog
+from everwrite.keys.freeing cimport reset_element
 from everwrite.storage.lsm cimport pin_init, pin_release
 from everwrite.storage.undo cimport undo_free, undo_init
 from everwrite.storage.walk cimport Walk, walk_init
@@ -146,19 +147,20 @@ cdef class Keyspace:
 
     cdef int load_element(self, int kind, Slice name) noexcept nogil:
         cdef Slice stored
+        cdef bint cleared = head_is_cleared(&self.head, kind)
         cdef int found
         pin_release(&self.element_pin)
         if element_key(&self.element_key, self.loaded_key(), kind, name) != 0:
             return Status.ERR_MEMORY
         found = 0
-        if not head_is_cleared(&self.head, kind):
+        if not cleared or KINDS_WITH_ROWS >> kind & 1:
             found = self.lsm.get(buffer_slice(&self.element_key), &self.element_pin, &stored)
         if found <= 0:
             element_clear(&self.element)
             return found
         if element_decode(&self.element, stored) != Status.OK:
             return fault_corrupt(b"key state", 0, b"an element can't be decoded")
-        return 1
+        return reset_element(&self.element) if cleared else 1
 
     cdef Slice element_name(self) noexcept nogil:
         # Space, length of the key and kind stand around the key.
@@ -202,6 +204,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.encoded_old)
     action(&keys.delta)
     action(&keys.exported)
+    action(&keys.increment_hints)
     action(&keys.stream_record)
     action(&keys.notes.taken)
     action(&keys.notes.standing)

@@ -1,6 +1,6 @@
 """Joining changes; see merge.pxd."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
@@ -24,6 +24,8 @@ from everwrite.keys.conflicts cimport (
     Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
+from everwrite.keys.freeing cimport defer_resets
+from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.replacements cimport discard_replacement
@@ -98,13 +100,16 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef int alive_before = kinds_alive(&keys.head)
     cdef bint known
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
-    cdef Sum item = head_item(&keys.head, place)
+    cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
+    cdef uint64_t hinted_before = hinted_elements(keys)
     cdef Row* row
     cdef int status
     if change.flags & CHANGE_FULL_STATE:
         status = _merge_full(keys, change)
     else:
         status = _merge_delta(keys, change)
+    if status >= 0 and keys.head.collection_count:
+        status = update_hint(keys, change, sum_before, hinted_before)
     if status < 0:
         return keys.errors.fail(status)
     if change.dot.timestamp:
@@ -141,11 +146,13 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
     cdef size_t i
     cdef Written stood
     cdef Written came
-    cdef bint own = change.dot.origin == keys.own_origin
+    cdef const uint8_t* start
+    cdef bint own = change.dot.origin == keys.own_origin, first_element = True
     seen.rows = NULL
     seen.own = change.dot
     keys.notes.moved = False
     while True:
+        start = r.at
         status = part_next(&r, &part)
         if status == 0 and keys.notes.moved:
             return note_expired(&keys.notes, buffer_slice(&keys.key), keys.clock.now_ms(), &keys.head, change.dot)
@@ -198,9 +205,13 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         elif part.tag == PART_CLEAR:
             status = clear_kinds(&keys.notes, keys, part.kind, &seen, keys.clock.now_ms(), change.dot)
         elif part.tag == PART_ELEMENT:
+            status = 0
+            if first_element and part.floor_count and not part.flags:
+                status = defer_resets(keys, part.kind, start, &r, change.dot)
+            first_element = False
             if ahead.at <= r.at and reader_left(&r) >= PREFETCHED_BYTES_MIN:
                 ahead = _prefetch_elements(keys, r)
-            status = _delta_element(keys, change, &part, &seen)
+            status = status or _delta_element(keys, change, &part, &seen)
         elif part.tag == PART_EDIT:
             # Only a point-in-time replay gets here without the base.
             if not lacks_base(keys, change) and dot_compare(change.dot, part.over) > 0:

@@ -10,6 +10,9 @@ from everwrite.util.coding cimport Slice
 # Whether TYPE replies `name`, in any case, for a Kind; or did so in release 0.1.0.
 cdef bint is_type_name(Slice name, int kind) noexcept nogil
 
+# As `op_delete`. If that exceeds the command's own group of changes, the group ends here, and a new one follows.
+cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil
+
 cdef void run_del(Store store, Call* call) noexcept nogil
 cdef void run_exists(Store store, Call* call) noexcept nogil
 cdef void run_type(Store store, Call* call) noexcept nogil

@@ -5,6 +5,7 @@ from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
 from everwrite.crdt.state cimport Head, Kind
+from everwrite.keys.atomic cimport atomic_begin, atomic_end
 from everwrite.keys.collections cimport op_cardinality
 from everwrite.keys.generic cimport op_deadline, op_delete, op_expire_at, op_persist, op_type
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
@@ -25,6 +26,7 @@ from everwrite.server.redis.resp cimport (
 )
 from everwrite.util.coding cimport Slice
 from everwrite.util.decimals cimport parse_integer
+from everwrite.util.status cimport Status, last_fault
 
 from everwrite.crdt.kinds import KIND_NAMES
 
@@ -60,6 +62,19 @@ cdef bint is_type_name(Slice name, int kind) noexcept nogil:
     return strncasecmp(<const char*>name.data, type_names[kind], name.size) == 0
 
 
+cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil:
+    cdef bint atomic = store.keyspace.atomic
+    cdef int status = op_delete(store.keyspace, key)
+    if status != Status.ERR_TOO_LARGE or call.depth or not store.log.grouping:
+        return status
+    last_fault().offset = 0
+    status = (atomic_end(store.keyspace) if atomic else store.log.batch_end()) or op_delete(store.keyspace, key)
+    if atomic:
+        return atomic_begin(store.keyspace) or status
+    store.log.batch_begin()
+    return status
+
+
 cdef void run_del(Store store, Call* call) noexcept nogil:
     cdef size_t i
     cdef int64_t removed = 0
@@ -68,7 +83,7 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
     if groups:
         store.log.batch_begin()
     for i in range(1, call.count):
-        status = op_delete(store.keyspace, call.args[i])
+        status = delete_key(store, call, call.args[i])
         if status < 0:
             break
         removed += status

@@ -9,7 +9,7 @@ from everwrite.keys.copying cimport op_copy
 from everwrite.keys.generic cimport op_delete, op_type
 from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.key_commands cimport is_type_name
+from everwrite.server.commands.key_commands cimport delete_key, is_type_name
 from everwrite.server.commands.once_commands cimport MARK_BYTES, record_end
 from everwrite.server.commands.replacing cimport end_replacement
 from everwrite.server.redis.cursors cimport cursors_add, cursors_find
@@ -498,9 +498,10 @@ cdef void run_scan(Store store, Call* call) noexcept nogil:
 
 # -- flushing
 
-cdef int _delete_listed(Store store, int database, bint expired, Buffer* batch) noexcept nogil:
+cdef int _delete_listed(Store store, Call* call, int database, bint expired) noexcept nogil:
     """Delete the live keys of a database; with `expired`, those among its first entries that await removal."""
     cdef Listing listing
+    cdef Buffer* batch = call.scratch
     cdef Reader names
     cdef Slice key
     cdef bint begun = False
@@ -522,7 +523,7 @@ cdef int _delete_listed(Store store, int database, bint expired, Buffer* batch) 
         status = listed
         while status >= 0 and reader_left(&names):
             key = get_slice(&names)
-            status = op_delete(store.keyspace, key)
+            status = delete_key(store, call, key)
     return status
 
 
@@ -559,10 +560,10 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
     for i in range(count):
         database = databases[i]
         if status >= 0:
-            status = _delete_listed(store, database, False, call.scratch)
+            status = _delete_listed(store, call, database, False)
         if status >= 0:
             # DBSIZE would go on counting them.
-            status = _delete_listed(store, database, True, call.scratch)
+            status = _delete_listed(store, call, database, True)
     _finish(call, status)
     if status >= 0:
         reply_ok(call.reply)

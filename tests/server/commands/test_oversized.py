@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.support import eventually
 from tests.support.differential import decode
 from tests.support.serving import Peer, Serving, request, served
 
@@ -123,3 +124,56 @@ def test_writes_over_the_limit_apply_nothing_and_name_it(host: Serving) -> None:
         assert peer.ask("EVAL", script, 0) == b"-" + GROUP_LIMIT
         assert peer.ask("DBSIZE") == b":1\r\n"
         assert transact(peer, ("SADD", "s", "x" * 70_000), ("INCR", "n")).startswith(b"*2\r\n-ERR too long")
+
+
+def long_name(number: int) -> bytes:
+    return (b"%05d" % number).ljust(60_000, b"x")
+
+
+@pytest.mark.slow
+def test_ranges_and_set_algebra_are_refused_before_their_members_are_copied(tmp_path: Path) -> None:
+    reads = [
+        ("ZRANGE", "z", 0, -1), ("ZREVRANGEBYSCORE", "z", "+inf", 1), ("SUNION", "s", "few"), ("SINTER", "s", "s"),
+        ("SDIFF", "s", "few"), ("ZUNION", 2, "z", "few"), ("ZINTER", 2, "z", "s"), ("ZDIFF", 2, "z", "few"),
+    ]  # fmt: skip
+    with served(tmp_path, buffer_bytes_max=32 << 20) as host, host.connect() as peer:
+        for number in range(600):
+            peer.ask("ZADD", "z", number, long_name(number))
+            peer.ask("SADD", "s", long_name(number))
+        peer.ask("SADD", "few", long_name(0))
+
+        def refused(read: tuple[str | int, ...]) -> None:
+            assert peer.ask(*read) == b"-ERR " + TOO_LARGE
+
+        for read in reads:
+            assert peak_bytes_of(partial(refused, read)) < 16 << 20, read
+        assert decode(peer.ask("ZRANGEBYSCORE", "z", 10, 39)) == [long_name(number) for number in range(10, 40)]
+        assert decode(peer.ask("ZDIFF", 2, "z", "s")) == []
+        assert decode(peer.ask("SINTER", "s", "few")) == [long_name(0)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "removal",
+    [
+        ("FLUSHALL",),
+        pytest.param(("UNLINK", "small", "counted"), marks=pytest.mark.soak),
+        pytest.param(("PEXPIRE", "counted", 1), marks=pytest.mark.soak),
+    ],
+    ids=lambda removal: removal[0],
+)
+def test_a_key_whose_resets_exceed_one_change_can_be_removed(host: Serving, removal: tuple[str | int, ...]) -> None:
+    with host.connect() as peer:
+        peer.ask("SET", "small", 1)
+        for number in range(2550):
+            peer.ask("HINCRBY", "counted", long_name(number), 1)
+        assert transact(peer, ("DEL", "counted")).endswith(GROUP_LIMIT)
+        assert peer.ask("HLEN", "counted") == b":2550\r\n"
+        assert peer.ask(*removal) in (b"+OK\r\n", b":2\r\n", b":1\r\n")
+
+        def is_removed() -> bool:
+            host.store.reap_expired()
+            return host.store.key_count() == (removal[0] == "PEXPIRE")
+
+        eventually(is_removed)
+        assert peer.ask("HINCRBY", "counted", long_name(2549), 5) == b":5\r\n"
