@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from itertools import product
+from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.database_keys import database_of
 from everwrite.server.commands.replacing import Replacing
@@ -18,6 +19,8 @@ __all__ = ["sort", "sort_ro"]
 # Bounds on what the patterns fetch: their number times that of the elements has no other limit.
 LOOKUPS_MAX: Final = 1 << 20
 FETCHED_BYTES_MAX: Final = 512 << 20
+UNMEASURED_BYTES_MAX: Final = 1 << 20
+TOO_LARGE: Final = "ERR the reply is too large: ask for less at a time"
 
 
 @dataclass(slots=True)
@@ -41,19 +44,32 @@ class _Patterns:
 
     def values(self, patterns: list[bytes], elements: list[bytes]) -> list[bytes | None]:
         """For each element, the value of each pattern."""
-        if len(patterns) * len(elements) > LOOKUPS_MAX:
+        total = len(patterns) * len(elements)
+        if total > LOOKUPS_MAX:
             raise CommandError(f"ERR SORT may look up at most {LOOKUPS_MAX} values: use LIMIT, or fewer patterns")
-        return [self._counted(self._value(pattern, element)) for element in elements for pattern in patterns]
+        values: list[bytes | None] = []
+        used, measured = 0, False
+        for element, pattern in product(elements, patterns):
+            values.append(element if pattern == b"#" else self._look_up(pattern, element, "get"))
+            used += len(values[-1] or b"")
+            if used > self._bytes_left:
+                raise CommandError(TOO_LARGE)
+            if not measured and used > UNMEASURED_BYTES_MAX and used // len(values) * total > self._bytes_left:
+                measured = True
+                self._measure(patterns, elements)
+        self._bytes_left -= used
+        return values
 
-    def _counted(self, value: bytes | None) -> bytes | None:
-        self._bytes_left -= len(value or b"")
-        if self._bytes_left < 0:
-            raise CommandError("ERR the reply is too large: ask for less at a time")
-        return value
+    def _measure(self, patterns: list[bytes], elements: list[bytes]) -> None:
+        """Raises `CommandError` if the values cannot fit, without copying them."""
+        size = 0
+        for element, pattern in product(elements, patterns):
+            size += self._look_up(pattern, element, "strlen") or 0
+            if size > self._bytes_left:
+                raise CommandError(TOO_LARGE)
 
-    def _value(self, pattern: bytes, element: bytes) -> bytes | None:
-        if pattern == b"#":
-            return element
+    def _look_up(self, pattern: bytes, element: bytes, command: str) -> Any:
+        """Run a string command, or its twin for hashes, on what a pattern names. None if that is nothing."""
         before, star, after = pattern.partition(b"*")
         if not star:
             return None
@@ -61,12 +77,11 @@ class _Patterns:
         key = before + element + (suffix if name else after)
         _check_undeclared(self._call, key)
         try:
-            value: bytes | None = self._call.run("hget", key, name) if name else self._call.run("get", key)
+            return self._call.run(f"h{command}", key, name) if name else self._call.run(command, key)
         except CommandError as error:
             if error.reply.startswith(("WRONGTYPE", "ERR key is too long")):
                 return None
             raise
-        return value
 
 
 def _check_undeclared(call: StoreCall, key: bytes) -> None:

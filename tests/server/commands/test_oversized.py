@@ -50,6 +50,17 @@ def test_repeated_reads_are_refused_after_the_first_value(host: Serving, peer: P
     assert peer.ask("EXISTS", "n") == b":0\r\n"
 
 
+@pytest.mark.slow
+def test_sort_measures_its_values_before_it_copies_them(peer: Peer) -> None:
+    peer.ask("RPUSH", "names", *[""] * 300)
+
+    def refused(pattern: str) -> None:
+        assert peer.ask("SORT", "names", "BY", "nosort", "GET", pattern) == b"-ERR " + TOO_LARGE
+
+    for pattern in ("k*", "h*->f"):
+        assert peak_bytes_of(partial(refused, pattern)) < 64 << 20
+
+
 def test_a_reply_that_overflows_unforeseen_discards_its_transaction(peer: Peer) -> None:
     reply = transact(peer, ("INCR", "n"), *[("GETRANGE", "k", 0, -1)] * 100)
     assert reply.startswith(b"-EXECABORT")
