@@ -3,8 +3,8 @@
 See docs/internals/formats/placement.md.
 
 A key's *position* is its 64-bit hash. Under the hash-tag rule the partition bits of the position come from the key's
-tag instead. The other bits stay, so the keys of one tag spread over all leaves of their partition. A key whose position
-differs from its hash is *displaced*.
+tag instead, and under the slot rule from its Redis Cluster slot. The other bits stay, so the keys of one tag spread
+over all leaves of their partition. A key whose position differs from its hash is *displaced*.
 
 Thread safety: immutable.
 """
@@ -21,9 +21,18 @@ from everwrite.util.coding cimport Slice
 from everwrite.util.hashing cimport hash64_behind
 
 
+cdef enum:
+    CLUSTER_SLOT_BITS = 14
+
+
+# The slot of a key in Redis Cluster.
+cdef int cluster_slot(Slice key) noexcept nogil
+
+
 @cython.final
 cdef class PlacementRule:
     cdef readonly int bits              # of a position that come from the tag; 0: the whole-key rule
+    cdef readonly bint slots            # these bits are the upper ones of the key's slot
     cdef readonly tuple pins
     cdef Buckets pinned                 # the level of a pinned prefix is its length
 
@@ -31,6 +40,8 @@ cdef class PlacementRule:
 
     cdef inline uint64_t position(self, Slice key, uint64_t key_hash) noexcept nogil:
         """`key_hash` is the hash of the key's entry key with the tables' seed."""
+        if self.slots:
+            return self._tagged_position(key, key_hash)
         if self.bits == 0 or key.size == 0:
             return key_hash
         if self.pinned.count == 0 and key.data[0] != 0 and memchr(key.data, c'{', key.size) == NULL:

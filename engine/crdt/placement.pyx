@@ -1,7 +1,7 @@
 """The placement rule; see placement.pxd."""
 
 cimport cython
-from libc.stdint cimport uint8_t, uint64_t
+from libc.stdint cimport uint8_t, uint16_t, uint64_t
 from libc.string cimport memchr, memcmp
 
 import msgpack
@@ -20,6 +20,8 @@ from everwrite.errors import FormatError, shown_key
 
 cdef enum:
     TAG_VERSION = 2             # the whole-key rule is version 1, and encoded as no bytes
+    SLOT_VERSION = 3
+    XMODEM_POLYNOMIAL = 0x1021
     BITS_MIN = 4
     BITS_MAX = 12
     PINS_MAX = 64               # the rule must fit into a hello
@@ -27,6 +29,20 @@ cdef enum:
     # The key of an EW.ONCE record is a mark, a slot and a salt, followed by the key that the command wrote.
     RECORD_MARK_BYTES = 9
     RECORD_PREFIX_BYTES = 23
+
+cdef uint16_t xmodem_table[256]
+
+
+cdef void _fill_xmodem_table() noexcept:
+    cdef unsigned int byte, crc, _bit
+    for byte in range(256):
+        crc = byte << 8
+        for _bit in range(8):
+            crc = crc << 1 ^ (XMODEM_POLYNOMIAL if crc & 0x8000 else 0)
+        xmodem_table[byte] = <uint16_t>crc
+
+
+_fill_xmodem_table()
 
 
 cdef inline Slice _hash_tag(Slice key) noexcept nogil:
@@ -40,18 +56,34 @@ cdef inline Slice _hash_tag(Slice key) noexcept nogil:
     return key if end == NULL or end == start else slice_of(start, end - start)
 
 
+cdef int cluster_slot(Slice key) noexcept nogil:
+    cdef Slice tag = _hash_tag(key) if key.size else key
+    cdef uint16_t crc = 0
+    cdef size_t i
+    for i in range(tag.size):
+        crc = <uint16_t>(crc << 8) ^ xmodem_table[crc >> 8 ^ tag.data[i]]
+    return crc & ((1 << CLUSTER_SLOT_BITS) - 1)
+
+
+def key_slot(bytes key not None):
+    """A key's slot in Redis Cluster: the CRC16 of its hash tag, or else of the whole key, modulo 16,384."""
+    return cluster_slot(bytes_slice(key))
+
+
 @cython.final
 cdef class PlacementRule:
     """How keys map to partitions. `PlacementRule()` hashes the whole key, as release 0.1.0 does.
 
     With `bits` (4 to 12), keys with the same `{hash tag}` share one of 2 ** `bits` partitions, and so do all keys that
-    start with one of `pins`: up to 64 prefixes of 1 to 128 bytes. Raises ValueError for other arguments.
+    start with one of `pins`: up to 64 prefixes of 1 to 128 bytes. With `slots`, each partition is also a range of Redis
+    Cluster slots. Raises ValueError for other arguments.
     """
 
-    def __cinit__(self, int bits=0, pins=()):
+    def __cinit__(self, int bits=0, pins=(), bint slots=False):
         self.bits = bits
+        self.slots = slots
         self.pins = tuple(sorted(set(pins)))
-        if bits and not BITS_MIN <= bits <= BITS_MAX:
+        if (bits or slots) and not BITS_MIN <= bits <= BITS_MAX:
             raise ValueError(f"hash tags select one of 2**{BITS_MIN} to 2**{BITS_MAX} partitions, not of 2**{bits}")
         if self.pins and not bits:
             raise ValueError("the whole-key rule cannot pin buckets; use hash-tags")
@@ -74,11 +106,14 @@ cdef class PlacementRule:
         if self.pinned.count and self.pinned.buckets[0].prefix.size == 0 and database_of(key) == 0:
             key.size = 0
         pin_size = self.pinned.level(key)
-        if pin_size > 0:
+        if pin_size > 0 or (self.slots and pin_size == 0):
             key = without_database(key)
         # The tag of a pinned prefix counts, so that pinning `{a}:` agrees with the other keys of `{a}`.
-        key = _hash_tag(slice_of(key.data, abs(pin_size)) if pin_size else key)
-        return hash64_behind(SPACE_USER, key, KEY_HASH_SEED) & ~own_bits | key_hash & own_bits
+        if pin_size:
+            key.size = abs(pin_size)
+        if self.slots:
+            return <uint64_t>cluster_slot(key) << (64 - CLUSTER_SLOT_BITS) & ~own_bits | key_hash & own_bits
+        return hash64_behind(SPACE_USER, _hash_tag(key), KEY_HASH_SEED) & ~own_bits | key_hash & own_bits
 
     def partition_of(self, bytes key not None, int bits):
         """The partition of a key, 0 to 2 ** `bits` - 1. Raises ValueError unless `bits` is 0 to 14."""
@@ -88,12 +123,13 @@ cdef class PlacementRule:
 
     @property
     def name(self):
-        """`whole-key` or `hash-tags`."""
-        return "hash-tags" if self.bits else "whole-key"
+        """`whole-key`, `hash-tags` or `slots`."""
+        return "slots" if self.slots else "hash-tags" if self.bits else "whole-key"
 
     def encode(self):
         """The rule as stored and sent; empty for the whole-key rule."""
-        return msgpack.Packer().pack([<int>TAG_VERSION, self.bits, self.pins]) if self.bits else b""
+        cdef int version = SLOT_VERSION if self.slots else TAG_VERSION
+        return msgpack.Packer().pack([version, self.bits, self.pins]) if self.bits else b""
 
     @staticmethod
     def decode(bytes data not None):
@@ -101,8 +137,8 @@ cdef class PlacementRule:
         if not data:
             return WHOLE_KEY
         try:
-            _version, bits, pins = msgpack.unpackb(data)
-            rule = PlacementRule(bits, pins)
+            version, bits, pins = msgpack.unpackb(data)
+            rule = PlacementRule(bits, pins, version == <int>SLOT_VERSION)
         except (ValueError, TypeError, OverflowError):
             rule = None
         if rule is None or rule.encode() != data:
@@ -110,13 +146,15 @@ cdef class PlacementRule:
         return rule
 
     def __eq__(self, other):
-        return isinstance(other, PlacementRule) and (self.bits, self.pins) == (other.bits, other.pins)
+        return isinstance(other, PlacementRule) and (
+            (self.bits, self.pins, self.slots) == (other.bits, other.pins, other.slots)
+        )
 
     def __hash__(self):
-        return hash((self.bits, self.pins))
+        return hash((self.bits, self.pins, self.slots))
 
     def __repr__(self):
-        return f"PlacementRule({self.bits}, {self.pins!r})"
+        return f"PlacementRule({self.bits}, {self.pins!r}{', slots=True' if self.slots else ''})"
 
     def __str__(self):
         return f"{self.name} (pinned: {', '.join([shown_key(pin) for pin in self.pins])})" if self.pins else self.name

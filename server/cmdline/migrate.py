@@ -18,7 +18,7 @@ __all__ = ["migrate"]
 @click.command()
 @click.argument("paths", metavar="STORE...", type=click.Path(path_type=Path), nargs=-1, required=True)
 @click.option(
-    "--to", "rule", type=click.Choice(["hash-tags", "whole-key"]), default="hash-tags", show_default=True,
+    "--to", "rule", type=click.Choice(["slots", "hash-tags", "whole-key"]), default="hash-tags", show_default=True,
     help="The new placement rule.",
 )  # fmt: skip
 @click.option("--pin", "pins", multiple=True, metavar="PREFIX", help="Keep a bucket on one replica set; name them all.")
@@ -57,7 +57,9 @@ def migrate(
             results = [placement_migration.Migration(store, exchange).cancel() for store in stores]
         else:
             prefixes = [*map(os.fsencode, pins), *map(database_pin, databases)]
-            results = placement_migration.migrate(stores, exchange, hash_tags=rule == "hash-tags", pins=prefixes)
+            results = placement_migration.migrate(
+                stores, exchange, hash_tags=rule != "whole-key", pins=prefixes, slots=rule == "slots"
+            )
     for each in results:
         if output == "json":
             click.echo(json.dumps(asdict(each)))

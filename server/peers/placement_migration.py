@@ -53,7 +53,12 @@ class Migrated:
 
 
 def migrate(
-    stores: Sequence[Database], directory: Path | None, *, hash_tags: bool = True, pins: Sequence[bytes] = ()
+    stores: Sequence[Database],
+    directory: Path | None,
+    *,
+    hash_tags: bool = True,
+    pins: Sequence[bytes] = (),
+    slots: bool = False,
 ) -> list[Migrated]:
     """Migrate the stores of stopped nodes as far as the exports in the exchange `directory` allow.
 
@@ -61,7 +66,7 @@ def migrate(
     ready or the exports do not belong together, `CorruptionError` for a damaged export, and `StorageError`.
     """
     nodes = [Migration(store, directory) for store in stores]
-    rules = [node.rule(hash_tags=hash_tags, pins=pins) for node in nodes]
+    rules = [node.rule(hash_tags=hash_tags, pins=pins, slots=slots) for node in nodes]
     for node, rule in zip(nodes, rules, strict=True):
         node.check_ready(rule)
     for node, rule in zip(nodes, rules, strict=True):
@@ -116,10 +121,10 @@ class Migration:
     def _state(self) -> PlacementState:
         return self._store.identity.placement_state
 
-    def rule(self, *, hash_tags: bool, pins: Sequence[bytes]) -> PlacementRule:
+    def rule(self, *, hash_tags: bool, pins: Sequence[bytes], slots: bool = False) -> PlacementRule:
         """The target rule for this cluster's number of partitions. Raises `ConfigError` for invalid pins."""
         try:
-            return PlacementRule(self._bits if hash_tags else 0, pins)
+            return PlacementRule(self._bits if hash_tags else 0, pins, slots)
         except ValueError as error:
             raise ConfigError(str(error)) from None
 

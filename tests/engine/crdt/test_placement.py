@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from binascii import crc_hqx
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from everwrite.crdt.database_keys import database_pin, database_prefix, instance_id
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import FormatError
@@ -17,7 +19,7 @@ RECORD = b"\0ew.once\0"
 texts = st.lists(st.sampled_from([b"{", b"}", b"a", b"b:", b"\0", b"long filler", RECORD]), max_size=9).map(b"".join)
 
 
-def reference_leaf(key: bytes, bits: int, pins: list[bytes]) -> int:
+def reference_leaf(key: bytes, bits: int, pins: list[bytes], *, slots: bool = False) -> int:
     placed = key
     while placed.startswith(RECORD) and len(placed) >= 23:
         placed = placed[23:]
@@ -25,12 +27,14 @@ def reference_leaf(key: bytes, bits: int, pins: list[bytes]) -> int:
     if (found := re.match(rb"[^{]*\{([^}]*)\}", placed)) and found[1]:
         placed = found[1]
     low = 64 - bits
-    return (hash64(b"\2" + placed, 0) >> low << low | hash64(b"\2" + key, 0) % (1 << low)) >> 50
+    upper = crc_hqx(placed, 0) % (1 << 14) << 50 if slots else hash64(b"\2" + placed, 0)
+    return (upper >> low << low | hash64(b"\2" + key, 0) % (1 << low)) >> 50
 
 
 @given(texts, st.integers(4, 12), st.lists(texts.filter(bool).map(lambda pin: pin[:3]), max_size=4))
 def test_leaves_match_the_format(key: bytes, bits: int, pins: list[bytes]) -> None:
     assert PlacementRule(bits, pins).partition_of(key, 14) == reference_leaf(key, bits, pins)
+    assert PlacementRule(bits, pins, True).partition_of(key, 14) == reference_leaf(key, bits, pins, slots=True)
     assert WHOLE_KEY.partition_of(key, 14) == partition_of(key, 14)
 
 
@@ -59,7 +63,17 @@ def test_a_hot_tag_or_pinned_bucket_uses_all_leaves_of_one_partition() -> None:
         assert {rule.partition_of(pattern % n, 14) for n in range(2000)} == set(range(first, first + 64))
 
 
+def test_slots_are_the_same_in_all_databases_that_are_not_pinned() -> None:
+    rule = PlacementRule(12, [database_pin(2)], slots=True)
+    for database in (0, 1, instance_id(1, "eu")):
+        assert rule.partition_of(database_prefix(database) + b"123456789", 12) == 0x31C3 >> 2
+    for database in (2, instance_id(2, "eu")):
+        assert len({rule.partition_of(database_prefix(database) + b"%d" % n, 12) for n in range(20)}) == 1
+
+
 def test_encoding() -> None:
+    assert PlacementRule(8, slots=True).encode().hex(" ") == "93 03 08 90"
+    assert PlacementRule.decode(bytes.fromhex("93 03 08 90")) == PlacementRule(8, slots=True) != PlacementRule(8)
     rule = PlacementRule(8, [b"b:", b"a:", b"b:"])
     assert rule.encode().hex(" ") == "93 02 08 92 c4 02 61 3a c4 02 62 3a"
     assert PlacementRule.decode(rule.encode()) == rule != PlacementRule(8)
@@ -68,7 +82,7 @@ def test_encoding() -> None:
 
 
 @pytest.mark.parametrize(
-    "data", ["93 03 08 90", "93 02 00 90", "93 02 08 91 01", "93 02 08 01", "92 02 08", "c1", "01"]
+    "data", ["93 04 08 90", "93 03 00 90", "93 02 00 90", "93 02 08 91 01", "93 02 08 01", "92 02 08", "c1", "01"]
 )
 def test_unknown_encodings_are_refused(data: str) -> None:
     with pytest.raises(FormatError, match="unknown placement rule"):
