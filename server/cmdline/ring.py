@@ -43,6 +43,7 @@ ring.add_command(migrate)
 def change_options(command: Any) -> Any:
     """The options that say what shall change."""
     for option in (
+        click.option("--regroup", is_flag=True, help="Divide the nodes into replica groups, now and in later changes."),
         click.option("--weight", "weights", multiple=True, metavar="NAME=N", help="Change a node's weight."),
         click.option("--replace", "replaces", multiple=True, metavar=f"OLD={NODE}", help="Replace a node by another."),
         click.option("--remove", "removes", multiple=True, metavar="NAME", help="Remove a node."),
@@ -65,7 +66,7 @@ def show(address: str, output: str) -> None:
 
 @ring.command()
 @change_options
-def plan(address: str, output: str, **changes: tuple[str, ...]) -> None:
+def plan(address: str, output: str, **changes: Any) -> None:
     """Show what a change would move and break, without applying it."""
     found = call_node(address, "POST", "/v1/ring/plan", _body(**changes))
     click.echo(json.dumps(found, indent=2) if output == "json" else _plan_text(found))
@@ -74,7 +75,7 @@ def plan(address: str, output: str, **changes: tuple[str, ...]) -> None:
 @ring.command()
 @change_options
 @click.option("--wait", is_flag=True, help="Wait for rebalancing to finish.")
-def apply(address: str, output: str, wait: bool, **changes: tuple[str, ...]) -> None:
+def apply(address: str, output: str, wait: bool, **changes: Any) -> None:
     """Apply a change, and rebalance online."""
     found = call_node(address, "POST", "/v1/ring/apply", _body(**changes))
     if wait:
@@ -155,14 +156,14 @@ def _wait(address: str, found: Any) -> Any:
 
 
 def _body(
-    adds: tuple[str, ...], removes: tuple[str, ...], replaces: tuple[str, ...], weights: tuple[str, ...]
+    adds: tuple[str, ...], removes: tuple[str, ...], replaces: tuple[str, ...], weights: tuple[str, ...], regroup: bool
 ) -> bytes:
     import msgspec
 
     from everwrite.server.placement.view import ChangeBody, ReplaceBody
 
-    if not (adds or removes or replaces or weights):
-        raise click.UsageError("give a change: --add, --remove, --replace or --weight")
+    if not (adds or removes or replaces or weights or regroup):
+        raise click.UsageError("give a change: --add, --remove, --replace, --weight or --regroup")
     pairs = [text.partition("=") for text in replaces]
     return msgspec.json.encode(
         ChangeBody(
@@ -170,6 +171,7 @@ def _body(
             removes,
             tuple(ReplaceBody(old, _node(text, "--replace")) for old, _, text in pairs),
             {name: _number(text, "--weight") for name, _, text in (text.partition("=") for text in weights)},
+            regroup,
         )
     )
 
@@ -224,6 +226,9 @@ def _ring_text(found: Any) -> str:
         )  # fmt: skip
     what = f"{plural(found['partitions'], 'partition')}, {plural(found['replication_factor'], 'replica')}"
     lines = [f"region {found['region']}: ring {found['epoch']}, {what}", columns(rows)]
+    for group in sorted({node["group"] for node in found["nodes"] if "group" in node}):
+        members = [node["name"] for node in found["nodes"] if node.get("group") == group]
+        lines.append(f"group {group}: {', '.join(members)}")
     if placement := found.get("placement"):  # release 0.1.0 does not report it
         pinned = "".join(f", pinned {prefix!r}" for prefix in placement["pinned"])
         pinned += "".join(f", pinned database {number}" for number in placement.get("pinned_databases", ()))

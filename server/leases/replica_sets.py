@@ -42,7 +42,7 @@ class ReplicaSets:
                 writes[tuple(sorted(members))] |= 1 << partition
         self.reads: Sets = dict(reads)
         self.writes: Sets = dict(writes)
-        self.groups = _spread(reads)
+        self.groups = _spread(reads, {name: node.rack for name, node in ring.nodes.items() if ring.grouped})
         self.all_replicated = all(len(members) > 1 for members in writes)
 
     def coordinated_by(self, node: str) -> int:
@@ -50,24 +50,27 @@ class ReplicaSets:
         return sum(partitions for members, partitions in self.reads.items() if node in members)
 
 
-def _spread(reads: Sets) -> list[Group]:
+def _spread(reads: Sets, racks: Mapping[str, str]) -> list[Group]:
     """Order the members of each set, largest set first, so that all nodes lead about as many partitions.
 
     A leader whose sets share a follower needs only that one for its quorums. So with the nodes in a circle, those
-    that have room come first, by the distance to the next member of the set.
+    that have room come first, by the distance to the next member of the set. Among equals, the rack that leads
+    the least comes first, so that groups on the same hosts have their leaders on different ones.
     """
     places = {name: place for place, name in enumerate(sorted({name for members in reads for name in members}))}
     load_max = LOAD_SLACK * sum(partitions.bit_count() for partitions in reads.values()) / max(len(places), 1)
     load: Counter[str] = Counter()
+    rack_load: Counter[str] = Counter()
     groups = []
     for members, partitions in sorted(reads.items(), key=lambda item: (-item[1].bit_count(), item[0])):
         ranks = []
         for name, following in zip(members, members[1:] + members[:1], strict=True):
             has_room = load[name] + partitions.bit_count() <= load_max
             distance = (places[following] - places[name]) % len(places)
-            ranks.append((distance if has_room else len(places), load[name], name))
-        candidates = tuple(name for _, _, name in sorted(ranks))
+            ranks.append((distance if has_room else len(places), load[name], rack_load[racks.get(name, "")], name))
+        candidates = tuple(name for *_, name in sorted(ranks))
         load[candidates[0]] += partitions.bit_count()
+        rack_load[racks.get(candidates[0], "")] += partitions.bit_count()
         groups.append(Group(partitions, candidates))
     return groups
 

@@ -20,6 +20,7 @@ from everwrite.api.database import Database
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import PeerError, ProtocolError
 from everwrite.server.peers.effects import Effect, Log, RingChanged, SendFrame
+from everwrite.server.peers.founding import Founding
 from everwrite.server.peers.messages import Hello, Message, RingNews, RingState, RingVote
 from everwrite.server.peers.peer import Peer, PeerTable
 from everwrite.server.peers.protocol import Identity
@@ -60,7 +61,8 @@ class RingSetup:
     """How a node comes by its ring: `storage` has it from an earlier run; else `initial`, or, when that is None, what
     another node tells. `partitions` is the number of them in the whole cluster, `moves_at_once` how many may move.
     `lost`: what the store shows of the ring that it used, if that was not the first one and its file is missing.
-    `features` keeps the region's active features."""
+    `features` keeps the region's active features. `founding`: the first ring if the region turns out to be new; the
+    node then waits, and uses `initial` only to check the ring of a region that is not."""
 
     initial: Ring | None
     partitions: int = PARTITIONS
@@ -70,6 +72,7 @@ class RingSetup:
     moves_at_once: int = MOVES_AT_ONCE
     lost: RingTraces | None = None
     features: RingStorage | None = None
+    founding: Ring | None = None
 
     @classmethod
     def whole(cls, identity: Identity, peers: PeerTable) -> RingSetup:
@@ -129,7 +132,10 @@ class Membership:
         stored = setup.storage.load() if setup.storage is not None else None
         for ring in decode_rings(stored) if stored is not None else ():
             self._keep(ring)
-        if stored is None and setup.initial is not None:
+        self._founding: Founding | None = None
+        if identity.region not in self.known_rings and setup.initial is not None and setup.founding is not None:
+            self._founding = Founding(identity.node, setup.founding, setup.initial)
+        elif stored is None and setup.initial is not None:
             self._keep(setup.initial)
         votes = setup.votes
         self._register = Register(
@@ -232,7 +238,7 @@ class Membership:
     def configured_members(self) -> tuple[str, ...]:
         """The nodes of the own region by configuration, while that is what says who they are; empty afterwards."""
         by_configuration = self._initial is not None and self.ring is not None and self.ring.epoch == 1
-        return self.peers.members(self.identity) if by_configuration else ()
+        return self.peers.members(self.identity) if by_configuration or self._founding is not None else ()
 
     def greeting(self) -> tuple[tuple[str, ...], bytes, bytes]:
         """What a hello tells: the nodes of the region by configuration, the partitions wanted, the ring."""
@@ -261,6 +267,8 @@ class Membership:
         self._tell_state(link)
         if hello.ring:
             self._learn(now, link, hello.ring)
+        if self._founding is not None:
+            self._founding.greeted(now, hello)
 
     def handle(self, now: float, link: Link, message: Message) -> bool:
         """Take a message that is about rings; False when it isn't. Raises PeerError for one that can't be."""
@@ -331,13 +339,17 @@ class Membership:
         self._wake = True
 
     def tick(self, now: float) -> None:
-        """Do what is due. Raises what saving a vote raises."""
+        """Do what is due. Raises what saving a vote or a ring raises."""
+        if (founding := self._founding) is not None and founding.due_at is not None and founding.due_at <= now:
+            self.adopt(now, founding.ring)
         self._register.tick(now)
         at = self._driver.next_time()
         self._wake |= at is not None and at <= now
 
     def next_time(self) -> float | None:
         """When `tick` has something to do; None: not before something happens."""
+        if self._founding is not None:
+            return self._founding.due_at
         one, other = self._register.next_time(), self._driver.next_time()
         return other if one is None else one if other is None else min(one, other)
 
@@ -404,7 +416,7 @@ class Membership:
 
     def _keep(self, ring: Ring) -> None:
         if ring.region == self.identity.region:
-            self.ring = ring
+            self.ring, self._founding = ring, None
         else:
             self._elsewhere[ring.region] = ring
         self._note_rings()
@@ -433,6 +445,8 @@ class Membership:
                 f"ring {self.lost.epoch}: start a node that has the ring, or run `everwrite ring recover`",
                 cause="region_mismatch",
             )
+        if first and self._founding is not None:
+            known = self._founding.expected(ring)
         if known is not None and known.epoch == ring.epoch and known.digest() != ring.digest():
             raise PeerError(
                 f"{link.session.who} uses another ring {ring.epoch} of region {ring.region} than this node: "
@@ -479,4 +493,5 @@ class Membership:
 
 def _shown(ring: Ring) -> str:
     replicas = plural(ring.replication_factor, "replica")
-    return f"{', '.join(ring.data_nodes())} with {ring.partitions} partitions, {replicas} each"
+    groups = ", in replica groups" if ring.grouped else ""
+    return f"{', '.join(ring.data_nodes())} with {ring.partitions} partitions, {replicas} each{groups}"

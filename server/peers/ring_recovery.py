@@ -20,6 +20,7 @@ from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.system_entries import FilledEntry, ReportEntry
 from everwrite.server.placement.file import RingFile, decode_rings, encode_rings
+from everwrite.server.placement.replica_groups import grouped_ring
 from everwrite.server.placement.ring import Ring, RingNode, initial_ring, partitions_in
 
 __all__ = ["RingTraces", "recover_ring", "ring_traces"]
@@ -50,6 +51,11 @@ class RingTraces:
             elif held is not None and partitions_in(held) != ring.holdings(name):
                 found.append(f"{name} held other partitions")
         return found
+
+    def layout_of(self, ring: Ring) -> Ring:
+        """A first ring, or the one with its nodes in replica groups if only that fits the last ring."""
+        grouped = grouped_ring(ring) if self.contradictions(ring) else None
+        return ring if grouped is None or self.contradictions(grouped) else grouped
 
     def confirm(self, ring: Ring) -> bool:
         """Whether `ring` places all data as the last ring did."""
@@ -108,6 +114,7 @@ def recover_ring(
     saved = file.load()
     rings = {each.region: each for each in decode_rings(saved)} if saved is not None else {}
     traces = ring_traces(store, region)
+    ring = traces.layout_of(ring)
     if not force:
         if region in rings:
             raise ConfigError(f"{directory} has ring {rings[region].epoch} of region {region}; --force replaces it")

@@ -11,10 +11,11 @@ from everwrite.server.peers.membership import RingSetup
 from everwrite.server.peers.reports import has_run
 from everwrite.server.peers.ring_recovery import RingTraces, ring_traces
 from everwrite.server.placement.file import RingFile, decode_rings, encode_rings
+from everwrite.server.placement.replica_groups import grouped_ring
 from everwrite.server.placement.ring import Ring, RingNode, initial_ring
 from everwrite.server.util.addresses import ANY_HOST, is_loopback
 
-__all__ = ["announced_address", "own_ring_node", "ring_setup"]
+__all__ = ["announced_address", "has_replica_groups", "own_ring_node", "ring_setup"]
 
 logger = logging.getLogger("everwrite.node")
 
@@ -28,10 +29,32 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     kept = RingFile(config.data, "ring"), RingFile(config.data, "ring-votes")
     ring = None if config.join else _configured_ring(config)
     if store is not None and ring is not None:
+        ring = ring_traces(store, config.region).layout_of(ring)
         _fit_stored_rings(config, store, ring, *kept)
     lost = None if store is None else _check_ring_file(config.region, store, ring, *kept)
     features = RingFile(config.data, "features") if store is not None else None
-    return RingSetup(None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost, features)
+    founding = None if store is None or ring is None or lost else _founding_ring(store, ring, kept[0])
+    return RingSetup(
+        None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost, features, founding
+    )
+
+
+def has_replica_groups(config: NodeConfig) -> bool:
+    """Whether the configured region has replica groups if it is new. Raises `ConfigError` if it makes no ring."""
+    return not config.join and grouped_ring(_configured_ring(config)) is not None
+
+
+def _founding_ring(store: Database, configured: Ring, file: RingFile) -> Ring | None:
+    """The first ring of a new region, if the node has to find out whether its region is one; see founding.py."""
+    if store.key_count() or ring_traces(store, configured.region).epoch:
+        return None
+    grouped = grouped_ring(configured)
+    if file.load() is not None:
+        return grouped or configured
+    if grouped is None or has_run(store):
+        return None
+    file.save(encode_rings(()))  # so that the node goes on waiting after a restart
+    return grouped
 
 
 def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, file: RingFile, votes: RingFile) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import count
 
+from everwrite.server.placement.replica_groups import racks_of, regrouped
 from everwrite.server.placement.ring import (
     MOVES_MAX,
     Assignment,
@@ -41,7 +42,7 @@ __all__ = [
 class Change:
     """What an operator asks for: nodes that come, go, take another's place or get another weight.
 
-    `epoch`: only if that is the ring's; None: whichever it is.
+    `epoch`: only if that is the ring's; None: whichever it is. `regroup`: form replica groups, if the ring has none.
     """
 
     add: tuple[RingNode, ...] = ()
@@ -49,6 +50,7 @@ class Change:
     replace: tuple[tuple[str, RingNode], ...] = ()
     weights: tuple[tuple[str, float], ...] = ()
     epoch: int | None = None
+    regroup: bool = False
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,8 @@ def changed_nodes(ring: Ring, change: Change) -> tuple[RingNode, ...]:
         _put(nodes, replace(node, slot=_free_slot(node.name, {each.placed_as for each in nodes.values()})))
     for name, weight in change.weights:
         _put(nodes, replace(take(name, "given another weight"), weight=weight))
+    if change.regroup or (ring.grouped and (change.add or change.remove or change.replace)):
+        return regrouped(nodes.values(), ring.replication_factor)
     return tuple(nodes[name] for name in sorted(nodes))
 
 
@@ -166,6 +170,12 @@ def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:
         raise ValueError(
             f"{plural(holders, 'data node')} would be left for the {plural(replicas, 'replica')} of each partition: "
             "add others first, or replace the nodes instead"
+        )
+    racks = len(racks_of(node for node in wanted.values() if "data" in node.roles))
+    if ring.grouped and racks < min(replicas, len(racks_of(ring.nodes[name] for name in ring.data_nodes()))):
+        raise ValueError(
+            f"{plural(racks, 'rack')} would be left for the {plural(replicas, 'replica')} of each partition, so that "
+            "replicas would share a rack or host: add nodes in another rack first, or replace the nodes instead"
         )
     # Who holds partitions stays until they have moved.
     listed = dict(ring.nodes) | wanted

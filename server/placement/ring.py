@@ -5,7 +5,8 @@ placement is a row of rings whose epochs count up by one, each of which changes 
 STABLE(current), JOINING(current, next), SWITCHING(current, next), STABLE(next). Steps of neighbouring rings are
 compatible: every write quorum of either meets every read quorum of both (docs/internals/protocols/ring.md).
 
-Placement is weighted rendezvous hashing (Thaler and Ravishankar 1998; weights after Schindelhauer and Schomaker 2005).
+Placement is weighted rendezvous hashing (Thaler and Ravishankar 1998; weights after Schindelhauer and Schomaker 2005),
+among all data nodes or within each replica group (replica_groups.py).
 """
 
 from __future__ import annotations
@@ -15,9 +16,12 @@ import hashlib
 import math
 import re
 import struct
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -43,6 +47,7 @@ __all__ = [
     "RingNode",
     "bitmap_of",
     "fault_of_node",
+    "group_slot",
     "includes",
     "initial_ring",
     "partitions_in",
@@ -68,6 +73,7 @@ ROLES: Final = ("data", "api")
 # A name, and a number when another node has taken that name's slot.
 SLOT_PATTERN: Final = NAME_PATTERN.removesuffix(r"\Z") + r"(\.[1-9][0-9]{0,5})?\Z"
 
+_GROUP_SLOT: Final = re.compile(r"replica-group-([1-9][0-9]?)\.[1-9][0-9]?")
 _VERSION: Final = 1
 _NOBODY: Final = 0xFF
 
@@ -100,6 +106,17 @@ class RingNode:
     def placed_as(self) -> str:
         """The name that its scores are made of."""
         return self.slot or self.name
+
+    @property
+    def group(self) -> int:
+        """The number of the replica group that its slot names, from 1; 0: none."""
+        found = _GROUP_SLOT.fullmatch(self.slot)
+        return int(found[1]) if found else 0
+
+
+def group_slot(group: int, member: int) -> str:
+    """The slot of a member of a replica group. Both are numbered from 1."""
+    return f"replica-group-{group}.{member}"
 
 
 @dataclass(frozen=True)
@@ -169,6 +186,11 @@ class Ring:
     def sharded(self) -> bool:
         """Whether some data node doesn't hold all partitions."""
         return any(len(self.holdings(name)) < self.partitions for name in self.data_nodes())
+
+    @cached_property
+    def grouped(self) -> bool:
+        """Whether its nodes form replica groups, or will once the change under way is done."""
+        return any(self.nodes[name].group for name in (self.nodes if self.target is None else self.target))
 
     @cached_property
     def _holdings(self) -> dict[str, frozenset[int]]:
@@ -358,12 +380,50 @@ def place(nodes: Iterable[RingNode], partitions: int, replication_factor: int) -
 
     Each node has a score for each partition, and a partition goes to its highest ones, as many of different racks as
     there are. So a node that comes, goes or changes its weight takes or gives up at most one replica of each partition
-    and none moves between two others.
+    and none moves between two others. If all nodes are in replica groups, each group gets a share of the partitions by
+    its total weight, and places them in that way among its members.
     """
     holders = tuple(sorted((node for node in nodes if "data" in node.roles), key=lambda node: node.name))
     if not holders:
         raise ValueError("a ring needs at least one node that stores data")
-    return _place(holders, partitions, replication_factor)
+    sizes = Counter(node.group for node in holders)
+    if 0 in sizes or min(sizes.values()) < replication_factor:
+        return _place(holders, partitions, replication_factor)
+    return _place_in_groups(holders, partitions, replication_factor)
+
+
+@lru_cache(maxsize=8)
+def _place_in_groups(holders: tuple[RingNode, ...], partitions: int, replicas: int) -> tuple[tuple[str, ...], ...]:
+    groups = {n: tuple(node for node in holders if node.group == n) for n in sorted({node.group for node in holders})}
+    weights = {n: sum((Fraction(node.weight) for node in members), Fraction()) for n, members in groups.items()}
+    # Groups take their shares in the order of their numbers, so a new one takes from all and nothing else moves. A
+    # number that is no longer used takes its turn too, and hands its share on at the end.
+    average = sum(weights.values(), Fraction()) / len(weights)
+    shares = {1: list(range(partitions))}
+    for number in range(2, max(groups) + 1):
+        shares[number] = []
+        _even_out(shares, {each: weights.get(each, average) for each in shares})
+    _even_out(shares, weights)
+    placement: dict[int, tuple[str, ...]] = {}
+    for number, members in groups.items():
+        within = _place(members, partitions, replicas)
+        placement |= {partition: within[partition] for partition in shares[number]}
+    return tuple(placement[partition] for partition in range(partitions))
+
+
+def _even_out(shares: Mapping[int, list[int]], weights: Mapping[int, Fraction]) -> None:
+    """Move partitions from the ends of the shares that are too large, until each matches its weight (none: 0)."""
+    scale = Fraction(sum(map(len, shares.values()))) / sum(weights.values())
+    bounds = [round(total * scale) for total in accumulate(weights.values(), initial=Fraction())]
+    quotas = {number: end - start for number, (start, end) in zip(weights, pairwise(bounds), strict=True)}
+    spare: list[int] = []
+    for number, share in shares.items():
+        spare += share[quotas.get(number, 0) :]
+        del share[quotas.get(number, 0) :]
+    for number, quota in quotas.items():
+        lacking = quota - len(shares[number])
+        shares[number].extend(spare[:lacking])
+        del spare[:lacking]
 
 
 # Asked for again at each step of a change.

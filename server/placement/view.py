@@ -65,6 +65,7 @@ class ChangeBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True)
     remove: tuple[str, ...] = ()
     replace: tuple[ReplaceBody, ...] = ()
     weights: dict[str, float] = {}
+    regroup: bool = False
 
 
 def change_in(body: bytes) -> Change:
@@ -78,9 +79,10 @@ def change_in(body: bytes) -> Change:
         wanted.remove,
         tuple((each.old, each.new.node()) for each in wanted.replace),
         tuple(wanted.weights.items()),
+        regroup=wanted.regroup,
     )
     if change == Change():
-        raise ValueError("the body names no change: give add, remove, replace or weights")
+        raise ValueError("the body names no change: give add, remove, replace, weights or regroup")
     return change
 
 
@@ -136,7 +138,7 @@ def _node_shown(ring: Ring, name: str, state: State | None, alive: bool) -> dict
         "epoch": state.epoch if state is not None else None,
         "partitions": len(holdings),
         "filled": len(holdings & state.filled) if state is not None else None,
-    }
+    } | ({"group": node.group} if node.group else {})
 
 
 def plan_shown(ring: Ring, change: Change, partition_bytes: int | None) -> dict[str, Any]:

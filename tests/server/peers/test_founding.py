@@ -1,0 +1,99 @@
+"""A new region begins with replica groups, and an existing one keeps its first ring."""
+
+import pytest
+
+import everwrite
+from everwrite.server.conf.config import NodeConfig, Peer
+from everwrite.server.peers.founding import PATIENCE_SECONDS
+from everwrite.server.peers.membership import RingSetup
+from everwrite.server.peers.protocol import Identity
+from everwrite.server.peers.reports import announce_origin
+from everwrite.server.peers.ring_recovery import RingTraces
+from everwrite.server.peers.ring_setup import ring_setup
+from everwrite.server.placement.replica_groups import grouped_ring
+from everwrite.server.placement.ring import RingNode, bitmap_of, initial_ring
+from tests.support.replication import Network, errors
+
+PARTITIONS = 16
+NAMES = [f"us-{letter}" for letter in "abcd"]
+EARLIER = initial_ring("us", [RingNode(f"{name}-0") for name in NAMES], PARTITIONS, 2)
+GROUPED = grouped_ring(EARLIER)
+
+
+def region(started, setups=None):
+    """A network in which the nodes `started` run; those that `setups` does not name are new."""
+    network = Network()
+    network.region_of = dict.fromkeys(NAMES, "us")
+
+    def setup(node):
+        initial, founding = (setups or {}).get(node.name, (EARLIER, GROUPED))
+        return RingSetup(initial, PARTITIONS, node.ring_memory, founding=founding)
+
+    network.ring_setup = setup
+    for name in started:
+        start(network, name)
+    network.run(1.0)
+    return network
+
+
+def start(network, name):
+    network.add(name, [other for other in NAMES if other != name])
+
+
+def rings(network):
+    return [node.replicator.membership.ring for node in network.nodes.values()]
+
+
+def test_new_nodes_form_groups_once_all_have_met():
+    assert rings(region(NAMES)) == [GROUPED] * 4
+
+
+def test_a_majority_waits_for_a_node_that_may_have_the_ring():
+    network = region(NAMES[:3], {"us-d": (EARLIER, None)})
+    assert rings(network) == [None] * 3
+    start(network, "us-d")
+    network.run(3.0)
+    assert rings(network) == [EARLIER] * 4
+
+
+def test_a_majority_starts_without_a_node_that_stays_away():
+    network = region(NAMES[:3])
+    network.run(PATIENCE_SECONDS)
+    assert rings(network) == [GROUPED] * 3
+    start(network, "us-d")
+    network.run(1.0)
+    assert rings(network) == [GROUPED] * 4
+
+
+def test_nodes_that_have_lost_their_ring_do_not_count_as_new():
+    network = region(NAMES, dict.fromkeys(NAMES[2:], (None, None)))
+    network.run(PATIENCE_SECONDS)
+    assert rings(network) == [None] * 4
+
+
+def test_a_waiting_node_refuses_a_first_ring_of_other_settings():
+    other = initial_ring("us", EARLIER.nodes.values(), PARTITIONS, 3)
+    network = region(NAMES[:2], {"us-b": (other, None)})
+    assert rings(network) == [None, other]
+    assert "region_mismatch" in errors(network.nodes["us-a"])
+
+
+@pytest.mark.parametrize("ring", [EARLIER, GROUPED])
+def test_the_data_shows_the_layout_of_a_lost_ring_file(ring):
+    traces = RingTraces(1, {"us-a-0": bitmap_of(ring.holdings("us-a-0"), PARTITIONS)})
+    assert traces.layout_of(EARLIER) == ring
+
+
+@pytest.mark.parametrize("past", ["none", "waited", "ran", "has keys"])
+def test_only_a_new_directory_waits(past, tmp_path):
+    config = NodeConfig(data=tmp_path, peers=tuple(Peer("local", f"h:{n}", f"n{n}") for n in range(1, 6)))
+    with everwrite.open(tmp_path, durability="os") as store:
+        if past == "waited":
+            ring_setup(config, store)
+        if past == "has keys":
+            store[b"key"] = b"value"
+        elif past != "none":
+            announce_origin(store, Identity("everwrite", "local", "local-0"))
+        setup = ring_setup(config, store)
+    assert not setup.initial.grouped
+    assert setup.founding == (grouped_ring(setup.initial) if past in ("none", "waited") else None)
