@@ -125,10 +125,11 @@ def _add(
         raise ConfigError(f"{file}: has {', '.join(taken)} already: `everwrite cluster init` writes its bundle again")
     text = with_nodes(text, str(file), region, entries)
     after = parse_cluster(text, str(file))
-    plan = None if address is None else _plan(address, region, [each for each in after.members if each.name in entries])
+    added = {each.name for each in after.members} - {each.name for each in before.members}
+    plan = None if address is None else _plan(address, region, [each for each in after.members if each.name in added])
     bundles = write_bundles(after, directory, new_region=region if new_region else None)
     _replace_text(file, text)
-    _report(after, directory, [bundle for bundle in bundles if bundle.node in entries], output, plan)
+    _report(after, directory, [bundle for bundle in bundles if bundle.node in added], output, plan)
     if output == "json" or new_region:
         return
     data_nodes = [each for each in after.members if each.region == region and "data" in each.setting("roles")]

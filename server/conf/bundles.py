@@ -46,7 +46,7 @@ User=everwrite
 Environment=PATH=/opt/everwrite/bin:/usr/local/bin:/usr/bin:/bin
 ExecStart=/usr/bin/env everwrite serve --config /etc/everwrite/{node}.toml
 ExecReload=/bin/sh -c 'everwrite config show --config /etc/everwrite/{node}.toml >/dev/null && kill -HUP $$MAINPID'
-StateDirectory=everwrite
+StateDirectory={service}
 StateDirectoryMode=0700
 Restart=always
 RestartSec=2
@@ -110,7 +110,7 @@ def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None =
         bundle = directory / "nodes" / member.name
         files = {
             **shared,
-            "everwrite.service": _UNIT.format(node=member.name).encode(),
+            f"{member.service}.service": _UNIT.format(node=member.name, service=member.service).encode(),
             f"{member.name}.toml": (_HEADER + to_toml(config, only=given)).encode(),
         }
         existed = (bundle / f"{member.name}.toml").exists()
@@ -167,6 +167,11 @@ def _forbidden_changes(cluster: Cluster, before: _Founders) -> Iterator[str]:
                 yield (
                     f"{member.name} founded its region with weight {founder.weight:g}, rack {founder.rack!r} and roles "
                     f"{'+'.join(founder.roles)}: keep these here, and change the ring with `everwrite ring apply`"
+                    + (
+                        ". With nodes_per_host, a host's default rack is its name"
+                        if present.rack == member.name
+                        else ""
+                    )
                 )
 
 
@@ -210,7 +215,7 @@ def _create_secrets(directory: Path, cluster: str) -> None:
 
 
 def _hosts(cluster: Cluster, member: Member, config: NodeConfig) -> list[str]:
-    advertised = [split_address(config.client_address)[0]] if config.client_address else []
+    advertised = [split_address(each)[0] for each in (config.client_address, config.redis_cluster_address) if each]
     return list(dict.fromkeys([member.address, *advertised, *cluster.client_names, *certs.DEFAULT_HOSTS]))
 
 

@@ -6,7 +6,7 @@ import json
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,15 +15,20 @@ from everwrite.server.conf.certs import RESERVED_NODES
 from everwrite.server.conf.config import NodeConfig, checked_config, file_values, parse_toml, suggestion
 from everwrite.server.conf.node_config import Peer
 from everwrite.server.util.addresses import NAME_ALLOWED, NAME_PATTERN, is_host, is_loopback
-from everwrite.util.host_port import is_ip, join_host_port
+from everwrite.util.host_port import is_ip, join_host_port, split_host_port
 
 __all__ = ["Cluster", "Member", "parse_cluster", "with_nodes"]
 
 DATA_DIRECTORY: Final = Path("/var/lib/everwrite")
 # All nodes must agree on these.
 CLUSTER_WIDE: Final = ("partitions", "replication_factor", "placement", "pinned_buckets", "pinned_databases")
+NODES_PER_HOST_MAX: Final = 21
+# Between the ports of two nodes of one host.
+PORT_STEP: Final = 10
 
-_KEYS: Final = ["cluster", "client_names", "client_tls", "settings", "regions"]
+_PORTS: Final = ("redis_port", "http_port", "peer_port")
+_ADDRESSES: Final = ("peer_address", "client_address", "redis_cluster_address", "agent_check")
+_KEYS: Final = ["cluster", "client_names", "client_tls", "nodes_per_host", "settings", "regions"]
 _GENERATED: Final = ("cluster", "region", "node", "peers", "join", "auto_join", "certs", "token_keys", "password_file")
 _DEFAULTS: Final = NodeConfig()
 _CERTIFICATE_NAME: Final = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
@@ -31,17 +36,26 @@ _CERTIFICATE_NAME: Final = re.compile(r"(\*\.)?[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z
 
 @dataclass(frozen=True)
 class Member:
-    """One node. `settings` has the values of its configuration by path, and `origins` where the file gives them."""
+    """One node. `settings` has the values of its configuration by path, and `origins` where the file gives them.
+
+    `number` counts the nodes of one line of the file, from 1.
+    """
 
     region: str
     name: str
     address: str
     settings: Mapping[str, Any]
     origins: Mapping[str, str]
+    number: int = 1
 
     def setting(self, path: str) -> Any:
         """The value of a top-level setting, or its default."""
         return self.settings.get(path, getattr(_DEFAULTS, path))
+
+    @property
+    def service(self) -> str:
+        """The name of its systemd unit and state directory."""
+        return "everwrite" if self.number == 1 else f"everwrite-{self.number}"
 
     def endpoint(self, port: str) -> str:
         """`HOST:PORT` of the listener whose port is the setting `port`."""
@@ -98,6 +112,12 @@ def parse_cluster(text: str, source: str) -> Cluster:
         problems.append(f"{source}: client_tls: must be true or false")
     shared = _settings(table.get("settings", {}), f"{source}: settings", problems)
     members = tuple(_members(table.get("regions"), shared, source, problems))
+    count = table.get("nodes_per_host", 1)
+    if type(count) is not int or not 1 <= count <= NODES_PER_HOST_MAX:
+        problems.append(f"{source}: nodes_per_host: must be a whole number from 1 to {NODES_PER_HOST_MAX}")
+    elif count > 1 and not problems:
+        members = tuple(node for member in members for node in _nodes_of_host(member, count))
+        problems += dict.fromkeys(f"{source}: nodes_per_host: {problem}" for problem in _host_problems(members))
     if not problems:
         problems += (f"{source}: {problem}" for problem in _conflicts(members, tls))
     if problems:
@@ -159,18 +179,58 @@ def _members(regions: object, shared: Mapping[str, Any], source: str, problems: 
             yield Member(region, name, str(address), {**shared, **own}, origins)
 
 
+def _nodes_of_host(host: Member, count: int) -> Iterator[Member]:
+    """The nodes of one line. They share a rack, which keeps the replicas of a key on different hosts."""
+    if "data" not in host.setting("roles"):
+        yield host
+        return
+    first = replace(host, settings={**host.settings, "rack": host.setting("rack") or host.name})
+    yield first
+    for number in range(2, count + 1):
+        step = PORT_STEP * (number - 1)
+        # One name server answers for the host.
+        settings = {path: value for path, value in first.settings.items() if not path.startswith("dns.")}
+        settings |= {path: port + step for path in (*_PORTS, "redis_cluster_port") if (port := host.setting(path))}
+        for path in filter(host.setting, _ADDRESSES):
+            name, port = split_host_port(host.setting(path))
+            settings[path] = join_host_port(name, port + step)
+        settings["data"] = Path(f"{host.settings.get('data', DATA_DIRECTORY)}-{number}")
+        yield Member(host.region, f"{host.name}-{number}", host.address, settings, host.origins, number)
+
+
+def _host_problems(members: tuple[Member, ...]) -> Iterator[str]:
+    """What keeps several nodes from running on each host, with the replicas of each key on different hosts."""
+    holders = [member for member in members if "data" in member.setting("roles")]
+    names = [member.name for member in members]
+    racks: dict[str, str] = {}
+    for member in holders:
+        if not _is_name(member.name) or names.count(member.name) > 1:
+            yield f"node {member.number} of a host would be named {member.name}, which is too long or taken"
+        addresses = [int(member.setting(path).rpartition(":")[2]) for path in _ADDRESSES if member.setting(path)]
+        if max(*addresses, *map(member.setting, (*_PORTS, "redis_cluster_port"))) > 65535:
+            yield f"the ports of {member.name} would be above 65535"
+        rack = racks.setdefault(member.address.lower(), member.setting("rack"))
+        if rack != member.setting("rack") and not is_loopback(member.address):
+            yield f"host {member.address} has several lines: give each host one"
+        found = len({each.setting("rack") for each in holders if each.region == member.region})
+        if found < (replicas := member.setting("replication_factor")):
+            yield (
+                f"region {member.region} needs {replicas} hosts in different racks, so that replicas never share a "
+                f"host, and has {found}"
+            )
+
+
 def _conflicts(members: tuple[Member, ...], client_tls: bool) -> Iterator[str]:
     regions: dict[str, str] = {}
     owners: dict[str, str] = {}
     for member in members:
         if (region := regions.setdefault(member.name, member.region)) != member.region:
             yield f"node {member.name} is in both {region} and {member.region}: names must be unique in the cluster"
-        ports = ("redis_port", "http_port", "peer_port")
-        if not all(map(member.setting, ports)):
+        if not all(map(member.setting, _PORTS)):
             yield f"node {member.name} has port 0: other nodes and clients need fixed ports"
         data = Path(member.name) / member.settings.get("data", DATA_DIRECTORY)  # a relative one is in the bundle
         directory = f"the data directory {data} on {member.address.lower()}"
-        for resource in (*(member.endpoint(port).lower() for port in ports), directory):
+        for resource in (*(member.endpoint(port).lower() for port in _PORTS), directory):
             if (owner := owners.setdefault(resource, member.name)) != member.name:
                 yield f"nodes {owner} and {member.name} both use {resource}"
                 break

@@ -6,10 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from everwrite.errors import ConfigError
 from everwrite.server.conf import bundles, certs
 from everwrite.server.conf.client_tls import ClientTls
+from everwrite.server.conf.cluster_file import parse_cluster
 from everwrite.server.conf.config import load
 from everwrite.server.peers.ring_setup import ring_setup
+from everwrite.server.placement.replica_groups import grouped_ring
 from tests.server.cmdline.test_cli import Command
 from tests.server.web.test_ring_routes import served
 
@@ -228,3 +231,49 @@ def test_a_missing_client_tls_file_names_its_setting(ew):
     message = ew.refusal(2, "serve", "--tls-cert=db.pem", "--tls-key=db.key", "--redis-port=0", "--http-port=0")
     assert "db.pem: can't be read: No such file or directory; check the setting tls.cert" in message
     assert "everwrite certs" not in message
+
+
+HOSTS = """\
+cluster = "shop"
+nodes_per_host = 2
+
+[regions.us]
+a = { address = "10.0.1.1", client_address = "a.example:6379" }
+b = "10.0.1.2"
+c = "10.0.1.3"
+"""
+
+
+def test_one_line_runs_several_groups_on_the_same_hosts(ew):
+    Path("cluster.toml").write_text(HOSTS)
+    assert list(run(ew, "init")) == ["a", "a-2", "b", "b-2", "c", "c-2"]
+    config = config_of("a-2")
+    assert (config.redis_port, config.http_port, config.peer_address) == (7389, 7390, "10.0.1.1:7391")
+    assert (config.client_address, config.data) == ("a.example:6389", Path("/var/lib/everwrite-2"))
+    assert "StateDirectory=everwrite-2\n" in Path("shop/nodes/a-2/everwrite-2.service").read_text()
+    ring = grouped_ring(ring_setup(config, None).initial)
+    assert {frozenset(each.current) for each in ring.assignments} == {
+        frozenset(("a", "b", "c")),
+        frozenset(("a-2", "b-2", "c-2")),
+    }
+    assert run(ew, "add-node", "us", "d=10.0.1.4") == {"d": "created", "d-2": "created"}
+    edit("nodes_per_host = 2", "nodes_per_host = 3")
+    assert run(ew, "init")["a"] == "unchanged"
+    assert (config_of("a-3").auto_join, config_of("a-3").rack) == (True, "a")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("= 2", "= 0", "must be a whole number from 1 to 21"),
+        ("= 2", "= true", "must be a whole number from 1 to 21"),
+        ('c = "10.0.1.3"', "", "region us needs 3 hosts in different racks, .* and has 2"),
+        ('"10.0.1.3"', '{ address = "10.0.1.3", rack = "a" }', "region us needs 3 hosts in different racks"),
+        ('"10.0.1.3"', '{ address = "10.0.1.2", redis_port = 1 }', "host 10.0.1.2 has several lines"),
+        ("c = ", "b-2 = ", "node 2 of a host would be named b-2"),
+        ("6379", "65530", "the ports of a-2 would be above 65535"),
+    ],
+)
+def test_hosts_that_cannot_run_several_nodes_are_refused(old, new, message):
+    with pytest.raises(ConfigError, match=f"nodes_per_host: {message}"):
+        parse_cluster(HOSTS.replace(old, new), "cluster.toml")
