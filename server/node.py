@@ -24,6 +24,7 @@ import trio
 import everwrite
 from everwrite.errors import EverwriteError, ReadOnlyError, StorageError
 from everwrite.server.conf.config import NodeConfig
+from everwrite.server.conf.node_config import cluster_port
 from everwrite.server.failover.agent_check import AgentCheck
 from everwrite.server.failover.endpoints import own_listeners
 from everwrite.server.peers.rollback_guard import check_folder
@@ -94,7 +95,7 @@ class Node:
         conflicts.follow_policies()
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         self.sessions = sessions = assemble_sessions(core, redis, messaging, routing, multi_node, regions)
-        self.locator = assemble_discovery(core, redis, messaging, routing, failover)
+        self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, sessions,
@@ -185,6 +186,8 @@ class Node:
         with ExitStack() as opened:
             redis = listen(config.host, config.redis_port, "redis_port")
             opened.callback(close_all, redis)
+            clustered = listen(config.host, cluster_port(config), "redis_cluster_port") if config.redis_cluster else []
+            opened.callback(close_all, clustered)
             http = listen(config.host, config.http_port, "http_port")
             opened.callback(close_all, http)
             peers = listen(config.peer_host, config.peer_port, "peer_port") if config.certs is not None else []
@@ -196,7 +199,7 @@ class Node:
                 frontend.add_listener(unix)
             opened.callback(close_frontend, frontend)
             opened.callback(self.conflicts.journal.close)
-            for name, sockets in (("redis", redis), ("http", http), ("peer", peers)):
+            for name, sockets in (("redis", redis), ("http", http), ("peer", peers), ("cluster", clustered)):
                 if sockets:
                     self.ports[name] = sockets[0].getsockname()[1]
             self.failover.health.addresses.own = own_listeners(config, self.ports)
@@ -209,8 +212,8 @@ class Node:
                 self._nursery = nursery
                 loop = NativeLoop()
                 await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
-                for sock in redis:
-                    frontend.add_listener(sock, tls.redis_context if tls is not None else None)
+                for sock in (*redis, *clustered):
+                    frontend.add_listener(sock, tls.redis_context if tls is not None else None, sock in clustered)
                 if tls is not None:
                     nursery.start_soon(tls.run)
                 self.store.writers_look = True

@@ -23,7 +23,7 @@ import msgspec
 
 from everwrite.errors import ConfigError
 from everwrite.server.conf.environment import PASSWORD_VARIABLE
-from everwrite.server.conf.node_config import Bucket, Certs, Dns, Etcd, Kafka, NodeConfig, Peer, Tls
+from everwrite.server.conf.node_config import Bucket, Certs, Dns, Etcd, Kafka, NodeConfig, Peer, Tls, cluster_port
 from everwrite.server.conf.pubsub_settings import normalize_keyspace_events
 from everwrite.server.dns.setup import ZoneError, zone_of
 from everwrite.server.placement import ring
@@ -424,7 +424,7 @@ def _convert(path: str, value: Any, origin: str, problems: list[str], *, hint: A
             converted = normalize_topology(converted)
         elif path == "notify_keyspace_events":
             converted = normalize_keyspace_events(converted)
-        elif path == "client_address" and converted:
+        elif path in ("client_address", "redis_cluster_address") and converted:
             converted = normalize_address(converted, _CLIENT_SCHEMES)
         elif path.endswith("roles") and len(set(converted)) < len(converted):
             raise ValueError
@@ -506,8 +506,8 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
         )
         yield "host", text
     ports: dict[int, str] = {}
-    for path in ("redis_port", "http_port", "peer_port"):
-        port = getattr(config, path)
+    for path in ("redis_port", "http_port", "peer_port", *["redis_cluster_port"] * config.redis_cluster):
+        port = cluster_port(config) if path == "redis_cluster_port" else getattr(config, path)
         if port and port in ports:
             other = ports[port]
             blamed, free = (other, path) if origins[path] == "default" else (path, other)

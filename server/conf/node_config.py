@@ -12,7 +12,7 @@ from everwrite.server.placement.driver import MOVES_AT_ONCE
 from everwrite.server.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
 from everwrite.util.resources import default_bytes
 
-__all__ = ["Bucket", "Certs", "Dns", "Etcd", "Kafka", "NodeConfig", "Peer", "Tls"]
+__all__ = ["Bucket", "Certs", "Dns", "Etcd", "Kafka", "NodeConfig", "Peer", "Tls", "cluster_port"]
 
 PREFIX_CHARACTERS_MAX = 512
 BUCKETS_MAX = 1024
@@ -492,6 +492,20 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     redis_cluster: Annotated[
         bool, msgspec.Meta(description="Answer the commands of Redis Cluster clients. Give all nodes the same.")
     ] = False
+    redis_cluster_port: Annotated[
+        Port,
+        msgspec.Meta(
+            description="With redis_cluster, the port that cluster clients are given, which answers MOVED. 0: redis_port + "
+            "10000 if redis_port is below 10000, and else the system chooses."
+        ),
+    ] = 0
+    redis_cluster_address: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address that this node advertises for redis_cluster_port.",
+            extra={"allowed": "HOST:PORT, or [IPv6]:PORT", "default": "<host of client_address>:<redis_cluster_port>"},
+        ),
+    ] = ""
     partitions: Annotated[
         int,
         msgspec.Meta(
@@ -504,10 +518,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int, msgspec.Meta(ge=1, le=ring.REPLICAS_MAX, description="Replicas of each partition in this region.")
     ] = ring.REPLICATION_FACTOR
     placement: Annotated[
-        Literal["auto", "hash-tags", "whole-key"],
+        Literal["auto", "slots", "hash-tags", "whole-key"],
         msgspec.Meta(
-            description="How keys map to partitions. With auto, a new cluster uses hash tags and a new node adopts "
-            "the rule of the cluster that it joins."
+            description="How keys map to partitions. With auto, a new cluster uses slots if it has redis_cluster or "
+            "replica groups and no pins, and else hash tags. A new node adopts the rule of the cluster that it joins."
         ),
     ] = "auto"
     pinned_buckets: Annotated[
@@ -668,3 +682,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def __post_init__(self) -> None:
         if not self.node:
             msgspec.structs.force_setattr(self, "node", f"{self.region}-0")
+
+
+def cluster_port(config: NodeConfig) -> int:
+    """The port for Redis Cluster clients; 0: the system chooses."""
+    # Redis's offset for its cluster bus, which firewalls may already allow. Higher ports could be ephemeral ones.
+    return config.redis_cluster_port or (config.redis_port + 10_000 if 0 < config.redis_port < 10_000 else 0)

@@ -107,6 +107,21 @@ cdef class Client:
             self.connection.anonymous_ns = monotonic_ns() if anonymous else 0
 
     @property
+    def clustered(self):
+        """Whether it has connected to the cluster port, and so knows the region's shards."""
+        return self.connection != NULL and self.connection.clustered
+
+    @property
+    def reads_replicas(self):
+        """Whether it has sent READONLY, so that a replica does not redirect its reads."""
+        return self.connection != NULL and self.connection.reads_replicas
+
+    @reads_replicas.setter
+    def reads_replicas(self, bint reads_replicas):
+        if self.connection != NULL:
+            self.connection.reads_replicas = reads_replicas
+
+    @property
     def across(self):
         """The level of regions that its commands with keys ask for, whatever `level` says; 0: none."""
         return self.regions

@@ -191,6 +191,8 @@ cdef struct Connection:
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # a connection with a token, whose commands may be forwarded
     bint refused                # a connection with a token, whose next command this node doesn't serve
+    bint clustered              # it has come to the cluster port: see reactor/redirects.pxd
+    bint reads_replicas         # it has sent READONLY
     bint across                 # it has asked for a level of regions: its commands with keys go up to Python
     bint in_session
     bint behind                 # the node that runs its next command lacks what the session has seen

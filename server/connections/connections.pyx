@@ -41,6 +41,7 @@ cdef enum:
 cdef struct ListenerSource:
     Source source
     void* tls                           # the callable that returns its SSLContext; NULL: plaintext
+    bint clustered
 
 
 cdef int WAIT_INDEX = [row.name for row in _TABLE].index("wait")
@@ -126,7 +127,7 @@ cdef class Connections:
 
     # -- for the frontend
 
-    def add_listener(self, sock, tls=None):
+    def add_listener(self, sock, tls=None, bint clustered=False):
         """Accept clients from a listening socket; see `Frontend.add_listener`."""
         cdef _Listener listener
         if self.closed or self.draining:
@@ -136,6 +137,7 @@ cdef class Connections:
         listener.sock = sock
         listener.tls = tls
         listener.watched.tls = NULL if tls is None else <void*>tls
+        listener.watched.clustered = clustered
         listener.watched.source.kind = SourceKind.SOURCE_LISTENER
         listener.watched.source.descriptor = sock.fileno()
         if poller_add(self.poller, sock.fileno(), &listener.watched, Interest.WATCH_READ) < 0:
@@ -263,8 +265,10 @@ cdef class Connections:
                 return
             before = self.connected
             self._admit(descriptor)
-            if tls != NULL and self.connected > before and tls_start(self.first, tls) < 0:
-                self.drop(self.first)
+            if self.connected > before:
+                self.first.clustered = (<ListenerSource*>listener).clustered
+                if tls != NULL and tls_start(self.first, tls) < 0:
+                    self.drop(self.first)
 
     cdef bint make_room(self) noexcept nogil:
         """Let all lists have room for one connection more. False: out of memory."""

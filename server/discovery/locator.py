@@ -7,6 +7,7 @@ forwards the commands for other leaders, so a client that sends it everything st
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -111,9 +112,14 @@ class Locator:
             name = region()
             return 0.0 if name in self.leaders else self._lost_at.get(name, 0.0) + ELECTION_SECONDS
 
+        return self.answer_by(client, deadline, reply)
+
+    def answer_by(self, client: Client, deadline: Callable[[], float], reply: Callable[[], object]) -> object:
+        """As `answer`, for any election. `deadline()` is the trio time at which it is overdue, and 0 after it."""
+
         async def after_election() -> object:
             with trio.move_on_at(deadline()):
-                while region() not in self.leaders:
+                while deadline():
                     await self._updated.wait()
             return reply()
 
@@ -134,6 +140,17 @@ class Locator:
     def members(self, region: str) -> list[Member]:
         """The data nodes of a region whose client addresses are known."""
         return list(self._members(region).values())
+
+    def cluster_members(self) -> dict[str, Member]:
+        """This region's data nodes that have announced a cluster port, by name, with their addresses there."""
+        found = {}
+        for node, member in self._members(self._config.region).items():
+            listeners = self._health.addresses.of(self._config.region, node)
+            announced = listeners.cluster if listeners is not None else ""
+            with suppress(ValueError):
+                host, port = (member.host, int(announced[1:])) if announced[:1] == ":" else split_host_port(announced)
+                found[node] = replace(member, host=host, port=port)
+        return found
 
     def rosters(self, elsewhere: bool) -> dict[str, Roster]:
         """This region for the health report. A node has links to only some nodes of another region, or to none.

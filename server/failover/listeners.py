@@ -24,13 +24,15 @@ NODES_MAX: Final = 10_000
 class Listeners(msgspec.Struct, array_like=True, frozen=True):
     """Each `HOST:PORT`; without the host it is where other nodes reach this one, and empty: there is none.
 
-    `clients` is where Redis clients are told to go, which may be in front of the node; empty: not known.
+    `clients` is where Redis clients are told to go, which may be in front of the node; empty: not known. `cluster`
+    is the same for the cluster port; without a host it has that of the node's other clients.
     """
 
     redis: str = ""
     http: str = ""
     agent_check: str = ""
     clients: str = ""
+    cluster: str = ""
 
 
 class Roster(msgspec.Struct, array_like=True, frozen=True):
@@ -50,7 +52,9 @@ class _Announcement(msgspec.Struct, array_like=True, frozen=True):
     stores: bool = True
 
 
-def listeners_of(host: str, ports: Mapping[str, int], agent_check: str, clients: str = "") -> Listeners:
+def listeners_of(
+    host: str, ports: Mapping[str, int], agent_check: str, clients: str = "", cluster: str = ""
+) -> Listeners:
     """Those of a node that listens on `host`, with these `ports` by name, and with this setting `agent_check`."""
     place = "" if host in ANY_HOST else f"[{host}]" if ":" in host else host
     agent_host, _, agent_port = agent_check.rpartition(":")
@@ -60,7 +64,12 @@ def listeners_of(host: str, ports: Mapping[str, int], agent_check: str, clients:
         f"{place}:{ports['http']}",
         f"{agent_place}:{agent_port}" if agent_check else "",
         clients,
+        cluster,
     )
+
+
+def _shown(listeners: Listeners) -> dict[str, str]:
+    return {name: value for name, value in msgspec.structs.asdict(listeners).items() if value or name != "cluster"}
 
 
 class AddressBook:
@@ -107,6 +116,6 @@ class AddressBook:
     def shown(self) -> list[dict[str, str]]:
         """What /v1/listeners shows."""
         return [
-            {"region": region, "node": node, **msgspec.structs.asdict(listeners)}
+            {"region": region, "node": node, **_shown(listeners)}
             for (region, node), listeners in sorted(self._known.items())
         ]

@@ -1,7 +1,8 @@
 """Keeps all nodes of a cluster on one placement rule; see docs/guides/ring.md. Sans-I/O.
 
 A new node cannot tell whether it founds a cluster or joins one. It starts with hash tags *provisionally* and adopts the
-rule of the first peer whose rule is final, as that of release 0.1.0 always is.
+rule of the first peer whose rule is final, as that of release 0.1.0 always is. A node that expects cluster clients or
+replica groups starts with slots instead, which prevail over provisional hash tags.
 
 Invariant: nothing but hellos is accepted from a peer with another rule.
 """
@@ -21,6 +22,7 @@ from everwrite.server.peers.effects import Effect, Log
 from everwrite.server.peers.membership import Membership
 from everwrite.server.peers.messages import Hello
 from everwrite.server.peers.reports import origin_names
+from everwrite.server.peers.ring_setup import has_replica_groups
 
 __all__ = ["PlacementAgreement", "choose_placement"]
 
@@ -38,15 +40,16 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
     pins = [*(prefix.encode() for prefix in config.pinned_buckets), *map(database_pin, config.pinned_databases)]
     automatic = config.placement == "auto" and not pins
     bits = 0 if config.placement == "whole-key" else config.partitions.bit_length() - 1
+    slots = config.placement == "slots" or (automatic and (config.redis_cluster or has_replica_groups(config)))
     try:
-        wanted = PlacementRule(bits, pins)
+        wanted = PlacementRule(bits, pins, slots)
     except ValueError as error:
         raise ConfigError(f"{'pinned_buckets' if config.pinned_buckets else 'pinned_databases'}: {error}") from None
     unbound = store.placement == WHOLE_KEY or state is PlacementState.PROVISIONAL
     if unbound and not origin_names(store):
         store.set_placement(wanted, PlacementState.PROVISIONAL if automatic else PlacementState.FINAL)
     elif not automatic:
-        if (wanted.name, wanted.pins) != (store.placement.name, store.placement.pins):
+        if wanted.pins != store.placement.pins or config.placement not in ("auto", store.placement.name):
             raise ConfigError(
                 f"{store.path} places keys by {store.placement}, but the settings placement, pinned_buckets and "
                 f"pinned_databases ask for {wanted}: remove these settings, or stop the cluster and run "
@@ -65,7 +68,7 @@ class PlacementAgreement:
         store, ring, rule = self._store, membership.ring, membership.placement
         if store is not None and ring is not None and not ring.sharded and rule.bits not in (0, ring.bits):
             # The store has every key, so it can follow a change of the number of partitions by itself.
-            store.set_placement(PlacementRule(ring.bits, rule.pins), store.identity.placement_state)
+            store.set_placement(PlacementRule(ring.bits, rule.pins, rule.slots), store.identity.placement_state)
 
     @property
     def provisional(self) -> bool:
@@ -96,11 +99,14 @@ class PlacementAgreement:
                 "configure the same number in the whole cluster",
                 cause="region_mismatch",
             )
-        if hello.provisional and not self.provisional and not dialled:
+        if hello.provisional and (own.slots or not self.provisional) and not dialled:
             # The peer reads this node's hello first, and then adopts the rule or disconnects.
             return False
-        if self._store is not None and self.provisional and not hello.provisional and self._can_adopt(theirs):
-            self._store.set_placement(theirs)
+        prevails = theirs.slots or not hello.provisional
+        if self._store is not None and self.provisional and prevails and self._can_adopt(theirs):
+            self._store.set_placement(theirs, PlacementState.PROVISIONAL if hello.provisional else PlacementState.FINAL)
+            self._agreeing.clear()
+            self._note_agreement(hello)
             self._emit(Log(logging.INFO, "placement", f"adopted the placement rule {theirs} from {who}"))
             return True
         raise PeerError(
@@ -114,7 +120,7 @@ class PlacementAgreement:
         assert self._store is not None
         if not self._membership.sharded:
             return True
-        return not self._store.has_displaced_keys and not (rule.pins and self._store.key_count())
+        return not self._store.has_displaced_keys and not ((rule.pins or rule.slots) and self._store.key_count())
 
     def _note_agreement(self, hello: Hello) -> None:
         """Make the rule final if the peer's is, or once the whole region and a node of each other region share it."""

@@ -13,6 +13,7 @@ from everwrite.server.reactor.command_stats cimport CommandStats
 from everwrite.server.reactor.disk_waits cimport DiskWaits
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.python_commands cimport PythonCommands
+from everwrite.server.reactor.redirects cimport Redirects
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.redis.cursors cimport Cursors
 from everwrite.server.redis.dispatch cimport COMMANDS_MAX, Call, Command
@@ -56,6 +57,7 @@ cdef class Executor:
     cdef Transactions transactions
     cdef Blocking blocking
     cdef DiskWaits disk_waits
+    cdef Redirects redirects
     cdef Buffer retry                   # of `call`
     cdef bint waking                    # it runs the attempts of woken clients
     cdef bint resolves                  # reads of keys with several values go up to Python

@@ -25,6 +25,7 @@ from everwrite.server.reactor.disk_waits cimport DiskWaits
 from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.lookahead cimport look_ahead
 from everwrite.server.reactor.python_commands cimport PythonCommands
+from everwrite.server.reactor.redirects cimport Redirects
 from everwrite.server.reactor.sessions cimport session_begin, session_learn
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.redis.cursors cimport cursors_find, cursors_free, cursors_init
@@ -181,6 +182,7 @@ cdef class Executor:
         self.call.authorize = authorize_nested
         self.stats = CommandStats(self.connections)
         self.disk_waits = DiskWaits(self.store, self.connections)
+        self.redirects = Redirects(forwarder.routes)
         self.events = Events(replies)
         self.events.call = &self.call
         self.transactions = forwarder.transactions
@@ -354,6 +356,11 @@ cdef class Executor:
             return text.size
         if c.subscribed and c.protocol == 2 and self.events.answer_subscriber(c, command):
             self.counters.commands_processed += 1
+            return text.size
+        if c.clustered and sent and self.redirects.moves(c, command):
+            c.transaction.failed |= c.transaction.open
+            self._refuse(c, self.redirects.error)
+            self.stats.note(c, command, start, text, False)
             return text.size
         if self.transactions.concerns(c, command) and self._transact(c, command, text):
             self.stats.note(c, command, start, text, True)

@@ -25,6 +25,7 @@ from everwrite.server.reactor.events cimport Events
 from everwrite.server.reactor.executor cimport Executor
 from everwrite.server.reactor.pipelined cimport Pipelined
 from everwrite.server.reactor.python_commands cimport PythonCommands
+from everwrite.server.reactor.redirects cimport Redirects
 from everwrite.server.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.reactor.shedding cimport Shedding
 from everwrite.server.replicator.watchdog cimport Watchdog
@@ -81,6 +82,7 @@ cdef class Frontend:
     cdef readonly Quorums quorums
     cdef readonly Shedding shedding
     cdef readonly Events events
+    cdef readonly Redirects redirects
     cdef readonly CommandStats command_stats
     cdef readonly object reply_counts, key_samples, key_spread
     cdef readonly Interpreter scripts
@@ -121,6 +123,7 @@ cdef class Frontend:
         self.executor = Executor(self.replies, self.forwarder, self.python, self.shedding)
         self.pipelined = Pipelined(self.executor)
         self.events = self.executor.events
+        self.redirects = self.executor.redirects
         self.command_stats = self.executor.stats
         self.reply_counts, self.key_samples = self.connections.reply_counts, self.connections.key_samples
         self.key_spread = self.executor.script_scope.spread
@@ -262,12 +265,13 @@ cdef class Frontend:
 
     # -- clients
 
-    def add_listener(self, sock, tls=None):
+    def add_listener(self, sock, tls=None, clustered=False):
         """Accept clients from a listening socket, which the frontend owns from now on.
 
         With `tls`, a callable that returns the `ssl.SSLContext` for a new connection, they must speak TLS.
+        With `clustered` they are Redis Cluster clients, which `redirects` may answer with MOVED.
         """
-        self.connections.add_listener(sock, tls)
+        self.connections.add_listener(sock, tls, clustered)
 
     def clients(self):
         """The connected clients, a list."""

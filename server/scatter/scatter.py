@@ -96,6 +96,8 @@ class Scatter:
         self.home_of: Callable[[bytes], str | None] = lambda _key: None
         # Takes DBSIZE, and where this node holds every key also SCAN and RANDOMKEY: see listings.py.
         self.list_here: Callable[[Client, list[bytes]], object] | None = None
+        # The partitions that a client's listings cover, or None for all: see discovery/slot_map.py.
+        self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
         remote.servers[WAIT] = self.wait
         self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
             **dict.fromkeys(_PUT_TOGETHER, self._keyed),
@@ -110,8 +112,8 @@ class Scatter:
         """Begin a command of a client; it is owed the reply from now on."""
         name = args[0].lower()
         starts_listing = name in _LISTINGS and not b"".join(args[1:2]).strip(b"0")
-        if name == b"dbsize" and is_instance(client.database):
-            # No node has a count of one region's keys in a regional database.
+        if name == b"dbsize" and (is_instance(client.database) or self.scope(client)):
+            # No node has a count of one region's keys in a regional database, or of one shard's.
             self._dbsize(client, args)
         elif (
             self.list_here is not None and starts_listing and (name == b"dbsize" or not self._frontend.quorums.sharded)
@@ -220,6 +222,7 @@ class Scatter:
         self, client: Client, partitions: Iterable[int] | None = None, *, without: Collection[str] = ()
     ) -> dict[str, frozenset[int]] | None:
         """Who lists which partitions: above the level ONE their leaders, which have all acknowledged writes."""
+        partitions = self.scope(client) if partitions is None else partitions
         return self._coordination.shares(partitions, without=without, at_leaders=self._needs_leaders(client))
 
     def _needs_leaders(self, client: Client) -> bool:
@@ -302,7 +305,7 @@ class Scatter:
             if not client.closed:
                 self._counting += 1
                 count = _Count(client, client.id, client.database)
-                self._count_parts(count, range(self._coordination.partitions))
+                self._count_parts(count, self.scope(client) or range(self._coordination.partitions))
 
     def _count_parts(self, count: _Count, partitions: Iterable[int], *, without: str = "") -> None:
         """Count the keys of these partitions, each at a node that answers for it."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import hiredis
 import trio
 
-from everwrite.crdt.database_keys import DATABASES
+from everwrite.crdt.database_keys import DATABASES, database_prefix
 from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.features import Feature
 from everwrite.server.quorum.remote import request_in
@@ -40,6 +40,7 @@ class _Scope(NamedTuple):
     client: Client
     database: int
     level: Level
+    partitions: frozenset[int] | None
 
 
 class Sweeps:
@@ -51,6 +52,9 @@ class Sweeps:
         self._timeout_seconds = timeout_seconds
         # Awaited before a flush deletes its first key, with its database, or None for all.
         self.before_flush: list[Callable[[int | None], Awaitable[None]]] = []
+        # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
+        self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
+        self.partition_of: Callable[[bytes], int] = lambda _key: 0
         self._send, self._receive = trio.open_memory_channel[tuple[int, Callable[[], Awaitable[bytes]]]](float("inf"))
         self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
             "keys": self._begin_keys,
@@ -74,7 +78,8 @@ class Sweeps:
 
     def _scope(self, client: Client) -> _Scope:
         client.limit_seconds = 0
-        return _Scope(client, client.database, Level(client.level or self._frontend.level_of_keys([])).within_region)
+        level = Level(client.level or self._frontend.level_of_keys([])).within_region
+        return _Scope(client, client.database, level, self.scope(client))
 
     def _begin_keys(self, client: Client, args: list[bytes]) -> object:
         self._send.send_nowait((client.id, partial(self._keys, self._scope(client), args[1])))
@@ -141,6 +146,9 @@ class Sweeps:
                 command = [b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"%d" % PAGE_KEYS]
                 reader.feed(_checked(await self._run_anywhere(scope, command)))
                 cursor, keys = reader.gets()
+                if scope.partitions is not None:
+                    prefix = database_prefix(scope.database)
+                    keys = [key for key in keys if self.partition_of(prefix + key) in scope.partitions]
                 if keys:
                     await take(keys)
                 if cursor == b"0":

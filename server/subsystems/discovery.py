@@ -6,9 +6,11 @@ from everwrite.server.discovery.cluster import RedisCluster
 from everwrite.server.discovery.locator import Locator
 from everwrite.server.discovery.roles import Roles
 from everwrite.server.discovery.sentinel import Sentinel
+from everwrite.server.discovery.slot_map import SlotMap
 from everwrite.server.subsystems.core import Core
 from everwrite.server.subsystems.failover import Failover
 from everwrite.server.subsystems.messaging import Messaging
+from everwrite.server.subsystems.multi_node import MultiNode
 from everwrite.server.subsystems.redis_server import RedisServer
 from everwrite.server.subsystems.routing import Routing
 
@@ -16,7 +18,7 @@ __all__ = ["assemble_discovery"]
 
 
 def assemble_discovery(
-    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover, multi_node: MultiNode
 ) -> Locator:
     """Register the discovery commands that the settings enable. The node has to run the returned locator."""
     config, control = core.config, redis.control
@@ -30,8 +32,11 @@ def assemble_discovery(
         control.hello_fields.append(roles.hello_fields)
         control.info_fields["replication"].append(roles.info_fields)
     if config.redis_cluster:
+        slot_map = SlotMap(core.membership, routing.coordination.leadership, locator, redis.frontend.redirects)
+        multi_node.scatter.scope = multi_node.sweeps.scope = slot_map.scope
+        multi_node.sweeps.partition_of = routing.coordination.partition_of
         control.remove("cluster")
-        control.add(RedisCluster(config, locator).handlers())
+        control.add(RedisCluster(config, locator, slot_map).handlers())
         control.hello_fields.append(lambda: {"mode": "cluster"})
         control.info_fields["server"].append(lambda: {"redis_mode": "cluster"})
         control.info_fields["cluster"].append(lambda: {"cluster_enabled": 1})

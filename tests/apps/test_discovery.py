@@ -1,4 +1,4 @@
-"""Sentinel and Cluster clients of other languages, with TLS and a password, through a leader kill and a rebalance.
+"""Sentinel and Cluster clients of other languages, with TLS and a password, through leader kills and a rebalance.
 
 In each round a client sets and reads back `NAME:ROUND`, then sets `NAME` to the round, until the key `stop` exists.
 After an error it prints FAILED and repeats the round. Its connections are called `NAME`.
@@ -57,8 +57,8 @@ def test_clients_follow_the_leader(language, tmp_path):
 
         eventually(all_advance, seconds=HANG_SECONDS)
 
-    def wait_for_writes_at(node):
-        waiting = set(names)
+    def wait_for_writes_at(node, writers=names):
+        waiting = set(writers)
         with region.client(node) as client:
 
             def all_have_written():
@@ -68,6 +68,10 @@ def test_clients_follow_the_leader(language, tmp_path):
                 return not waiting
 
             eventually(all_have_written, seconds=HANG_SECONDS)
+
+    def group_leaders():
+        primaries = {tuple(row[2][:2]) for row in observer.execute_command("CLUSTER", "SLOTS")}
+        return [node for node in region.nodes if region.cluster_address(node) in primaries]
 
     with secured_region(tmp_path, "--redis-cluster=true", "--follower-role=replica") as region, ExitStack() as stack:
         leader = region.wait_leader(region.nodes)
@@ -87,13 +91,20 @@ def test_clients_follow_the_leader(language, tmp_path):
         wait_for_rounds()
 
         failures = log.read_text().count("FAILED")
-        added = region.launch_joining("local-3")
+        added = [region.launch_joining(f"local-{number}") for number in (3, 4, 5)]
         target = [f"--node={HOST}:{successor.http_port}", f"--tls-ca={region.authority}"]
         target.append(f"--password-file={region.password_file}")
-        add = f"--add={added.name}={HOST}:{added.peer_port}"
-        everwrite("ring", "apply", *target, add, "--wait", cwd=tmp_path, seconds=5 * HANG_SECONDS)
+        adds = [f"--add={node.name}={HOST}:{node.peer_port}" for node in added]
+        everwrite("ring", "apply", *target, *adds, "--regroup", "--wait", cwd=tmp_path, seconds=5 * HANG_SECONDS)
         wait_for_rounds()
         assert log.read_text().count("FAILED") == failures
+
+        leaders = eventually(lambda: len(found := group_leaders()) == 2 and found, seconds=HANG_SECONDS)
+        for node in leaders:
+            wait_for_writes_at(node, [name for name in names if name.endswith("cluster")])
+        observer = stack.enter_context(region.client(next(node for node in region.nodes if node not in leaders)))
+        leaders[-1].end()
+        wait_for_rounds()
 
         observer.set("stop", 1)
         assert process.wait(HANG_SECONDS) == 0

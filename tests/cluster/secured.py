@@ -44,6 +44,13 @@ class SecuredRegion(Region):
 
         return eventually(agreed, seconds=READY_SECONDS)
 
+    def cluster_address(self, node: Node) -> tuple[str, int]:
+        """The address that a node announces to cluster clients."""
+        with self.client(node) as client:
+            own = next(line for line in client.execute_command("CLUSTER", "NODES").splitlines() if "myself" in line)
+        host, _, port = own.split()[1].partition("@")[0].rpartition(":")
+        return host, int(port)
+
     def _info(self, node: Node) -> dict[str, Any]:
         with self.client(node) as client:
             return client.info("replication", "nodes")

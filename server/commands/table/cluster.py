@@ -5,23 +5,22 @@ from everwrite.server.commands.rows import Row
 _ASKS = "loading stale"
 _ADMIN = "admin stale"
 _MODE = "loading stale fast"
-_NO_EFFECT = "No effect: every node serves every key"
 _NODES = "Not supported: use `everwrite cluster add-node` and `everwrite ring apply`"
 _SLOTS = "Not supported: the ring places the keys"
-_NO_INDEX = "Not supported: keys are not stored by slot"
+_NO_INDEX = "Not supported: keys are not indexed by slot"
 _NO_BUS = "Not supported: there is no cluster bus"
 
 ROWS: tuple[Row, ...] = (
     Row("cluster", -2, "", "", "3.0.0", "Describe the region as a Redis Cluster, if `redis_cluster` is set"),
-    Row("cluster|slots", 2, _ASKS, "", "3.0.0", "Get the leader, which has all slots, and its replicas"),
-    Row("cluster|shards", 2, _ASKS, "", "7.0.0", "Describe the one shard"),
+    Row("cluster|slots", 2, _ASKS, "", "3.0.0", "Get the slot ranges with their leaders and replicas"),
+    Row("cluster|shards", 2, _ASKS, "", "7.0.0", "Describe the shards"),
     Row("cluster|nodes", 2, _ASKS, "", "3.0.0", "Describe the region's data nodes, and this node"),
-    Row("cluster|info", 2, _ASKS, "", "3.0.0", "Get the state: `fail` while no leader is known"),
+    Row("cluster|info", 2, _ASKS, "", "3.0.0", "Get the state: `fail` while a slot has no leader"),
     Row("cluster|keyslot", 3, _ASKS, "", "3.0.0", "Compute a key's slot"),
     Row("cluster|myid", 2, _ASKS, "", "3.0.0", "Get this node's id"),
-    Row("cluster|myshardid", 2, _ASKS, "", "7.2.0", "Get the region's id"),
-    Row("cluster|replicas", 3, _ADMIN, "", "5.0.0", "Describe the replicas of the leader"),
-    Row("cluster|slaves", 3, _ADMIN, "", "3.0.0", "Describe the replicas of the leader"),
+    Row("cluster|myshardid", 2, _ASKS, "", "7.2.0", "Get the id of this node's shard"),
+    Row("cluster|replicas", 3, _ADMIN, "", "5.0.0", "Describe the replicas of a leader"),
+    Row("cluster|slaves", 3, _ADMIN, "", "3.0.0", "Describe the replicas of a leader"),
     Row("cluster|countkeysinslot", 3, "stale", "", "3.0.0", _NO_INDEX),
     Row("cluster|getkeysinslot", 4, "stale", "", "3.0.0", _NO_INDEX),
     Row("cluster|links", 2, "stale", "", "7.0.0", _NO_BUS),
@@ -40,7 +39,8 @@ ROWS: tuple[Row, ...] = (
     Row("cluster|bumpepoch", 2, _ADMIN, "", "3.0.0", _SLOTS),
     Row("cluster|set-config-epoch", 3, _ADMIN, "", "3.0.0", _SLOTS),
     Row("cluster|saveconfig", 2, _ADMIN, "", "3.0.0", _SLOTS),
-    Row("readonly", 1, _MODE, "@connection", "3.0.0", _NO_EFFECT, differs="Reads keep their consistency level."),
-    Row("readwrite", 1, _MODE, "@connection", "3.0.0", _NO_EFFECT),
-    Row("asking", 1, "fast", "@connection", "3.0.0", _NO_EFFECT),
+    Row("readonly", 1, _MODE, "@connection", "3.0.0", "Let a replica take reads without `MOVED`",
+        differs="Reads keep their consistency level."),
+    Row("readwrite", 1, _MODE, "@connection", "3.0.0", "Undo `READONLY`"),
+    Row("asking", 1, "fast", "@connection", "3.0.0", "No effect: no command gets `ASK`"),
 )  # fmt: skip

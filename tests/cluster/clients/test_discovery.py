@@ -73,7 +73,7 @@ def test_clients_follow_a_killed_leader_with_tls_and_a_password(tmp_path):
             info = client.info("replication")
             assert (info["role"], info["master_host"], info["master_port"]) == ("slave", *address(leader))
             assert client.incr("standalone") > 0
-        assert [(each.host, each.port) for each in cluster.get_primaries()] == [address(leader)]
+        assert [(each.host, each.port) for each in cluster.get_primaries()] == [region.cluster_address(leader)]
         assert (master.set("sentinel", 1), cluster.set("cluster", 2)) == (True, True)
         report = check_cluster(followers[0], "--tls", "--cacert", str(region.authority), "-a", PASSWORD)
         assert "3 keys | 16384 slots | 2 slaves" in report
@@ -83,7 +83,7 @@ def test_clients_follow_a_killed_leader_with_tls_and_a_password(tmp_path):
         assert (master.get("cluster"), cluster.get("sentinel")) == (b"2", b"1")
         successor = region.wait_leader(followers)
         assert master.info("replication")["node"] == successor.name
-        assert cluster.get_node_from_key("sentinel").port == successor.redis_port
+        assert cluster.get_node_from_key("sentinel").port == region.cluster_address(successor)[1]
         assert sorted(cluster.scan_iter()) == [b"cluster", b"sentinel", b"standalone"]
         for subscription in subscriptions:
             assert wait_switch(subscription, "mymaster", successor) == address(leader)
@@ -100,8 +100,8 @@ def test_clients_follow_a_killed_leader_with_tls_and_a_password(tmp_path):
 
 
 @pytest.mark.soak
-def test_a_sharded_region_has_one_primary_that_serves_every_key(tmp_path):
-    with running_region(tmp_path, 5, "--redis-cluster=true") as region:
+def test_a_sharded_region_without_slots_has_one_primary_that_serves_every_key(tmp_path):
+    with running_region(tmp_path, 5, "--redis-cluster=true", "--placement=hash-tags") as region:
         region.wait_leaders()
         eventually(lambda: len(named := {master_at(node) for node in region.nodes}) == 1 and None not in named)
         values = {b"{%d}:%d" % (number % 40, number): b"%d" % number for number in range(400)}

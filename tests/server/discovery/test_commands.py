@@ -6,10 +6,10 @@ import pytest
 import redis
 from redis.crc import key_slot as slot_in_redis_py
 
+from everwrite.crdt.placement import key_slot
 from everwrite.errors import ConfigError
 from everwrite.server.commands.command_table import SUBCOMMANDS
 from everwrite.server.conf.config import load
-from everwrite.server.discovery.cluster import key_slot
 from tests.server.auth.conftest import running
 from tests.server.auth.test_matrix import sample
 

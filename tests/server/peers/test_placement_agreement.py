@@ -9,7 +9,7 @@ import pytest
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
-from everwrite.server.conf.config import NodeConfig
+from everwrite.server.conf.config import NodeConfig, Peer
 from everwrite.server.peers.placement_agreement import choose_placement
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
@@ -22,6 +22,8 @@ NEW = PlacementRule(BITS), PROVISIONAL
 OLD = WHOLE_KEY, FINAL
 TAGGED = PlacementRule(BITS), FINAL
 PINNED = PlacementRule(BITS, [b"orders:"]), FINAL
+NEW_SLOTS = PlacementRule(BITS, slots=True), PROVISIONAL
+SLOTS = NEW_SLOTS[0], FINAL
 SHARDED = ["us-a", "us-b", "us-c", "us-d"]
 
 
@@ -33,6 +35,10 @@ def rules(network: PlacedNetwork) -> set[Start]:
     ("settings", "expected"),
     [
         ({}, NEW),
+        ({"redis_cluster": True}, NEW_SLOTS),
+        ({"peers": tuple(Peer("local", f"h:{n}", f"n{n}") for n in range(1, 6))}, NEW_SLOTS),
+        ({"placement": "slots"}, SLOTS),
+        ({"placement": "hash-tags", "redis_cluster": True}, TAGGED),
         ({"placement": "hash-tags"}, TAGGED),
         ({"placement": "whole-key"}, OLD),
         ({"pinned_buckets": ("orders:",)}, PINNED),
@@ -49,7 +55,8 @@ def test_a_store_that_a_node_has_used_keeps_its_rule() -> None:
     store = open_store(1)
     announce_origin(store, Identity("test", "us", "a"))
     choose_placement(NodeConfig(), store)
-    for settings in ({"placement": "hash-tags"}, {"pinned_buckets": ("a",)}):
+    choose_placement(NodeConfig(redis_cluster=True), store)
+    for settings in ({"placement": "slots"}, {"placement": "hash-tags"}, {"pinned_buckets": ("a",)}):
         with pytest.raises(ConfigError, match=r"places keys by whole-key, but .* ring migrate"):
             choose_placement(NodeConfig(**settings), store)
     assert (store.placement, store.identity.placement_state) == OLD
@@ -89,6 +96,26 @@ def test_a_new_sharded_region_adopts_the_rule_of_the_cluster(existing: Start) ->
         held = node.replicator.membership.holdings()
         assert node.keys().keys() == {key for key in keys if existing[0].partition_of(key, BITS) in held}
         assert not node.errors()
+
+
+@pytest.mark.parametrize(
+    ("starts", "settled"),
+    [((NEW, NEW_SLOTS, NEW), SLOTS), ((NEW_SLOTS, NEW, NEW), SLOTS), ((NEW_SLOTS, NEW, TAGGED), TAGGED)],
+)
+def test_provisional_slots_prevail_only_over_provisional_hash_tags(starts: tuple[Start, ...], settled: Start) -> None:
+    network = PlacedNetwork(dict(zip(("us-a", "eu-a", "ap-a"), starts, strict=True)))
+    network.run(5.0)
+    assert rules(network) == {settled}
+
+
+def test_a_sharded_node_with_keys_does_not_adopt_slots() -> None:
+    network = PlacedNetwork(dict.fromkeys(SHARDED, NEW) | {"eu-a": SLOTS}, late="eu")
+    network.run(1.0)
+    for node in network.nodes.values():
+        node.set(b"early", b"value")
+    network.start("eu-a")
+    network.run(2.0)
+    assert rules(network) == {NEW, SLOTS}
 
 
 def test_a_node_with_all_partitions_adopts_a_rule_and_keeps_its_tagged_keys() -> None:
