@@ -13,9 +13,11 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
+import redis
 import trustme
 
 # The runners are scripts in this folder; what starts everwrite's processes is shared with the tests.
@@ -32,6 +34,7 @@ __all__ = [
     "everwrite",
     "peer_server",
     "program",
+    "redis_cluster",
     "redis_server",
     "replicated_redis",
     "running_lab",
@@ -39,6 +42,8 @@ __all__ = [
     "running_region",
     "tls_server",
 ]
+
+CLUSTER_SLOTS = 16384
 
 
 @dataclass(frozen=True)
@@ -50,6 +55,7 @@ class Server:
     pid: int
     tls: bool = False
     login: tuple[str, str] | None = None  # user and password
+    cluster: bool = False  # clients use the Redis Cluster protocol, and go to all primaries
 
 
 def program(name: str, packages: str = "redis-server, redis-tools") -> str:
@@ -105,6 +111,41 @@ def replicated_redis(folder: Path, replicas: int, *options: str) -> Iterator[lis
         with client(servers[0].port) as primary:
             eventually(lambda: primary.set("synced", "") and primary.wait(replicas, 200) == replicas, what="in sync")
         yield servers
+
+
+def _knows(connection: redis.Redis, node_id: str) -> bool:
+    return node_id in connection.execute_command("CLUSTER", "NODES")
+
+
+@contextmanager
+def redis_cluster(folder: Path, size: int, replicas: int, *options: str) -> Iterator[list[Server]]:
+    """A Redis Cluster of `size` servers with `replicas` for each primary, once these have finished their first sync."""
+    with ExitStack() as stack:
+        servers, buses = [], [free_port() for _ in range(size)]
+        for number, port in enumerate(buses):
+            (directory := folder / f"redis-{number}").mkdir()
+            bus = ["--cluster-enabled", "yes", "--cluster-port", str(port), "--repl-diskless-sync-delay", "0"]
+            servers.append(stack.enter_context(redis_server(directory, *options, *bus)))
+        # `redis-cli --cluster create` refuses fewer than three primaries.
+        connections = [stack.enter_context(client(server.port, decode_responses=True)) for server in servers]
+        primaries = size // (1 + replicas)
+        for number, connection in enumerate(connections[:primaries]):
+            first, end = (CLUSTER_SLOTS * each // primaries for each in (number, number + 1))
+            connection.execute_command("CLUSTER", "ADDSLOTSRANGE", first, end - 1)
+        for connection in connections[1:]:
+            connection.execute_command("CLUSTER", "MEET", HOST, servers[0].port, buses[0])
+        for number, connection in enumerate(connections[primaries:]):
+            primary = connections[number % primaries].execute_command("CLUSTER", "MYID")
+            eventually(partial(_knows, connection, primary), seconds=60, what="the servers have met")
+            connection.execute_command("CLUSTER", "REPLICATE", primary)
+
+        def in_sync(server: Server) -> bool:
+            with client(server.port) as connection:
+                info, state = connection.info("replication"), connection.cluster("INFO")["cluster_state"]
+            return state == "ok" and (info.get("master_link_status") == "up" or info["connected_slaves"] == replicas)
+
+        eventually(lambda: all(map(in_sync, servers)), seconds=60, what="the cluster is in sync")
+        yield [replace(server, cluster=True) for server in servers]
 
 
 @contextmanager

@@ -10,6 +10,7 @@ Prints each figure with its baseline, their ratio and the required ratio. bench/
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import random
 import signal
@@ -27,7 +28,7 @@ from typing import Any
 import redis
 from job_queues import LIBRARIES, cpu_us_per_job
 from loads import Sample, Target, compare, fill
-from processes import Server, cpu_seconds, environment, replicated_redis
+from processes import Server, cpu_seconds, environment, redis_cluster, replicated_redis
 from servers import CLIENTS, DURABILITIES, VALUE_BYTES, run_benchmark
 
 from tests.cluster.processes import Node, Region, http_get
@@ -37,6 +38,7 @@ from tests.support import eventually
 THROUGHPUT_MIN = {("SET", 1): 1.0, ("SET", 16): 1.5, ("GET", 1): 0.9, ("GET", 16): 1.2}
 FOLLOWER_SHARE = 0.6
 SHARDED_CPU_MAX = {1: 4.0, 16: 2.0}
+CLUSTER_CPU_MAX = {1: 1.5, 16: 1.0}
 # The other limits.
 SCALE_CPU_MAX = 1.5
 SHIPPING_CPU_MAX = 1.3
@@ -94,6 +96,11 @@ class Bench:
         """A primary and two replicas at `appendfsync always`."""
         servers = self._stack.enter_context(replicated_redis(self.directory(), 2, *DURABILITIES["always"][0]))
         return Target("redis", servers[:1], [server.pid for server in servers])
+
+    def redis_cluster(self, size: int) -> Target:
+        """A Redis Cluster of `size` servers, two replicas for each primary, at `appendfsync always`."""
+        servers = self._stack.enter_context(redis_cluster(self.directory(), size, 2, *DURABILITIES["always"][0]))
+        return Target(f"{size} of Redis Cluster", servers[:1], [server.pid for server in servers])
 
     def regions(self, sizes: Sequence[int], *options: str) -> list[Region]:
         """The connected regions of one cluster, with so many nodes each."""
@@ -220,6 +227,24 @@ def scale(bench: Bench) -> Iterator[Row]:
     for pipeline in bench.arguments.pipelines:
         five, nine = bench.compare(targets, "SET", pipeline)
         yield cpu_row(f"9 nodes against 5, CPU of all per SET, {depth(pipeline)}", nine, five, SCALE_CPU_MAX)
+
+
+def cluster(bench: Bench) -> Iterator[Row]:
+    """CPU per request of replica groups with cluster clients, against a Redis Cluster of as many processes."""
+    for size in bench.arguments.sizes:
+        with ExitStack() as stack:
+            own = Bench(bench.arguments, stack)
+            nodes = leader_first(own.region(size, "--redis-cluster=true"))
+            with nodes[0].client() as client:
+                port = client.execute_command("CLUSTER", "SLOTS")[0][2][1]
+            seed = Server("everwrite", port, nodes[0].process.pid, cluster=True)
+            targets = [own.redis_cluster(size), Target(f"{size} nodes", [seed], pids(nodes))]
+            for target in targets:
+                fill(target, bench.arguments.keys)
+            for command, pipeline in itertools.product(bench.arguments.commands, bench.arguments.pipelines):
+                base, sample = own.compare(targets, command, pipeline)
+                figure = f"{size} nodes, CPU of all per {command}, cluster clients, {depth(pipeline)}"
+                yield cpu_row(figure, sample, base, CLUSTER_CPU_MAX[pipeline])
 
 
 def shipping(bench: Bench) -> Iterator[Row]:
@@ -358,7 +383,7 @@ def catch_up(bench: Bench) -> Iterator[Row]:
 
 SECTIONS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     section.__name__.replace("_", "-"): section
-    for section in (throughput, sharded, scale, shipping, sessions, jobs, idle, stalled, failover, catch_up)
+    for section in (throughput, sharded, scale, cluster, shipping, sessions, jobs, idle, stalled, failover, catch_up)
 }
 
 
@@ -407,6 +432,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--sections", type=some_of([*SECTIONS]), default=[*SECTIONS], help=",".join(SECTIONS))
     parser.add_argument("--commands", type=some_of(["SET", "GET"]), default=["SET", "GET"])
     parser.add_argument("--pipelines", type=some_of([1, 16]), default=[1, 16])
+    parser.add_argument("--sizes", type=some_of([6, 9, 12]), default=[6, 9], help="nodes in the section cluster")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0, help="approximate length of one measurement")
     parser.add_argument("--keys", type=int, default=100_000, help="number of different keys")

@@ -82,6 +82,7 @@ def run_benchmark(
             *("-h", HOST, "-p", str(server.port), "-c", str(clients), "-d", str(VALUE_BYTES)),
             *(("-r", str(keys)) if keys else ()),
             *("-P", str(pipeline), "-n", str(requests), "-t", command.lower(), "--csv"),
+            *(("--cluster",) if server.cluster else ()),
             *(("--tls", "--insecure") if server.tls else ()),
             *(("--user", server.login[0], "-a", server.login[1]) if server.login else ()),
         ],
