@@ -19,6 +19,7 @@ from everwrite.errors import ConfigError, FormatError, PeerError
 from everwrite.replica.identity import PlacementState
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.peers.effects import Effect, Log
+from everwrite.server.peers.features import Feature
 from everwrite.server.peers.membership import Membership
 from everwrite.server.peers.messages import Hello
 from everwrite.server.peers.reports import origin_names
@@ -99,12 +100,14 @@ class PlacementAgreement:
                 "configure the same number in the whole cluster",
                 cause="region_mismatch",
             )
-        if hello.provisional and (own.slots or not self.provisional) and not dialled:
+        # A release that lacks this feature also lacks slots, so it cannot adopt them.
+        yields = hello.provisional and not (own.slots and hello.features and not hello.features & Feature.REPLACEMENTS)
+        if yields and (own.slots or not self.provisional) and not dialled:
             # The peer reads this node's hello first, and then adopts the rule or disconnects.
             return False
-        prevails = theirs.slots or not hello.provisional
+        prevails = theirs.slots or not yields
         if self._store is not None and self.provisional and prevails and self._can_adopt(theirs):
-            self._store.set_placement(theirs, PlacementState.PROVISIONAL if hello.provisional else PlacementState.FINAL)
+            self._store.set_placement(theirs, PlacementState.PROVISIONAL if yields else PlacementState.FINAL)
             self._agreeing.clear()
             self._note_agreement(hello)
             self._emit(Log(logging.INFO, "placement", f"adopted the placement rule {theirs} from {who}"))

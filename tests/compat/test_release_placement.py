@@ -17,7 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from tests.cluster.processes import Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.stopped import check_stopped
-from tests.compat.rolling_upgrade import FIRST_RELEASE, build_release
+from tests.compat.rolling_upgrade import FIRST_RELEASE, RELEASES, build_release
 from tests.support import eventually
 
 pytestmark = [pytest.mark.soak, pytest.mark.xdist_group("cluster")]
@@ -122,5 +122,32 @@ def test_new_nodes_adopt_the_rule_of_the_release_until_all_are_migrated(release:
         old[0].start().wait_ready()
         with old[0].client() as client:
             assert client.mget(list(pairs)) == list(pairs.values())
+    finally:
+        region.end()
+
+
+def test_an_existing_region_of_six_keeps_its_first_ring(tmp_path: Path) -> None:
+    region = Region(tmp_path, 6, "--partitions=16", "--request-timeout-ms=30000")
+    upgraded, replaced, *_ = region.nodes
+    current, pairs = upgraded.python, {f"key:{n}": b"%d" % n for n in range(100)}
+    try:
+        for node in region.nodes:
+            node.python = str(build_release(RELEASES[-1]))
+        region.start()
+        with upgraded.client() as client:
+            client.mset(pairs)
+        eventually(region.quiet)
+        before = [node["partitions"] for node in region.leadership()[0]["nodes"]]
+        replaced.end()
+        shutil.rmtree(replaced.folder / "data")
+        for node in (replaced, upgraded):
+            node.python = current
+            node.start().wait_ready()
+            with node.client() as client:
+                assert client.mget(list(pairs)) == list(pairs.values())
+        region.wait_connected()
+        for ring in region.leadership():
+            assert (ring["epoch"], [node["partitions"] for node in ring["nodes"]]) == (1, before)
+            assert not any("group" in node for node in ring["nodes"])
     finally:
         region.end()

@@ -10,7 +10,8 @@ from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
 from everwrite.server.conf.config import NodeConfig, Peer
-from everwrite.server.peers.placement_agreement import choose_placement
+from everwrite.server.peers.messages import Hello
+from everwrite.server.peers.placement_agreement import PlacementAgreement, choose_placement
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from tests.support.bootstrap import BITS
@@ -106,6 +107,14 @@ def test_provisional_slots_prevail_only_over_provisional_hash_tags(starts: tuple
     network = PlacedNetwork(dict(zip(("us-a", "eu-a", "ap-a"), starts, strict=True)))
     network.run(5.0)
     assert rules(network) == {settled}
+
+
+def test_slots_give_way_to_the_provisional_rule_of_a_release_without_them() -> None:
+    network = PlacedNetwork({"us-a": NEW_SLOTS})
+    agreement = PlacementAgreement(network.nodes["us-a"].replicator.membership, lambda _effect: None)
+    hello = Hello(1, "test", "eu", "a", 2, 2 << 16, 0, {}, features=7, placement=NEW[0].encode(), provisional=True)
+    assert agreement.check(hello, dialled=False)
+    assert rules(network) == {TAGGED}
 
 
 def test_a_sharded_node_with_keys_does_not_adopt_slots() -> None:

@@ -153,6 +153,20 @@ def test_keys_move_with_their_tombstones_and_unreplicated_updates(names: list[st
 
 
 @pytest.mark.slow
+def test_keys_move_to_their_slots_and_back() -> None:
+    network = cluster(SHARDED)
+    write(network, 0)
+    replicate(network)
+    for round_, slots in enumerate((True, False), 1):
+        migrate_all(network, slots=slots)
+        start(network)
+        assert {node.store.placement for node in network.nodes.values()} == {PlacementRule(BITS, slots=slots)}
+        write(network, round_)
+        replicate(network)
+        check(network, round_)
+
+
+@pytest.mark.slow
 def test_pins_large_keys_the_way_back_and_a_later_ring_change() -> None:
     network = cluster(SHARDED)
     write(network, 0)
