@@ -20,7 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -168,6 +168,14 @@ def pids(nodes: Sequence[Node]) -> list[int]:
     return [node.process.pid for node in nodes]
 
 
+def cores_used(processes: Sequence[int], seconds: float) -> list[float]:
+    """The share of a core that each process uses in the next `seconds`."""
+    before, began = [cpu_seconds(pid) for pid in processes], time.monotonic()
+    time.sleep(seconds)
+    seconds = time.monotonic() - began
+    return [(cpu_seconds(pid) - was) / seconds for pid, was in zip(processes, before, strict=True)]
+
+
 def depth(pipeline: int) -> str:
     """A pipeline depth in words."""
     return "unpipelined" if pipeline == 1 else f"depth {pipeline}"
@@ -241,10 +249,18 @@ def cluster(bench: Bench) -> Iterator[Row]:
             targets = [own.redis_cluster(size), Target(f"{size} nodes", [seed], pids(nodes))]
             for target in targets:
                 fill(target, bench.arguments.keys)
+            time.sleep(bench.arguments.seconds * 2)
+            background = [sum(cores_used(target.pids, bench.arguments.seconds * 2)) for target in targets]
             for command, pipeline in itertools.product(bench.arguments.commands, bench.arguments.pipelines):
                 base, sample = own.compare(targets, command, pipeline)
                 figure = f"{size} nodes, CPU of all per {command}, cluster clients, {depth(pipeline)}"
-                yield cpu_row(figure, sample, base, CLUSTER_CPU_MAX[pipeline])
+                row = cpu_row(figure, sample, base, CLUSTER_CPU_MAX[pipeline])
+                theirs, ours = (
+                    each.cpu_us - 1e6 * cores / each.requests_per_second
+                    for each, cores in zip((base, sample), background, strict=True)
+                )
+                net = f"{ours:.1f} us without the idle load of {background[1]:.2f} cores, baseline {theirs:.1f}"
+                yield replace(row, note=f"{row.note}; {net}")
 
 
 def shipping(bench: Bench) -> Iterator[Row]:
@@ -301,10 +317,7 @@ def idle(bench: Bench) -> Iterator[Row]:
     """CPU of the busiest of three nodes without clients."""
     processes = pids(leader_first(bench.region(3)))
     time.sleep(bench.arguments.seconds)
-    before, began = [cpu_seconds(pid) for pid in processes], time.monotonic()
-    time.sleep(bench.arguments.seconds * bench.arguments.rounds)
-    seconds = time.monotonic() - began
-    percent = [100 * (cpu_seconds(pid) - was) / seconds for pid, was in zip(processes, before, strict=True)]
+    percent = [100 * cores for cores in cores_used(processes, bench.arguments.seconds * bench.arguments.rounds)]
     note = "leader first: " + ", ".join(f"{each:.2f}" for each in percent)
     yield Row("CPU of an idle node", "% of a core", max(percent), at_most=IDLE_PERCENT_MAX, note=note)
 

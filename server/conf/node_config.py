@@ -495,8 +495,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     redis_cluster_port: Annotated[
         Port,
         msgspec.Meta(
-            description="With redis_cluster, the port that cluster clients are given, which answers MOVED. 0: redis_port + "
-            "10000 if redis_port is below 10000, and else the system chooses."
+            description="With redis_cluster, the port that cluster clients are given, which answers MOVED. 0: "
+            "redis_port + 10000 if redis_port is below 10000, and else the system chooses."
         ),
     ] = 0
     redis_cluster_address: Annotated[
