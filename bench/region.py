@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from processes import Server, cpu_seconds, environment, redis_cluster, replicate
 from servers import CLIENTS, DURABILITIES, VALUE_BYTES, run_benchmark
 
 from tests.cluster.processes import Node, Region, http_get
+from tests.compat.rolling_upgrade import RELEASES, build_release
 from tests.support import eventually
 
 # Required ratios to Redis, by command and pipeline depth.
@@ -40,6 +42,7 @@ FOLLOWER_SHARE = 0.6
 SHARDED_CPU_MAX = {1: 4.0, 16: 2.0}
 CLUSTER_CPU_MAX = {1: 1.5, 16: 1.0}
 # The other limits.
+RELEASE_SHARE = 0.9
 SCALE_CPU_MAX = 1.5
 SHIPPING_CPU_MAX = 1.3
 SESSION_CPU_MAX = 1.5
@@ -102,8 +105,8 @@ class Bench:
         servers = self._stack.enter_context(redis_cluster(self.directory(), size, 2, *DURABILITIES["always"][0]))
         return Target(f"{size} of Redis Cluster", servers[:1], [server.pid for server in servers])
 
-    def regions(self, sizes: Sequence[int], *options: str) -> list[Region]:
-        """The connected regions of one cluster, with so many nodes each."""
+    def regions(self, sizes: Sequence[int], *options: str, python: str = sys.executable) -> list[Region]:
+        """The connected regions of one cluster, with so many nodes each, on the version that `python` has."""
         directory = self.directory()
         options = (*options, *self.arguments.everwrite_options)
         regions: list[Region] = []
@@ -111,6 +114,8 @@ class Bench:
             regions.append(Region(directory, size, *options, name=f"region{number}", beside=regions))
             self._stack.callback(regions[-1].end)
         for region in regions:
+            for node in region.nodes:
+                node.python = python
             region.start()
         for region in regions:
             wait_healthy(region)
@@ -204,6 +209,26 @@ def throughput(bench: Bench) -> Iterator[Row]:
                 base.requests_per_second,
                 at_least=round(required * share, 2),
                 note=f"CPU {cpu} us, Redis {base.cpu_us:.1f}; p99 {sample.p99_ms:.1f} ms, Redis {base.p99_ms:.1f}",
+            )
+
+
+def release(bench: Bench) -> Iterator[Row]:
+    """Requests per second of three nodes against three nodes of the latest release."""
+    versions = {RELEASES[-1]: str(build_release(RELEASES[-1])), "current": sys.executable}
+    regions = {name: leader_first(bench.regions([3], python=python)[0]) for name, python in versions.items()}
+    for index, where in enumerate(("at the leader", "through a follower")):
+        targets = [Target(name, [server_of(nodes[index])], pids(nodes)) for name, nodes in regions.items()]
+        for target in targets:
+            fill(target, bench.arguments.keys)
+        for command, pipeline in product(bench.arguments.commands, bench.arguments.pipelines):
+            base, sample = bench.compare(targets, command, pipeline)
+            yield Row(
+                f"3 nodes against {RELEASES[-1]}, {command} {where}, {depth(pipeline)}",
+                "requests/s",
+                sample.requests_per_second,
+                base.requests_per_second,
+                at_least=RELEASE_SHARE,
+                note=f"CPU {sample.cpu_us:.1f} us, the release {base.cpu_us:.1f}",
             )
 
 
@@ -396,8 +421,10 @@ def catch_up(bench: Bench) -> Iterator[Row]:
 
 SECTIONS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     section.__name__.replace("_", "-"): section
-    for section in (throughput, sharded, scale, cluster, shipping, sessions, jobs, idle, stalled, failover, catch_up)
-}
+    for section in (
+        throughput, release, sharded, scale, cluster, shipping, sessions, jobs, idle, stalled, failover, catch_up
+    )
+}  # fmt: skip
 
 
 def table_line(row: Row) -> str:
