@@ -126,7 +126,9 @@ class _Soak:
         self.report.pauses[kind].append(pause)
         self.report.errors.update(traffic.errors(self._remote) if kind in WITHOUT_MAJORITY else errors)
         codes, names = dict(Counter(error.split()[0] for error in errors)), [node.name for node in victims]
-        print(f"{number + 1}. {kind} {names}: pause {pause:.2f} s, errors at survivors: {codes or 0}", flush=True)
+        # On an overloaded machine the links stall, which to the nodes is a second fault.
+        times = f"pause {pause:.2f} s, links stalled {region.links.take_stall_seconds():.2f} s"
+        print(f"{number + 1}. {kind} {names}: {times}, errors at survivors: {codes or 0}", flush=True)
 
     def _check(self, history: History) -> bool:
         workload = history.workload

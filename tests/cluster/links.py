@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Links", "running_links"]
 
+TICK_SECONDS = 0.05
+
 
 class _GatedStream(trio.abc.HalfCloseableStream):
     """The dialler's end of a connection through `link`."""
@@ -75,6 +77,7 @@ class Links:
         self._links: dict[tuple[str, str], _MutableLink] = {}
         self._thread = threading.Thread(target=trio.run, args=(self._serve,), name="links")
         self._ready = threading.Event()
+        self._stall_seconds = 0.0
         self._token: trio.lowlevel.TrioToken
         self._nursery: trio.Nursery
 
@@ -91,7 +94,15 @@ class Links:
             self._nursery = nursery
             self._token = trio.lowlevel.current_trio_token()
             self._ready.set()
-            await trio.sleep_forever()
+            while True:
+                due = trio.current_time() + TICK_SECONDS
+                await trio.sleep_until(due)
+                self._stall_seconds = max(self._stall_seconds, trio.current_time() - due)
+
+    def take_stall_seconds(self) -> float:
+        """The longest time since the last call for which this process has not served the links."""
+        seconds, self._stall_seconds = self._stall_seconds, 0.0
+        return seconds
 
     def _do(self, action: Callable[[], object]) -> None:
         trio.from_thread.run_sync(action, trio_token=self._token)
