@@ -8,7 +8,7 @@ complete a request that misses, or is missed by, one of the new ring (see docs/i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import count
 
@@ -31,9 +31,12 @@ __all__ = [
     "Plan",
     "advance",
     "changed_nodes",
+    "is_uniform",
     "left_to_move",
+    "moves_in_lockstep",
     "plan",
     "retarget",
+    "separates_keys",
     "splits_replica_sets",
 ]
 
@@ -155,6 +158,29 @@ def splits_replica_sets(ring: Ring, nodes: Iterable[RingNode]) -> bool:
     return len(moves) > len({here for here, _ in moves})
 
 
+def moves_in_lockstep(ring: Ring, nodes: Iterable[RingNode]) -> bool:
+    """Whether all partitions take each step to exactly `nodes` together, so that the region is never sharded.
+
+    They do if they share their replicas now and afterwards, and a ring document has room for that many moves.
+    """
+    goals = place(nodes, ring.partitions, ring.replication_factor)
+    return ring.partitions <= MOVES_MAX and is_uniform(ring) and len(set(map(frozenset, goals))) == 1
+
+
+def separates_keys(ring: Ring, nodes: Collection[RingNode]) -> bool:
+    """Whether keys that share their replicas may have different ones on the way to exactly `nodes`, or afterwards."""
+    return bool(plan(ring, nodes).moves) and not moves_in_lockstep(ring, nodes)
+
+
+def is_uniform(ring: Ring) -> bool:
+    """Whether all partitions have the same replicas, and are in the same step of a move."""
+    return _are_alike(ring.assignments)
+
+
+def _are_alike(assignments: Iterable[Assignment]) -> bool:
+    return len({(frozenset(each.current), frozenset(each.next), each.phase) for each in assignments}) == 1
+
+
 def retarget(ring: Ring, nodes: Iterable[RingNode]) -> Ring | None:
     """The next ring, on its way to exactly `nodes`; None when that is where the ring is or goes already.
 
@@ -190,11 +216,12 @@ def advance(ring: Ring, filled: Mapping[str, Iterable[int]], adopted: Mapping[st
 
     `adopted`: of each node that is alive, the epoch that it has said to have adopted; `filled`: of these, the
     partitions that they hold in full, and of those that they have lost the ones not yet handed off; both of the same
-    moment. At most `moves_max` partitions are on the move.
+    moment. At most `moves_max` partitions are on the move, unless all move in lockstep.
     """
     if ring.target is None:
         return None
-    goals = place((ring.nodes[name] for name in ring.target), ring.partitions, ring.replication_factor)
+    staying = [ring.nodes[name] for name in ring.target]
+    goals, lockstep = place(staying, ring.partitions, ring.replication_factor), moves_in_lockstep(ring, staying)
     full = {name: frozenset(partitions) for name, partitions in filled.items()}
     epoch = ring.epoch + 1
     # What moves is dealt with first, so that what it frees is taken in the same step.
@@ -202,7 +229,8 @@ def advance(ring: Ring, filled: Mapping[str, Iterable[int]], adopted: Mapping[st
         _moved(partition, each, goals[partition], full, adopted, epoch) if each.phase is not Phase.STABLE else each
         for partition, each in enumerate(ring.assignments)
     ]
-    free = min(moves_max, MOVES_MAX) - sum(each.phase is not Phase.STABLE for each in assignments)
+    free = MOVES_MAX if lockstep else min(moves_max, MOVES_MAX)
+    free -= sum(each.phase is not Phase.STABLE for each in assignments)
     for partition, each in enumerate(ring.assignments):
         # Not one that has just turned round: it would be the same as turning to where it goes now.
         if free > 0 and each.phase is Phase.STABLE and set(each.current) != set(goals[partition]):
@@ -210,6 +238,8 @@ def advance(ring: Ring, filled: Mapping[str, Iterable[int]], adopted: Mapping[st
             if started is not None:
                 assignments[partition] = started
                 free -= 1
+    if lockstep and not _are_alike(assignments):
+        return None  # some partitions are still being filled
     there = all(each.phase is Phase.STABLE for each in assignments) and all(
         set(each.current) == set(goal) for each, goal in zip(assignments, goals, strict=True)
     )

@@ -104,7 +104,8 @@ class Model:
         )
         if after is None:
             return False
-        assert len(after.moving()) <= max(moves_max, len(self.rings[-1].moving()))
+        if len(after.moving()) > max(moves_max, len(self.rings[-1].moving())):
+            assert len({(frozenset(each.current), frozenset(each.next), each.phase) for each in after.assignments}) == 1
         self._chosen(after)
         return True
 

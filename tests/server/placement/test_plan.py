@@ -10,7 +10,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from everwrite.server.placement.plan import Change, Plan, advance, changed_nodes, left_to_move, plan, retarget
+from everwrite.server.placement.plan import (
+    Change,
+    Plan,
+    advance,
+    changed_nodes,
+    left_to_move,
+    plan,
+    retarget,
+    separates_keys,
+)
 from everwrite.server.placement.ring import Phase, Ring, RingNode, initial_ring
 from tests.simulation.ring_model import PARTITIONS, Model
 from tests.support.sampling import examples
@@ -204,7 +213,27 @@ def test_a_change_moves_no_more_than_it_has_to(before: set[str], after: set[str]
         assert set(each.current) == set(goal.current)
         assert len(each.current) >= len(old.current)
     assert copied(rings) == plan(ring, map(RingNode, wanted)).replicas
-    assert max(len(each.moving()) for each in rings) <= 8
+    if max(len(before), len(wanted)) <= factor:
+        assert {len(each.moving()) for each in rings} == {0, ring.partitions}
+    else:
+        assert max(len(each.moving()) for each in rings) <= 8
+
+
+def test_no_partition_of_an_unsharded_region_switches_before_the_last_is_filled() -> None:
+    joining = all_well(heading(ring_of("abc", 256), "abd"))
+    assert joining is not None
+    filled = {name: joining.holdings(name) for name in "abc"} | {"d": frozenset(range(255))}
+    assert advance(joining, filled, dict.fromkeys("abcd", joining.epoch), 8) is None
+    phases = [{each.phase for each in ring.assignments} for ring in to_the_end(joining)[:3]]
+    assert phases == [{Phase.JOINING}, {Phase.SWITCHING}, {Phase.STABLE}]
+
+
+def test_more_partitions_than_a_ring_can_move_at_once_go_in_batches() -> None:
+    ring = heading(ring_of("abc", 512), "abd")
+    assert separates_keys(ring, [RingNode(name) for name in "abd"])
+    started = all_well(ring)
+    assert started is not None
+    assert len(started.moving()) == 8
 
 
 def test_three_to_five_to_four_nodes_move_what_their_shares_say() -> None:
