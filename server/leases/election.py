@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -42,6 +42,7 @@ class Election:
         self._vacant_since: dict[Group, float] = {}
         self._give_up_at: dict[Group, float] = {}
         self._released = 0
+        self._incumbents: Mapping[str, int] = {}
         self._stand_at = self._lapsed_at = math.inf
         self._busy_timeout, self._stalled_at = busy_timeout, -math.inf
 
@@ -52,6 +53,13 @@ class Election:
             before.heard_at = now
         else:
             self._eligible[node] = _Eligible(eligible, now, now)
+
+    def note_leaders(self, sets: ReplicaSets, leaders: Mapping[str, int]) -> None:
+        """`leaders` has the partitions that each node leads, this one included.
+
+        During a ring change partitions enter a replica set a few at a time. They go to the leader that it has.
+        """
+        self._incumbents = leaders if sets.ring.target is not None else {}
 
     def released(self, partitions: int) -> None:
         """Their leader has handed these partitions over, so the preferred candidate is known to be alive."""
@@ -125,9 +133,8 @@ class Election:
             divided = partitions != group.partitions
             if not willing:
                 ahead, stable = group.candidates, 0.0
-            elif sets.ring.target is None and (divided or len(sets.groups) > 1):
-                ahead = group.candidates[: group.candidates.index(self._node)]
-                stable = 0.0 if divided else STABLE * self._duration
+            elif divided or (sets.ring.target is None and len(sets.groups) > 1):
+                ahead, stable = self._ahead(group, willing=True), 0.0 if divided else STABLE * self._duration
             else:
                 continue
             if any(node in alive and self._accepts(now, node, partitions, stable) for node in ahead):
@@ -139,7 +146,10 @@ class Election:
         return min((self._stand_at, *self._give_up_at.values()))
 
     def _ahead(self, group: Group, *, willing: bool) -> Members:
-        return group.candidates[: group.candidates.index(self._node)] if willing else group.candidates
+        candidates, led = group.candidates, self._incumbents
+        if led:
+            candidates = tuple(sorted(candidates, key=lambda node: -(led.get(node, 0) & group.partitions).bit_count()))
+        return candidates[: candidates.index(self._node)] if willing else candidates
 
     def _withdraw(self, group: Group, now: float) -> None:
         self.standing &= ~group.partitions

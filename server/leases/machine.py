@@ -27,7 +27,7 @@ from everwrite.server.leases.tenures import Tenures
 from everwrite.server.peers.effects import Effect, LeadersChanged, Log, SendFrame
 from everwrite.server.peers.features import Feature, Features
 from everwrite.server.peers.membership import Link, Membership
-from everwrite.server.peers.messages import LeaseGrant, LeaseRequest, Message
+from everwrite.server.peers.messages import LeaseGrant, LeaseRequest, Message, RingNews, RingVote
 from everwrite.server.peers.peer import Peer
 from everwrite.server.peers.replicated_store import ReplicatedStore
 from everwrite.server.peers.settings import ReplicationSettings
@@ -135,6 +135,9 @@ class Leases:
 
     def handle(self, now: float, link: Link, message: Message) -> bool:
         """Take a lease message; returns False for any other."""
+        if isinstance(message, (RingNews, RingVote)):
+            # One read can bring several rings, and a node that skips one has to give up its leases.
+            self._follow(now)
         if not isinstance(message, (LeaseRequest, LeaseGrant)):
             return False
         hello = link.session.hello
@@ -276,6 +279,7 @@ class Leases:
         self._paced_until = now + min(max(pace, now - self._due_at), self._interval)
         self._notice_pause(now)
         self._living = alive = self._alive(now)
+        self._election.note_leaders(sets, {**self._claims.direct(now), self._node: self._holder.tenure})
         renewed = self._advance(now, sets, alive)
         holder, claims = self._holder, self._claims.direct(now)
         direct, relayed = self._routes(now, sets, alive, claims)
@@ -495,7 +499,7 @@ class Leases:
             self._sets = None
             self._holder.keep(0)
         elif self._sets is None or self._sets.ring is not ring:
-            self._sets = ReplicaSets(ring)
+            self._sets, self._paced_until = ReplicaSets(ring), -math.inf
             self._coordinated = self._sets.coordinated_by(self._node)
             self._holder.follow(now, self._sets)
 

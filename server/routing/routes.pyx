@@ -90,14 +90,20 @@ cdef class Routes:
         cdef KeyWalk walk = keys_begin(command, p.args, p.count)
         cdef const Placement* first = NULL
         cdef const Placement* other
+        cdef int partition, leader = NO_MEMBER
         if not self.quorums.sharded or command.only_key or self.divisible[command.index]:
             return False
         while keys_next(&walk) and walk.key.size <= KEY_BYTES_MAX:
-            other = self.quorums.placement(self.quorums.partition_of(walk.key))
+            partition = self.quorums.partition_of(walk.key)
+            other = self.quorums.placement(partition)
             if first == NULL:
-                first = other
+                first, leader = other, _known_leader(self.leaders, partition)
             elif not (_has_set(first, other.read) or _has_set(first, other.writes) or _has_set(first, other.joint)):
                 return True
+            elif first.read != other.read and (first.writes != other.writes or first.joint != other.joint):
+                # One has arrived where the other is going. Two leaders stay for as long as the fill takes.
+                if leader != NO_MEMBER and _known_leader(self.leaders, partition) not in (leader, NO_MEMBER):
+                    return True
         return False
 
     cdef int route_key(self, Slice key, int level) noexcept nogil:
@@ -178,6 +184,11 @@ cdef class Routes:
 cdef inline bint _has_set(const Placement* placement, uint64_t members) noexcept nogil:
     """Whether a partition is on a replica set, or is moving to it or from it."""
     return members and members in (placement.read, placement.writes, placement.joint)
+
+
+cdef inline int _known_leader(Leaders leaders, int partition) noexcept nogil:
+    """The member that leads a partition, or NO_MEMBER."""
+    return 0 if leaders.roles[partition] >= ROLE_CATCHING_UP else leaders.members[partition]
 
 
 cdef bint _summarizes(const Command* command) noexcept nogil:

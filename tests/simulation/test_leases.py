@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -140,6 +142,28 @@ def test_a_ring_change_fails_no_command(change: str, seed: int) -> None:
         region.wait(0.05)
     region.wait(1.5)
     region.assert_no_errors()
+
+
+@pytest.mark.slow
+def test_a_leader_that_reads_several_rings_at_once_keeps_its_lease() -> None:
+    region = Region(3)
+    leader, follower = region.leader, region.followers[0]
+    leader.pause(0.2)
+    for weight in (2.0, 3.0):
+        change = Change(weights=((follower.identity.node, weight),))
+        follower.perform(follower.replicator.change_ring(follower.enter(), change)[1])
+        region.wait(0.09)
+    assert region.scenario.newest().epoch > 2
+    unread: defaultdict[int, bytes] = defaultdict(bytes)
+    events = []
+    for event in leader.missed or ():
+        if isinstance(event, partial) and event.func == leader.receive:
+            unread[event.args[0]] += event.args[1]
+        else:
+            events.append(event)
+    leader.missed = [*(partial(leader.receive, *each) for each in unread.items()), *events]
+    region.wait(0.1)
+    assert leader.replicator.leases.shown.leading.bit_count() == region.scenario.newest().partitions
 
 
 @pytest.mark.slow

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import random
+from dataclasses import replace
 from itertools import combinations
 
 import pytest
 
+from everwrite.server.leases.election import Election
 from everwrite.server.leases.grantor import Grantor
 from everwrite.server.leases.holder import Holder, Vote
 from everwrite.server.leases.replica_sets import ReplicaSets
@@ -106,3 +109,18 @@ def test_leaders_share_the_load_and_need_few_followers(nodes: int, followers_max
         covers = (set(some) for size in range(nodes) for some in combinations(names, size) if name not in some)
         needed.append(len(next(some for some in covers if all(some & set(group.candidates) for group in led))))
     assert sum(needed) <= followers_max * nodes
+
+
+@pytest.mark.parametrize("incumbent", "abc")
+def test_partitions_that_enter_a_replica_set_go_to_its_leader(incumbent: str) -> None:
+    sets = ReplicaSets(replace(initial_ring("eu", map(RingNode, "abc"), PARTITIONS_MIN), target=tuple("abc")))
+    for node in "abc":
+        election, arrived = Election(node, 1.0, random.Random(0)), 0b11
+        for other in "abc":
+            election.heard(0.0, other, sets.all)
+        election.note_leaders(sets, {incumbent: sets.all & ~arrived})
+        election.stand(0.0, sets, arrived, "abc", willing=True)
+        assert election.standing == (arrived if node == incumbent else 0)
+        led = sets.all & ~arrived if node == incumbent else arrived
+        election.note_leaders(sets, {incumbent: sets.all & ~arrived, node: led})
+        assert election.to_hand_over(0.0, sets, led, "abc", willing=True) == (0 if node == incumbent else arrived)
