@@ -263,7 +263,7 @@ class Node:
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
-            self.web.sharing, self.locator,
+            self.web.sharing, self.web.pinning, self.locator,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 

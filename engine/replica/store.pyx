@@ -740,12 +740,31 @@ cdef class Store:
         No key is added or dropped, so a store that holds only some partitions needs `everwrite ring migrate` instead.
         Streams that are open keep the old rule. Raises StorageError.
         """
-        cdef bint switches = rule != self.keyspace.placement, moved = False
         state = PlacementState(state)
         self.errors.check_usable()
-        if switches and self.keyspace.selective:
+        if rule != self.keyspace.placement and self.keyspace.selective:
             # Replay depends on which keys were unfilled, so no frame of the old rule may be replayed under the new one.
             self._checkpoint()
+        if self._relocate(rule, state):
+            self._checkpoint()
+
+    def switch_placement(self, PlacementRule rule not None):
+        """Like `set_placement`, but flushes only committed writes. Either all partitions must be filled, or none.
+
+        Returns False, without switching, while a replay of the log would still mark partitions. That starts a flush:
+        try again later.
+        """
+        self.errors.check_usable()
+        if self.keyspace.marked_at and self.keyspace.marked_at >= flushed_position(self.keyspace):
+            self._flush_soon()
+            return False
+        if self._relocate(rule, PlacementState.FINAL):
+            self._flush_soon()  # or else the next open would read every key again
+        return True
+
+    def _relocate(self, PlacementRule rule, state):
+        """Switch rules under the lock. Returns whether any key has changed its leaf."""
+        cdef bint switches = rule != self.keyspace.placement, moved = False
         with nogil:
             self.lock()
         try:
@@ -759,8 +778,14 @@ cdef class Store:
                 raise
         finally:
             self.unlock()
-        if moved:
-            self._checkpoint()
+        return moved
+
+    def _flush_soon(self):
+        self.maintenance.freeze()
+        if self.maintenance.thread is None:
+            self.maintenance.flush_frozen()
+        else:
+            self.maintenance.wake.set()
 
     def _checkpoint(self):
         self.maintenance.freeze()

@@ -25,6 +25,7 @@ __all__ = ["ring", "traffic_lines"]
 # How often `--wait` looks, and how long it bears a node that doesn't answer.
 LOOK_SECONDS = 0.5
 SILENCE_SECONDS_MAX = 30.0
+PIN_SECONDS = 60.0
 
 NODE = "NAME=HOST:PORT[,weight=N][,rack=NAME][,roles=ROLE+ROLE]"
 
@@ -81,6 +82,35 @@ def apply(address: str, output: str, wait: bool, **changes: Any) -> None:
     if wait:
         found = _wait(address, found)
     click.echo(json.dumps(found, indent=2) if output == "json" else _ring_text(found))
+
+
+@ring.command()
+@click.option(
+    "--database", "databases", type=click.IntRange(0, 15), multiple=True, metavar="NUMBER", help="A Redis database."
+)
+@click.option("--bucket", "buckets", multiple=True, metavar="PREFIX", help="A key prefix.")
+@node_option
+@output_option
+def pin(address: str, output: str, databases: tuple[int, ...], buckets: tuple[str, ...]) -> None:
+    """Keep databases or buckets on one replica set, online.
+
+    Their transactions and scripts then keep working when a region is sharded. No region may be sharded yet, and all
+    nodes must be up. Each node pauses while it reads its keys once. The exit status is 1 if a node has not confirmed
+    within a minute; it does so later by itself, and the command can be repeated.
+    """
+    if not databases and not buckets:
+        raise click.UsageError("name what to pin with --database or --bucket")
+    body, deadline = json.dumps({"databases": databases, "buckets": buckets}).encode(), time.monotonic() + PIN_SECONDS
+    while (found := call_node(address, "POST", "/v1/ring/pin", body))["waits_for"] and time.monotonic() < deadline:
+        time.sleep(LOOK_SECONDS)
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+    elif found["waits_for"]:
+        click.echo(f"not yet confirmed by {', '.join(found['waits_for'])}; until then no region is sharded")
+    else:
+        click.echo(_placement_line(found["placement"]))
+    if found["waits_for"]:
+        click.get_current_context().exit(1)
 
 
 @ring.command()
@@ -230,9 +260,7 @@ def _ring_text(found: Any) -> str:
         members = [node["name"] for node in found["nodes"] if node.get("group") == group]
         lines.append(f"group {group}: {', '.join(members)}")
     if placement := found.get("placement"):  # release 0.1.0 does not report it
-        pinned = "".join(f", pinned {prefix!r}" for prefix in placement["pinned"])
-        pinned += "".join(f", pinned database {number}" for number in placement.get("pinned_databases", ()))
-        lines.append(f"placement: {placement['rule']}{pinned}")
+        lines.append(_placement_line(placement))
     if not leased:
         lines.append("no leaders: leases are not active in this region")
     elif found["leader"] is not None:
@@ -274,6 +302,12 @@ def _plan_text(found: Any) -> str:
     )
 
 
+def _placement_line(placement: Any) -> str:
+    pinned = "".join(f", pinned {prefix!r}" for prefix in placement["pinned"])
+    pinned += "".join(f", pinned database {number}" for number in placement.get("pinned_databases", ()))
+    return f"placement: {placement['rule']}{pinned}"
+
+
 def traffic_lines(plan: Any) -> list[str]:
     """The lines about the commands that a plan of `POST /v1/ring/plan` would break."""
     from everwrite.server.labs.view import columns
@@ -294,7 +328,8 @@ def traffic_lines(plan: Any) -> list[str]:
         lines[1:] = [
             f"These commands use keys in several partitions, and would get CROSSSLOT {when}:",
             columns(rows),
-            "First give their keys a common {hash tag}, or pin their bucket or database: see docs/guides/ring.md.",
+            "First give their keys a common {hash tag}, or run `everwrite ring pin` for their database or bucket.",
+            "To replace a node, use --replace: an unsharded region then stays unsharded.",
         ]
     if traffic["missing"]:
         lines.append(f"The traffic of {', '.join(traffic['missing'])} is unknown: no answer, or an earlier release.")

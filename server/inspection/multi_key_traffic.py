@@ -9,6 +9,7 @@ from everwrite.crdt.database_keys import database_number, database_of, database_
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
+    from everwrite.crdt.placement import PlacementRule
     from everwrite.server.inspection.inspector import Inspector
 
 __all__ = ["MultiKeyTraffic"]
@@ -23,16 +24,24 @@ _Spread = tuple[int, str, int, float, tuple[bytes, bytes]]
 
 
 class MultiKeyTraffic:
-    """Collects what `report` returns at each node of the region."""
+    """Collects what `report` returns at each node of the region. `rule()` gives the placement rule."""
 
-    def __init__(self, inspector: Inspector, report: Callable[[], Iterable[_Spread]]) -> None:
+    def __init__(
+        self, inspector: Inspector, report: Callable[[], Iterable[_Spread]], rule: Callable[[], PlacementRule]
+    ) -> None:
         self._inspector = inspector
-        inspector.topics["multi_key_traffic"] = lambda: [each for each in report() if each[3] < RECENT_SECONDS]
+        inspector.topics["multi_key_traffic"] = lambda: [each for each in report() if _is_current(each, rule())]
 
     async def __call__(self) -> dict[str, Any]:
         """The `items`, most frequent first, and the `missing` nodes that did not answer."""
         answers, missing = await self._inspector.gather("multi_key_traffic", list[_Spread], own_region=True)
         return {"items": _merged(answers), "missing": missing}
+
+
+def _is_current(spread: _Spread, rule: PlacementRule) -> bool:
+    """Whether the last call was recent, and no pin has brought its keys together since."""
+    *_, age, keys = spread
+    return age < RECENT_SECONDS and not (rule.pins and len({rule.partition_of(key, rule.bits) for key in keys}) == 1)
 
 
 def _merged(answers: Mapping[str, Iterable[_Spread]]) -> list[dict[str, Any]]:

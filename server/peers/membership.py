@@ -147,6 +147,8 @@ class Membership:
             rng,
         )
         self._driver = Driver(identity.node, self._register.propose, setup.moves_at_once)
+        # Whether, at this time, a ring change must not move partitions. Call `link_changed` when that ends.
+        self.holds_moves: Callable[[float], bool] = lambda _now: False
         self._wake = True
 
     # -- what others ask --------------------------------------------------------------------------
@@ -366,7 +368,7 @@ class Membership:
             states = self.states
             filled = {name: state.filled for name, state in states.items()}
             adopted = {name: state.epoch for name, state in states.items()}
-            self._driver.step(now, self.ring, filled, adopted, self.heard())
+            self._driver.step(now, self.ring, filled, adopted, self.heard(), held=self.holds_moves(now))
         seen, self._seen = self._seen, self.ring
         return seen is not self.ring
 

@@ -93,6 +93,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     accepts `Fragment` and `Probe`. `system_ms`: as in `Heartbeat`. `features`: see features.py.
     `placement`: the speaker's encoded `PlacementRule`, and `provisional`: whether it would adopt another one.
     `address`: HOST:PORT at which the speaker accepts peers; empty: it does not know.
+    `ordered_pins`: a bit for each pin of the rule, set if it was added online; see online_pins.py.
     """
 
     protocol: Unsigned
@@ -115,6 +116,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag=1):
     placement: bytes = b""
     provisional: bool = False
     address: Annotated[str, msgspec.Meta(max_length=300)] = ""
+    ordered_pins: Unsigned = 0
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, tag=2):

@@ -4,7 +4,7 @@ A new node cannot tell whether it founds a cluster or joins one. It starts with 
 rule of the first peer whose rule is final, as that of release 0.1.0 always is. A node that expects cluster clients or
 replica groups starts with slots instead, which prevail over provisional hash tags.
 
-Invariant: nothing but hellos is accepted from a peer with another rule.
+Invariant: nothing but hellos is accepted from a peer with another rule, except while pins are added online.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from everwrite.server.peers.effects import Effect, Log
 from everwrite.server.peers.features import Feature
 from everwrite.server.peers.membership import Membership
 from everwrite.server.peers.messages import Hello
+from everwrite.server.peers.online_pins import OnlinePins, ordered_pins
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.ring_setup import has_replica_groups
 
@@ -50,7 +51,8 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
     if unbound and not origin_names(store):
         store.set_placement(wanted, PlacementState.PROVISIONAL if automatic else PlacementState.FINAL)
     elif not automatic:
-        if wanted.pins != store.placement.pins or config.placement not in ("auto", store.placement.name):
+        differing = (set(wanted.pins) ^ set(store.placement.pins)) - ordered_pins(store).keys()
+        if differing or config.placement not in ("auto", store.placement.name):
             raise ConfigError(
                 f"{store.path} places keys by {store.placement}, but the settings placement, pinned_buckets and "
                 f"pinned_databases ask for {wanted}: remove these settings, or stop the cluster and run "
@@ -66,6 +68,7 @@ class PlacementAgreement:
     def __init__(self, membership: Membership, emit: Callable[[Effect], None]) -> None:
         self._membership, self._store, self._emit = membership, membership.database, emit
         self._agreeing: set[tuple[str, str]] = set()
+        self.pins = OnlinePins(self._store, membership, emit) if self._store is not None else None
         store, ring, rule = self._store, membership.ring, membership.placement
         if store is not None and ring is not None and not ring.sharded and rule.bits not in (0, ring.bits):
             # The store has every key, so it can follow a change of the number of partitions by itself.
@@ -76,9 +79,9 @@ class PlacementAgreement:
         """Whether this node would still adopt the rule of a peer."""
         return self._store is not None and self._store.identity.placement_state is PlacementState.PROVISIONAL
 
-    def greeting(self) -> tuple[bytes, bool]:
-        """`Hello.placement` and `Hello.provisional`."""
-        return self._membership.placement.encode(), self.provisional
+    def greeting(self) -> tuple[bytes, bool, int]:
+        """`Hello.placement`, `Hello.provisional` and `Hello.ordered_pins`."""
+        return self._membership.placement.encode(), self.provisional, self.pins.mask() if self.pins is not None else 0
 
     def check(self, hello: Hello, *, dialled: bool) -> bool:
         """Compare rules, and adopt the peer's if this node should. `dialled`: this node has opened the connection.
@@ -91,6 +94,11 @@ class PlacementAgreement:
             theirs = PlacementRule.decode(hello.placement)
         except FormatError as error:
             raise PeerError(f"{who} uses an {error}", cause="placement_mismatch") from None
+        if theirs != own and self.pins is not None and not self.provisional:
+            self.pins.catch_up(theirs, hello.ordered_pins)
+            own = self._membership.placement
+            if not dialled and self.pins.is_behind(theirs):
+                return False
         if theirs == own:
             self._note_agreement(hello)
             return False

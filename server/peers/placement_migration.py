@@ -26,6 +26,7 @@ from everwrite.errors import ConfigError
 from everwrite.replica import exchange
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.leaf_scan import keys_from
+from everwrite.server.peers.online_pins import forget_orders
 from everwrite.server.peers.reports import origin_names
 from everwrite.server.peers.ring_recovery import ring_traces
 from everwrite.server.peers.system_entries import FilledEntry
@@ -159,6 +160,8 @@ class Migration:
     def export(self, rule: PlacementRule) -> None:
         """Write the states of the keys that change partition, and keep the node from starting."""
         store = self._store
+        if store.placement != rule:
+            forget_orders(store)
         if store.placement == rule or not (self._sharded and self._held):
             return
         file = self._file(self.node)

@@ -46,7 +46,7 @@ class Session:
         route: Route = ...,
         system_ms: int = 0,
         features: int = 0,
-        placement: tuple[bytes, bool] = (b"", False),
+        placement: tuple[bytes, bool, int] = (b"", False, 0),
         address: str = "",
     ) -> bytes: ...
     def heartbeat(

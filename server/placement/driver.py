@@ -100,11 +100,13 @@ class Driver:
         filled: Mapping[str, Collection[int]],
         adopted: Mapping[str, int],
         alive: Collection[str],
+        *,
+        held: bool = False,
     ) -> None:
         """Look at what has changed and propose what comes next, if that is this node's to do.
 
         `filled` and `adopted`: what each node has said last, this one among them; `alive`: the names of the nodes of
-        the region that are heard, this one among them.
+        the region that are heard, this one among them. `held`: changes are accepted, but no partition moves yet.
         """
         there = self._there(now, ring, adopted, alive)
         while self._requests:
@@ -114,7 +116,7 @@ class Driver:
                 self._propose(now, following)
                 return
             self._requests.pop(0)
-        if self._proposed > ring.epoch or self._acting(ring, alive) != self._node:
+        if held or self._proposed > ring.epoch or self._acting(ring, alive) != self._node:
             return
         following = advance(
             ring,

@@ -9,10 +9,29 @@ import msgspec
 
 from everwrite.crdt.database_keys import DATABASES, database_pin
 from everwrite.crdt.placement import PlacementRule
-from everwrite.server.placement.plan import Change, changed_nodes, left_to_move, plan, retarget, splits_replica_sets
+from everwrite.server.placement.plan import (
+    Change,
+    changed_nodes,
+    left_to_move,
+    plan,
+    retarget,
+    separates_keys,
+    splits_replica_sets,
+)
 from everwrite.server.placement.ring import Phase, Ring, RingNode
 
-__all__ = ["ChangeBody", "NodeBody", "ReplaceBody", "State", "change_in", "placement_shown", "plan_shown", "ring_shown"]
+__all__ = [
+    "ChangeBody",
+    "NodeBody",
+    "PinBody",
+    "ReplaceBody",
+    "State",
+    "change_in",
+    "pins_in",
+    "placement_shown",
+    "plan_shown",
+    "ring_shown",
+]
 
 
 class State(Protocol):
@@ -66,6 +85,24 @@ class ChangeBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True)
     replace: tuple[ReplaceBody, ...] = ()
     weights: dict[str, float] = {}
     regroup: bool = False
+
+
+class PinBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """Redis databases and key prefixes, each of which is to stay on one replica set."""
+
+    databases: tuple[Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)], ...] = ()
+    buckets: tuple[Annotated[str, msgspec.Meta(min_length=1)], ...] = ()
+
+
+def pins_in(body: bytes) -> list[bytes]:
+    """The pins in a request's body, a `PinBody` as JSON. Raises `ValueError` that says what is wrong with it."""
+    try:
+        wanted = msgspec.json.decode(body, type=PinBody)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(f"the body does not name valid pins: {error}") from None
+    if wanted == PinBody():
+        raise ValueError("the body names nothing to pin: give databases or buckets")
+    return [*map(database_pin, wanted.databases), *(prefix.encode() for prefix in wanted.buckets)]
 
 
 def change_in(body: bytes) -> Change:
@@ -170,6 +207,7 @@ def plan_shown(ring: Ring, change: Change, partition_bytes: int | None) -> dict[
         "partitions": len(found.moves),
         "replicas": found.replicas,
         "bytes": about(found.replicas),
+        "separates_keys": separates_keys(ring, nodes),
         "splits_replica_sets": splits_replica_sets(ring, nodes),
         "moves": [{"partition": move.partition, "gains": move.gains, "loses": move.losses} for move in found.moves],
     }

@@ -141,6 +141,9 @@ class Replicator:
         setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
         self.membership = Membership(identity, setup, self.peers, self._links, self._emit, rng)
         self._placement = PlacementAgreement(self.membership, self._emit)
+        self.pins = self._placement.pins
+        if self.pins is not None:
+            self.membership.holds_moves = self.pins.holds_moves
         self._own_log = OwnLog(store, setup.database, self._emit)
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
@@ -392,6 +395,20 @@ class Replicator:
     def change_ring(self, now: float, change: Change) -> tuple[Request, list[Effect]]:
         """Ask for a change of the region's ring; `Request.done` says when it is made, or can't be."""
         return self.membership.request(change), self.finish(now)
+
+    def follow_pins(self, now: float) -> list[Effect]:
+        """Add the pins that have been ordered; see online_pins.py. Call it about once a second."""
+        if self.pins is None or self.path.failed or self._stopping:
+            return []
+        changed = self._guard(now, None, self.pins.step, now)
+        for link in list(self._links.values()):
+            if link.session.hello is not None and self.pins.has_diverged(link.session.hello):
+                changed = True
+                self._refuse(now, link, "placement_mismatch", f"{link.session.who} has pins that this node cannot add")
+        if not changed:
+            return self.path.take_effects()
+        self.membership.link_changed()
+        return self.local_write(now) + self.finish(now)
 
     # -- figures ----------------------------------------------------------------------------------
 

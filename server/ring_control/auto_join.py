@@ -10,7 +10,7 @@ import trio
 from everwrite.errors import StorageError
 from everwrite.server.placement.driver import Request
 from everwrite.server.placement.file import RingStorage
-from everwrite.server.placement.plan import Change, splits_replica_sets
+from everwrite.server.placement.plan import Change, changed_nodes, separates_keys
 from everwrite.server.placement.ring import Ring, RingNode
 from everwrite.server.ring_control.ring_changes import RingHost, Traffic, carry_out
 
@@ -61,9 +61,11 @@ class AutoJoin:
 
     async def _is_harmless(self, ring: Ring) -> bool:
         """Whether joining is known to break no command that the region runs."""
-        staying = [ring.nodes[name] for name in ring.target or ring.nodes]
-        if not splits_replica_sets(ring, [*staying, self._node]):
-            return True
+        try:
+            if not separates_keys(ring, changed_nodes(ring, Change(add=(self._node,)))):
+                return True
+        except ValueError:
+            return True  # the proposal is refused, and says why
         traffic = await self.traffic()
         if items := traffic["items"]:
             # For good: the traffic is not gone just because the node that counted it restarts.
@@ -71,8 +73,9 @@ class AutoJoin:
             commands = ", ".join(f"{each['command']} in database {each['database']}" for each in items[:3])
             self._failure = (
                 f": it waits for an operator, because joining would break commands with keys in several partitions, "
-                f"such as {commands}. `everwrite ring plan --add {_as_option(self._node)}` lists them, and `everwrite "
-                "ring apply` with that option adds the node nevertheless"
+                f"such as {commands}. `everwrite ring plan --add {_as_option(self._node)}` lists them. `everwrite "
+                "ring pin` keeps them working, and `everwrite ring apply` adds the node, or with --replace lets it "
+                "take the place of another"
             )
             logger.warning("the node has not joined the ring%s [event=auto_join_held]", self._failure)
             return False

@@ -14,7 +14,7 @@ from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
 from everwrite.server.placement.view import State
 
-__all__ = ["APPLY_SECONDS_MAX", "RingHost", "Traffic", "carry_out"]
+__all__ = ["APPLY_SECONDS_MAX", "Pin", "RingHost", "Traffic", "carry_out"]
 
 # How long the nodes may take to agree on a change.
 APPLY_SECONDS_MAX: Final = 10.0
@@ -22,6 +22,8 @@ POLL_SECONDS: Final = 0.01
 
 # Collects the commands that a split of replica sets would break; see `inspection.multi_key_traffic`.
 Traffic = Callable[[], Awaitable[Mapping[str, Any]]]
+# Adds pins to the placement rule; see `pinning.Pinning.pin`.
+Pin = Callable[[Collection[bytes]], Awaitable[list[str]]]
 
 
 class RingHost(Protocol):

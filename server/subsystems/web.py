@@ -17,6 +17,7 @@ from everwrite.server.inspection.multi_key_traffic import MultiKeyTraffic
 from everwrite.server.inspection.workload import Workload
 from everwrite.server.peers.request_kinds import BACKUP
 from everwrite.server.process.descriptors import ClientBudget
+from everwrite.server.ring_control.pinning import Pinning
 from everwrite.server.scatter.key_pages import KeyPages
 from everwrite.server.sessions.causal_sessions import Sessions
 from everwrite.server.subsystems.conflicts import Conflicts
@@ -92,7 +93,11 @@ class Web:
         )
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
-        self.multi_key_traffic = MultiKeyTraffic(self.inspector, self.frontend.key_spread.report)
+        self.multi_key_traffic = MultiKeyTraffic(
+            self.inspector, self.frontend.key_spread.report, lambda: store.placement
+        )
+        self.pinning = Pinning(core.replicator, messaging.transport, self.inspector)
+        self.pin = self.pinning.pin
         if failover.auto_join is not None:
             failover.auto_join.traffic = self.multi_key_traffic
         self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)

@@ -21,7 +21,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from everwrite.errors import EverwriteError
 from everwrite.server.feed.service import Feed
 from everwrite.server.inspection.monitor import Monitor
-from everwrite.server.ring_control.ring_changes import RingHost, Traffic
+from everwrite.server.ring_control.ring_changes import Pin, RingHost, Traffic
 from everwrite.server.web import metrics
 from everwrite.server.web.backup_routes import BackupNode, backup_routes
 from everwrite.server.web.bodies import error_response, json_response, response_of
@@ -84,6 +84,8 @@ class HttpNode(metrics.MeasuredNode, DataHost, ClusterNode, BackupNode, Protocol
     @property
     def multi_key_traffic(self) -> Traffic: ...
     @property
+    def pin(self) -> Pin: ...
+    @property
     def regions(self) -> RegionsHost: ...
     @property
     def health(self) -> HttpHealth: ...
@@ -131,7 +133,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
             lambda: node.feed.subscriptions, lambda: node.state == "draining", lambda: node.frontend.databases
         ),
         *repair_routes(node.repairs),
-        *ring_routes(node.ring, node.multi_key_traffic),
+        *ring_routes(node.ring, node.multi_key_traffic, node.pin),
         *region_routes(node.regions, node.health),
         *home_routes(node.homes),
         *database_routes(node.standby),

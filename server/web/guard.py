@@ -80,8 +80,8 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
     **{
         ("POST", f"/v1/{path}"): ADMIN
         for path in (
-            "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "regions/expel",
-            "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
+            "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "ring/pin",
+            "regions/expel", "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
             "databases/take-over", "databases/hand-back", "databases/discard",
         )
     },

@@ -11,27 +11,36 @@ from starlette.routing import Route
 
 from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
-from everwrite.server.placement.view import ChangeBody, change_in, placement_shown, plan_shown, ring_shown
-from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, RingHost, Traffic, carry_out
+from everwrite.server.placement.view import (
+    ChangeBody,
+    PinBody,
+    change_in,
+    pins_in,
+    placement_shown,
+    plan_shown,
+    ring_shown,
+)
+from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, Pin, RingHost, Traffic, carry_out
 from everwrite.server.web.bodies import error_response, json_response, small_body
 from everwrite.server.web.specs import describe
 
 __all__ = ["ring_routes"]
 
 
-def ring_routes(host: RingHost, traffic: Traffic) -> list[Route]:
+def ring_routes(host: RingHost, traffic: Traffic, pin: Pin) -> list[Route]:
     """The routes below /v1/ring."""
-    handlers = _Handlers(host, traffic)
+    handlers = _Handlers(host, traffic, pin)
     return [
         Route("/v1/ring", handlers.show),
         Route("/v1/ring/plan", handlers.plan, methods=["POST"]),
         Route("/v1/ring/apply", handlers.apply, methods=["POST"]),
+        Route("/v1/ring/pin", handlers.pin, methods=["POST"]),
     ]
 
 
 class _Handlers:
-    def __init__(self, host: RingHost, traffic: Traffic) -> None:
-        self._host, self._traffic = host, traffic
+    def __init__(self, host: RingHost, traffic: Traffic, pin: Pin) -> None:
+        self._host, self._traffic, self._pin = host, traffic, pin
 
     def _shown(self, ring: Ring) -> dict[str, Any]:
         shown = ring_shown(ring, *self._host.states(), self._host.leadership())
@@ -54,8 +63,7 @@ class _Handlers:
             shown = plan_shown(ring, change, self._host.partition_bytes())
         except ValueError as error:
             return error_response(409, "ring_refused", str(error))
-        # Partitions move a few at a time, so any move separates keys for a while.
-        traffic = await self._traffic() if shown["moves"] else None
+        traffic = await self._traffic() if shown["separates_keys"] else None
         return json_response({**shown, "multi_key_traffic": traffic})
 
     @describe(body=ChangeBody)
@@ -74,6 +82,19 @@ class _Handlers:
             )
             return error_response(504, "ring_undecided", message, outcome="unknown")
         return json_response(self._shown(wanted.ring))
+
+    @describe(body=PinBody)
+    async def pin(self, request: Request) -> Response:
+        """Keep databases or buckets on one replica set from now on."""
+        try:
+            pins = pins_in(await small_body(request))
+        except ValueError as error:
+            raise HTTPException(400, str(error)) from None
+        try:
+            waits_for = await self._pin(pins)
+        except ValueError as error:
+            return error_response(409, "ring_refused", f"nothing was pinned: {error}")
+        return json_response({"placement": placement_shown(self._host.placement), "waits_for": waits_for})
 
 
 async def _change(request: Request) -> Change:

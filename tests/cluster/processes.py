@@ -494,9 +494,11 @@ def running_node(folder: Path, *options: str) -> Iterator[Node]:
 
 
 @contextmanager
-def running_region(folder: Path, nodes: int = 3, *options: str, links: Links | None = None) -> Iterator[Region]:
+def running_region(
+    folder: Path, nodes: int = 3, *options: str, api: int = 0, links: Links | None = None
+) -> Iterator[Region]:
     """The connected nodes of one region, ended with the block."""
-    region = Region(folder, nodes, *options, links=links)
+    region = Region(folder, nodes, *options, api=api, links=links)
     try:
         yield region.start()
     finally:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.commands.windowed import run_windowed
 from everwrite.server.conf.consistency import Level
@@ -417,6 +418,10 @@ class FakeNode:
         self.peers = [fake_peer()]
         self.written = 0
         self.traffic: dict[str, Any] = {"items": [], "missing": []}
+
+    async def pin(self, pins: Collection[bytes]) -> list[str]:
+        self.ring.placement = PlacementRule(4, [*self.ring.placement.pins, *pins])
+        return []
 
     async def multi_key_traffic(self) -> Mapping[str, Any]:
         return self.traffic

@@ -1,10 +1,14 @@
-"""A region grows from three nodes to four: what it reports beforehand, and its listings before and after."""
+"""A region grows from three nodes to four: what it reports beforehand, and what clients see meanwhile and after."""
 
 import itertools
 import json
-from contextlib import ExitStack
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 
 import pytest
+import redis
 
 from tests.cluster.processes import HOST, READY_SECONDS, everwrite, http_get, running_region
 from tests.support import eventually
@@ -13,6 +17,9 @@ pytestmark = pytest.mark.slow
 
 KEYS = {b"item:%d" % number for number in range(300)}
 UNDECLARED = "return redis.call('get', ARGV[1])"
+COUNT_MISSING = "return #ARGV - redis.call('exists', unpack(ARGV))"
+# Far above any handover, so that a loaded machine causes no timeout; a wait for a fill still does.
+PATIENT = "--request-timeout-ms=5000"
 
 
 def scan_in_turn(clients):
@@ -60,10 +67,12 @@ def test_a_join_that_would_break_commands_waits_for_the_operator(tmp_path):
         eventually(lambda: b"waits for an operator" in http_get(joining.http_port, "/readyz")[1])
         assert [each["epoch"] for each in region.leadership()] == [1] * 4
 
+        assert "pinned database 1" in everwrite("ring", "pin", where, "--database=1", cwd=tmp_path).stdout
         everwrite("ring", "apply", where, add, "--wait", cwd=tmp_path, seconds=5 * READY_SECONDS)
         clients.append(stack.enter_context(joining.wait_ready().client()))
         region.wait_leaders()
         assert set(scan_in_turn(clients)) == KEYS
+        assert jobs.eval(COUNT_MISSING, 1, "left", *KEYS) == len(KEYS)
 
         def counts_without_a_scan():
             before = scans_run(clients)
@@ -85,3 +94,67 @@ def test_a_join_that_breaks_nothing_goes_ahead(tmp_path):
         region.launch_joining("local-3", "--auto-join=true").wait_ready()
         assert all(each["epoch"] > 1 for each in region.leadership()[-1:])
         assert client.dbsize() == len(KEYS) + 2
+
+
+@contextmanager
+def transfers(nodes, database):
+    """Run transactions and scripts on unrelated keys at each node. Yields the count of each outcome."""
+    outcomes, stop, lock = Counter(), threading.Event(), threading.Lock()
+
+    def run(node):
+        with node.client(db=database) as client:
+            for number in itertools.count():
+                keys = f"from:{number % 97}", f"to:{number % 89}"
+                try:
+                    if number % 2:
+                        client.pipeline().incr(keys[0]).incr(keys[1]).execute()
+                    else:
+                        client.eval("redis.call('incr', KEYS[1]) redis.call('incr', KEYS[2])", 2, *keys)
+                    outcome = "ok"
+                except redis.RedisError as error:
+                    outcome = "CROSSSLOT" if "same slot" in str(error) else str(error)
+                with lock:
+                    outcomes[outcome] += 1
+                if stop.wait(0.005):
+                    return
+
+    with ThreadPoolExecutor() as pool:
+        running = [pool.submit(run, node) for node in nodes]
+        try:
+            yield outcomes
+        finally:
+            stop.set()
+    for each in running:
+        each.result()
+    with nodes[-1].client(db=database) as client:
+        assert sum(int(value) for value in client.mget(client.keys())) == 2 * outcomes["ok"], outcomes
+
+
+@pytest.mark.soak
+def test_the_leader_is_replaced_without_an_error(tmp_path):
+    with running_region(tmp_path, 3, PATIENT) as region:
+        region.wait_leaders()
+        leader = region.leadership()[0]["leader"]
+        nodes = sorted(region.nodes, key=lambda node: node.name != leader)
+        with transfers(nodes, 0) as outcomes:
+            new = region.join("local-3")
+            change = f"--replace={leader}={new.name}={HOST}:{new.peer_port}"
+            everwrite("ring", "apply", f"--node={HOST}:{nodes[1].http_port}", change, "--wait", cwd=tmp_path)
+        assert outcomes.keys() == {"ok"}
+
+
+@pytest.mark.soak
+def test_a_database_that_is_pinned_under_load_survives_sharding_without_an_error(tmp_path):
+    with running_region(tmp_path, 3, PATIENT, "--partitions=64", api=1) as region:
+        region.wait_leaders()
+        nodes, where = region.nodes + region.api, f"--node={HOST}:{region.nodes[0].http_port}"
+        with transfers(nodes, 0) as spread, transfers(nodes, 1) as pinned:
+            new = region.join("local-3")
+            add = f"--add={new.name}={HOST}:{new.peer_port}"
+            everwrite("ring", "pin", where, "--database=1", cwd=tmp_path)
+            plan = json.loads(everwrite("ring", "plan", where, add, "--output=json", cwd=tmp_path).stdout)
+            assert {each["database"] for each in plan["multi_key_traffic"]["items"]} == {0}
+            everwrite("ring", "apply", where, add, "--wait", cwd=tmp_path, seconds=5 * READY_SECONDS)
+        assert (pinned.keys(), spread.keys()) == ({"ok"}, {"ok", "CROSSSLOT"})
+        refused = everwrite("ring", "pin", where, "--database=2", cwd=tmp_path, check=False)
+        assert "region local is sharded" in refused.stderr

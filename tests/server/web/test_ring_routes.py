@@ -17,7 +17,7 @@ import trio.testing
 from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import ring as ring_command
 from everwrite.server.peers.effects import LeadersChanged
-from everwrite.server.placement.ring import Assignment, Phase
+from everwrite.server.placement.ring import Assignment, Phase, RingNode, initial_ring
 from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX
 from everwrite.server.web.app import make_app
 from everwrite.server.web.bodies import BODY_BYTES_MAX
@@ -280,12 +280,29 @@ def test_a_plan_lists_the_commands_that_it_would_break(served: Served) -> None:
     item = {"database": 1, "command": "MULTI", "calls": 40, "seconds_ago": 3, "keys": keys}
     served.node.traffic = {"items": [item], "missing": ["eu/c"]}
     lines = served.run("plan", "--add", "d=d:1")[1].splitlines()
-    assert "would get CROSSSLOT from now on" in lines[-5]
-    assert lines[-3].split() == ["1", "MULTI", "40", "3", "s", "ago", '"cart\\u001b"', "base64:/w=="]
+    assert "would get CROSSSLOT from now on" in lines[-6]
+    assert lines[-4].split() == ["1", "MULTI", "40", "3", "s", "ago", '"cart\\u001b"', "base64:/w=="]
     assert lines[-1].startswith("The traffic of eu/c is unknown")
     assert "until the partitions have moved" in served.run("plan", "--replace", "c=d=d:1")[1]
     unmoved = json.loads(served.run("plan", "--add", "d=d:1,roles=api", "--output", "json")[1])
     assert (unmoved["splits_replica_sets"], unmoved["multi_key_traffic"]) == (False, None)
+    served.node.ring.ring = initial_ring("eu", map(RingNode, "abc"), 16, 3)
+    assert "CROSSSLOT" not in served.run("plan", "--replace", "c=d=d:1")[1]
+
+
+def test_the_command_pins(served: Served) -> None:
+    assert served.run("pin", "--database=2", "--bucket=jobs:")[:2] == (
+        0,
+        "placement: hash-tags, pinned 'jobs:', pinned 'orders:', pinned database 2\n",
+    )
+    for arguments, complaint in [
+        ((), "name what to pin"),
+        (["--bucket="], "length"),
+        (["--bucket=" + "x" * 129], "128"),
+    ]:
+        status, _, error = served.run("pin", *arguments)
+        assert status != 0
+        assert complaint in error
 
 
 def test_the_command_changes_a_ring(served: Served) -> None:
