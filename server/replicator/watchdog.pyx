@@ -56,6 +56,22 @@ cdef void _send_records(Outlet* outlet, size_t most) noexcept nogil:
         outlet.sent += max(count, 0)
 
 
+cdef inline size_t _reserve_count(Watchdog watchdog) noexcept nogil:
+    """How many signals the longest stall takes."""
+    return watchdog.limit_ns // (LOOK_MS * 1_000_000)
+
+
+cdef void _send_backlog(Watchdog watchdog, Outlet* outlet) noexcept nogil:
+    """Send what `Watchdog.send` has left in front of the reserve."""
+    cdef size_t unsent = outlet.records.size - outlet.sent, reserve = _reserve_count(watchdog) * outlet.signal_bytes
+    _send_records(outlet, unsent - min(unsent, reserve))
+
+
+cdef int _encrypt_signals(Watchdog watchdog, Outlet* outlet, tls, size_t count) except -1:
+    records = [tls.encrypt(SIGNAL) for _ in range(count)]
+    return watchdog._append(outlet, b"".join(records), len(records.pop())) if records else 0
+
+
 @cython.final
 cdef class Watchdog:
     """Signals stalls of up to `limit_seconds` (0: none), and defers timeouts until `grace_seconds` after each."""
@@ -118,9 +134,9 @@ cdef class Watchdog:
         pthread_mutex_unlock(&self.mutex)
 
     def send(self, tls, bytes data not None):
-        """Send `data` on an added socket. Returns False if the socket has not taken all of it.
+        """Send `data` on an added socket. Returns False if the socket has not taken all of it yet.
 
-        TLS records cannot be reordered, so the signals that are encrypted already go first.
+        TLS records cannot be reordered, so the signals that are encrypted already go first. The thread sends the rest.
         """
         cdef Outlet* outlet = _outlets(self) + <size_t>self.sockets.index(tls)
         cdef bint taken
@@ -129,7 +145,7 @@ cdef class Watchdog:
         _send_records(outlet, outlet.records.size)
         taken = outlet.sent == outlet.records.size
         pthread_mutex_unlock(&self.mutex)
-        self.refill()
+        _encrypt_signals(self, outlet, tls, _reserve_count(self))
         return taken
 
     def note_stall(self):
@@ -147,7 +163,7 @@ cdef class Watchdog:
 
     cdef int refill(self) except -1:
         """Replace the signals that were sent, so that each socket has enough for the longest stall."""
-        cdef size_t unsent, wanted = self.limit_ns // (LOOK_MS * 1_000_000)
+        cdef size_t unsent, wanted = _reserve_count(self)
         cdef Outlet* outlet = _outlets(self)
         for tls in self.sockets:
             pthread_mutex_lock(&self.mutex)
@@ -155,9 +171,7 @@ cdef class Watchdog:
             self.spent = False
             pthread_mutex_unlock(&self.mutex)
             try:
-                if unsent < wanted:
-                    records = [tls.encrypt(SIGNAL) for _ in range(wanted - unsent)]
-                    self._append(outlet, b"".join(records), len(records.pop()))
+                _encrypt_signals(self, outlet, tls, wanted - min(unsent, wanted))
             except OSError:
                 pass    # the connection has failed, and is about to be removed
             outlet += 1
@@ -195,6 +209,8 @@ cdef class Watchdog:
             if steps & 1 or ppoll(&watched, 1, &at_once, NULL) > 0:
                 looks += 1
                 cpu_before, cpu = cpu, clock()
+            for i in range(_outlet_count(self)):
+                _send_backlog(self, _outlets(self) + i)
             if looks >= STALLED_LOOKS and now - began < self.limit_ns:
                 ew_raise(&self.grace_until, now + self.grace_ns)
                 for i in range(_outlet_count(self)):
