@@ -640,7 +640,7 @@ class Replicator:
         senders = (peer.sender for peer in self.peers)
         sender = next((each for each in senders if each and each.session.identity == session.identity), None)
         self._drop(now, link)
-        if sender is None:
+        if sender is None or session.identity is None:
             self._emit(Close(session.connection, "only a connected node gets busy signals"))
             return
         self._close_monitor(sender.session.connection)
