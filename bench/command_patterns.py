@@ -145,6 +145,7 @@ PATTERNS: list[Pattern] = [
     *_each("get k{i}", "mget k{i} k{i} k{i}", "set k{i} 2", "mset k{i} 2 l{i} 2", "getdel k{i}", "delifeq k{i} 1",
            "incr k{i}", "decr k{i}", "incrby k{i} 5", "decrby k{i} 5", "incrbyfloat k{i} 0.5", "setex k{i} 1000 2",
            "psetex k{i} 1000000 2", "getset k{i} 2", "getex k{i} ex 1000", before=_SMALL),
+    *_each("delex k{i} ifeq 1", "digest k{i}", "msetex 2 k{i} 2 l{i} 2 ex 1000", before=_SMALL),
     *_each("setnx out{i} 1", "msetnx out{i} 1", "bitop not out{i} text", after=_STORED),
     Pattern("lcs k{i} l{i}", before="mset k{i} a-common-subsequence l{i} the-longest-of-sequences"),
     *_each("get text", "strlen text", "getrange text {i} {j}", "substr text {i} {j}", "setrange text {i} {serial}",
@@ -176,6 +177,8 @@ PATTERNS: list[Pattern] = [
     *_each(*(f"{read} expiring {_FIELD}" for read in ("httl", "hpttl", "hexpiretime", "hpexpiretime")),
            f"hexpire expiring 100000 {_FIELD}", f"hpexpire expiring 100000000 {_FIELD}",
            f"hexpireat expiring {_FUTURE_S} {_FIELD}", f"hpexpireat expiring {_FUTURE_MS} {_FIELD}", "hlen expiring"),
+    *_each(f"hgetex expiring ex 100000 {_FIELD}", f"hsetex expiring ex 100000 {_FIELD} 1"),
+    Pattern(f"hgetdel hash {_FIELD}", after="hset hash {member} 1"),
     Pattern(f"hpersist expiring {_FIELD}", after=f"hexpire expiring 100000 {_FIELD}"),
     # Sets
     *_each("sismember members {member}", "smismember members {member} absent", "scard members", "srandmember members",
@@ -240,6 +243,8 @@ PATTERNS: list[Pattern] = [
     Pattern(_ACKNOWLEDGE, before=f"{_DELIVER} / {_READ_NEW}", after=_TRIM),
     Pattern(_DELIVER, after=_TRIM),
     Pattern("xdel queue {n}-{serial}", before=_DELIVER),
+    Pattern("xdelex queue ids 1 {n}-{serial}", before=_DELIVER),
+    Pattern("xackdel queue g ids 1 {n}-{serial}", before=f"{_DELIVER} / {_READ_NEW}"),
     Pattern("xtrim queue minid {n}-{serial}", before=_DELIVER),
     *_each("flushdb", "flushall", before=_SMALL, database=5),
 ]  # fmt: skip

@@ -10,6 +10,7 @@ from everwrite.keys.collections cimport (
 )
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open, elements_open_from
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.reply_sizes cimport BULK_BYTES_MIN, measure_reply, reply_fits, reply_may_outgrow
 from everwrite.server.redis.counts cimport count_argument, least_argument
 from everwrite.server.redis.cursors cimport cursors_add, cursors_find
@@ -41,7 +42,10 @@ cdef enum:
 
 cdef void run_sadd(Store store, Call* call) noexcept nogil:
     cdef int64_t added = 0
+    cdef NoopProbe probe = noop_probe(store.keyspace, call)
     cdef int status = op_set_add(store.keyspace, call.args[1], call.args + 2, call.count - 2, &added)
+    if status >= 0 and added == 0:
+        noop_record(store.keyspace, call, &probe)
     reply_count(call.reply, status, added)
 
 

@@ -14,3 +14,6 @@ cdef void run_hexpiretime(Store store, Call* call) noexcept nogil
 cdef void run_hpexpiretime(Store store, Call* call) noexcept nogil
 cdef void run_hpersist(Store store, Call* call) noexcept nogil
 cdef void run_hincrbyfloat(Store store, Call* call) noexcept nogil
+cdef void run_hgetex(Store store, Call* call) noexcept nogil
+cdef void run_hsetex(Store store, Call* call) noexcept nogil
+cdef void run_hgetdel(Store store, Call* call) noexcept nogil

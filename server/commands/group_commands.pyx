@@ -7,12 +7,14 @@ from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.databases cimport DATABASES, is_database_id
-from everwrite.crdt.digest cimport digest_key, head_item, no_sum
 from everwrite.crdt.state cimport ContextWalk, Sum, context_next, context_walk
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.key_commands cimport run_deadline
+from everwrite.server.commands.noop_writes cimport (
+    KeyMark, NoopRun, load_mark, noop_run_ending_at, noop_watch, same_digest,
+)
 from everwrite.server.commands.once_commands cimport run_once
 from everwrite.server.commands.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.redis.dispatch cimport (
@@ -57,20 +59,14 @@ cdef struct Group:
 # A version is the digest of a key's live state, which is the same at every replica, and optionally its causal context
 # as origin and timestamp pairs. The digest shows expiry, and the context shows changes that were undone.
 
-cdef int _load_digest(Keyspace keys, Slice key, Sum* digest) noexcept nogil:
-    cdef int status = keys.begin(key)
-    digest[0] = no_sum() if status <= 0 else head_item(&keys.head, digest_key(buffer_slice(&keys.key)))
-    return status
-
-
 cdef int _put_version(Keyspace keys, Slice key, bint with_context, Buffer* out) noexcept nogil:
-    cdef Sum digest
+    cdef KeyMark mark
     cdef ContextWalk walk
     cdef Dot dot
-    cdef int failed, status = _load_digest(keys, key, &digest)
+    cdef int failed, status = load_mark(keys, key, &mark)
     if status < 0:
         return status
-    failed = put_u64(out, digest.low) | put_u64(out, digest.high)
+    failed = put_u64(out, mark.digest.low) | put_u64(out, mark.digest.high)
     # Removing a key that has already expired is no change.
     if with_context and not keys.expired:
         # A context is never empty.
@@ -90,16 +86,30 @@ cdef bint _covers(Slice version, uint64_t origin, uint64_t timestamp) noexcept n
     return timestamp == 0
 
 
-cdef int _has_changed(Keyspace keys, Slice key, Slice version) noexcept nogil:
-    """1 if a key differs from a version, 0 if not, or a negative Status."""
-    cdef Sum digest
+cdef int _has_changed(Keyspace keys, Call* call, Slice key, Slice version) noexcept nogil:
+    """1 if a key differs from a version by more than no-op writes, 0 if not, or a negative Status."""
+    cdef KeyMark mark
+    cdef Sum digest = Sum(load_u64(version.data), load_u64(version.data + 8))
+    cdef bint with_context = version.size > DIGEST_BYTES, noops = False
+    cdef const NoopRun* run
     cdef size_t i
-    cdef int status = _load_digest(keys, key, &digest)
+    cdef int status = load_mark(keys, key, &mark)
     if status < 0:
         return status
-    if digest.low != load_u64(version.data) or digest.high != load_u64(version.data + 8):
-        return 1
-    for i in range(keys.head.size if version.size > DIGEST_BYTES else 0):
+    if not same_digest(mark.digest, digest):
+        run = noop_run_ending_at(call, key, &mark)
+        if run == NULL:
+            return 1
+        # The version is from the start of the run, or from within it.
+        if same_digest(run.before.digest, digest):
+            noops = not with_context or _covers(version, keys.own_origin, run.before.written)
+        else:
+            noops = _covers(version, keys.own_origin, run.first)
+        if not noops:
+            return 1
+    for i in range(keys.head.size if with_context else 0):
+        if noops and keys.head.rows[i].origin == keys.own_origin:
+            continue
         if not _covers(version, keys.head.rows[i].origin, keys.head.rows[i].context):
             return 1
     return 0
@@ -116,6 +126,7 @@ cdef void run_versions(Store store, Call* call) noexcept nogil:
     buffer_init(&version)
     while i < call.count and status == Status.OK:
         version.size = 0
+        noop_watch(call, call.args[i])
         status = _put_version(store.keyspace, call.args[i], with_context, &version)
         if status == Status.OK and put_slice(call.scratch, buffer_slice(&version)):
             status = Status.ERR_MEMORY
@@ -138,7 +149,7 @@ cdef bint _is_current(Store store, Call* call, Slice versions) noexcept nogil:
         if reader.failed or at == call.count or version.size < DIGEST_BYTES or version.size % DOT_BYTES:
             reply_error(call.reply, b"ERR EW.EXEC: the versions are not those of EW.VERSIONS for the first keys")
             return False
-        changed = _has_changed(store.keyspace, call.args[at], version)
+        changed = _has_changed(store.keyspace, call, call.args[at], version)
         at += 1
     if changed < 0:
         reply_status(call.reply, changed)

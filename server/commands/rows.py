@@ -41,9 +41,9 @@ def key_range(first: int, last: int, step: int, flags: str) -> KeySpec:
     return KeySpec(flags, first, last - first if last >= 0 else last, step)
 
 
-def key_count(index: int, flags: str) -> KeySpec:
-    """The keys that follow a `numkeys` argument at position `index`."""
-    return KeySpec(flags, index, counted=True)
+def key_count(index: int, flags: str, step: int = 1) -> KeySpec:
+    """The keys that follow a `numkeys` argument at position `index`, as every `step`-th argument."""
+    return KeySpec(flags, index, step=step, counted=True)
 
 
 def key_after(keyword: str, start: int, flags: str) -> KeySpec:

@@ -17,6 +17,7 @@ from everwrite.keys.sorted_sets cimport (
 )
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.collection_commands cimport random_elements, scan_elements
+from everwrite.server.commands.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.replacing cimport end_replacement
 from everwrite.server.commands.reply_sizes cimport refuse_result, result_room
 from everwrite.server.redis.dispatch cimport Call, client_key, note_lookup
@@ -128,7 +129,9 @@ cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amoun
     cdef Slice key = call.args[1]
     cdef double before = 0.0, after, stored = amount
     cdef int64_t added = 0, changed = 0
+    cdef NoopProbe probe = noop_probe(keys, call)
     cdef int status = op_sorted_set_score(keys, key, member, &before)
+    cdef bint existed = status > 0
     if status < 0:
         reply_status(call.reply, status)
         return
@@ -147,6 +150,8 @@ cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amoun
         # Increments are finite, so a score beyond them is assigned.
         stored = after
         status = op_sorted_set_add(keys, key, &member, &stored, 1, 0, &added, &changed)
+    if status >= 0 and existed and stored == before:
+        noop_record(keys, call, &probe)
     if status < 0:
         reply_status(call.reply, status)
     else:
@@ -167,6 +172,7 @@ cdef bint reserve_selection(Call* call, size_t count, Selection* given) noexcept
 
 cdef void add_selection(Keyspace keys, Call* call, const Selection* given, int options) noexcept nogil:
     cdef int64_t added = 0, changed = 0
+    cdef NoopProbe probe = noop_probe(keys, call)
     cdef int status
     if given.count > 1 and _has_duplicates(given.members, given.count, given.members + given.count):
         status = _add_in_turn(keys, call.args[1], given, options, &added, &changed)
@@ -174,6 +180,8 @@ cdef void add_selection(Keyspace keys, Call* call, const Selection* given, int o
         status = op_sorted_set_add(
             keys, call.args[1], given.members, given.scores, given.count, options, &added, &changed
         )
+    if status >= 0 and changed == 0:
+        noop_record(keys, call, &probe)
     reply_count(call.reply, status, changed if options & ADD_COUNT_CHANGED else added)
 
 

@@ -232,7 +232,7 @@ cdef void run_xreadgroup(Store store, Call* call) noexcept nogil:
 # ---- XACK ----
 
 
-cdef int _acknowledge_id(Keyspace keys, ConsumerGroup* group, StreamId entry, int64_t* count) noexcept nogil:
+cdef int stage_acknowledgement(Keyspace keys, ConsumerGroup* group, StreamId entry, int64_t* count) noexcept nogil:
     cdef PendingWalk walk
     cdef int status = pending_open(keys, group, &walk, entry, entry, NULL, False)
     while status == Status.OK:
@@ -254,7 +254,7 @@ cdef int _acknowledge(Keyspace keys, Call* call, ConsumerGroup* group) noexcept 
         return 0
     status = min(status, 0)
     for i in range(count):
-        status = status or _acknowledge_id(keys, group, (<StreamId*>call.scratch.data)[i], &acknowledged)
+        status = status or stage_acknowledgement(keys, group, (<StreamId*>call.scratch.data)[i], &acknowledged)
     reply_integer(call.reply, acknowledged)
     return status or group_save(keys, group)
 

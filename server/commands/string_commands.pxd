@@ -9,12 +9,22 @@ from everwrite.server.redis.dispatch cimport Call
 from everwrite.util.coding cimport Slice
 
 
+cdef enum TimeUnit:
+    UNIT_NONE = 0
+    UNIT_EX = 1
+    UNIT_PX = 2
+    UNIT_EXAT = 3
+    UNIT_PXAT = 4
+
+
 cdef void run_get(Store store, Call* call) noexcept nogil
 cdef void run_set(Store store, Call* call) noexcept nogil
 cdef void run_mget(Store store, Call* call) noexcept nogil
 cdef void run_mset(Store store, Call* call) noexcept nogil
 cdef void run_getdel(Store store, Call* call) noexcept nogil
 cdef void run_delifeq(Store store, Call* call) noexcept nogil
+cdef void run_delex(Store store, Call* call) noexcept nogil
+cdef void run_digest(Store store, Call* call) noexcept nogil
 cdef void run_strlen(Store store, Call* call) noexcept nogil
 cdef void run_incr(Store store, Call* call) noexcept nogil
 cdef void run_decr(Store store, Call* call) noexcept nogil
@@ -27,10 +37,13 @@ cdef void run_psetex(Store store, Call* call) noexcept nogil
 cdef void run_getset(Store store, Call* call) noexcept nogil
 cdef void run_getex(Store store, Call* call) noexcept nogil
 cdef void run_msetnx(Store store, Call* call) noexcept nogil
+cdef void run_msetex(Store store, Call* call) noexcept nogil
 cdef void run_append(Store store, Call* call) noexcept nogil
 cdef void run_setrange(Store store, Call* call) noexcept nogil
 cdef void run_getrange(Store store, Call* call) noexcept nogil
 
+# The `TimeUnit` that an option names.
+cdef int time_unit(Slice word) noexcept nogil
 cdef void reply_invalid_expiry(Call* call) noexcept nogil
 # The result of a float increment. `not_float`: the error text for a value that is no float.
 cdef void reply_float_sum(Call* call, int status, const FloatText* result, const char* not_float) noexcept nogil

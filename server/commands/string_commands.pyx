@@ -1,6 +1,7 @@
 """Commands on strings and counters: arguments in, store operations, replies in Redis's shapes."""
 
-from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
+from libc.stdio cimport snprintf
 from libc.string cimport memcmp, strlen
 
 from everwrite.crdt.change cimport Patch
@@ -13,6 +14,7 @@ from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.lattice_commands cimport add_to_bounded
 from everwrite.server.commands.reply_sizes cimport measure_reply
+from everwrite.server.commands.xxh3 cimport xxh3
 from everwrite.server.redis.dispatch cimport FEATURE_STRING_EDITS, Call, note_lookup, reply_value, require_types
 from everwrite.server.redis.replies cimport (
     is_word, reply_count, reply_error_about, reply_not_integer, reply_status, reply_syntax_error, reply_wrong_arity,
@@ -24,12 +26,8 @@ from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
 
-cdef enum TimeUnit:
-    UNIT_NONE = 0
-    UNIT_EX = 1
-    UNIT_PX = 2
-    UNIT_EXAT = 3
-    UNIT_PXAT = 4
+cdef enum:
+    HEX_DIGEST_BYTES = 16
 
 
 cdef struct SetOptions:
@@ -64,7 +62,7 @@ cdef bint _deadline(Store store, Slice text, int unit, Call* call, int64_t* dead
     return True
 
 
-cdef int _time_unit(Slice word) noexcept nogil:
+cdef int time_unit(Slice word) noexcept nogil:
     if is_word(word, b"EX"):
         return UNIT_EX
     if is_word(word, b"PX"):
@@ -81,9 +79,8 @@ cdef void reply_invalid_expiry(Call* call) noexcept nogil:
     )
 
 
-cdef bint _set_options(Store store, Call* call, SetOptions* options) noexcept nogil:
-    """Read what follows SET key value. False: the error was replied."""
-    cdef size_t i = 3
+cdef bint _set_options(Store store, Call* call, size_t i, bint one_key, SetOptions* options) noexcept nogil:
+    """Read the options of SET or MSETEX from args[i] on. False: the error was replied."""
     cdef int unit = UNIT_NONE
     cdef size_t time_at = 0
     cdef Slice word
@@ -97,21 +94,22 @@ cdef bint _set_options(Store store, Call* call, SetOptions* options) noexcept no
         elif is_word(word, b"XX") and not options.flags & SetFlag.SET_NX and options.expected == NULL:
             options.flags |= SetFlag.SET_XX
         elif (
-            is_word(word, b"IFEQ")
+            one_key
+            and is_word(word, b"IFEQ")
             and not options.flags & (SetFlag.SET_NX | SetFlag.SET_XX)
             and options.expected == NULL
             and i + 1 < call.count
         ):
             i += 1
             options.expected = &call.args[i]
-        elif is_word(word, b"GET"):
+        elif one_key and is_word(word, b"GET"):
             options.flags |= SetFlag.SET_WANT_OLD
         elif is_word(word, b"KEEPTTL") and not unit:
             options.flags |= SetFlag.SET_KEEPTTL
-        elif _time_unit(word) and unit in (UNIT_NONE, _time_unit(word)) and i + 1 < call.count and not (
+        elif time_unit(word) and unit in (UNIT_NONE, time_unit(word)) and i + 1 < call.count and not (
             options.flags & SetFlag.SET_KEEPTTL
         ):
-            unit = _time_unit(word)
+            unit = time_unit(word)
             i += 1
             time_at = i
         else:
@@ -153,7 +151,7 @@ cdef void run_set(Store store, Call* call) noexcept nogil:
         else:
             reply_ok(call.reply)
         return
-    if not _set_options(store, call, &options):
+    if not _set_options(store, call, 3, True, &options):
         return
     if options.expected != NULL and not _holds_expected(store, call, &options):
         return
@@ -211,10 +209,10 @@ cdef void run_getex(Store store, Call* call) noexcept nogil:
     while i < call.count:
         if is_word(call.args[i], b"PERSIST") and not unit:
             persists = True
-        elif _time_unit(call.args[i]) and unit in (UNIT_NONE, _time_unit(call.args[i])) and i + 1 < call.count and (
+        elif time_unit(call.args[i]) and unit in (UNIT_NONE, time_unit(call.args[i])) and i + 1 < call.count and (
             not persists
         ):
-            unit = _time_unit(call.args[i])
+            unit = time_unit(call.args[i])
             i += 1
         else:
             reply_syntax_error(call.reply)
@@ -278,23 +276,39 @@ cdef void run_mset(Store store, Call* call) noexcept nogil:
         reply_ok(call.reply)
 
 
-cdef void run_msetnx(Store store, Call* call) noexcept nogil:
+cdef void _set_all(Store store, Call* call, const Slice* pairs, size_t count, int flags, int64_t expiry) noexcept nogil:
+    """Set `count` keys if every one of them meets SET_NX or SET_XX, and reply 1 or 0."""
     cdef size_t i
     cdef int status = 0
-    if call.count % 2 == 0:
-        reply_wrong_arity(call.reply, b"msetnx")
-        return
-    for i in range(1, call.count, 2):
-        status = op_type(store.keyspace, call.args[i])
-        if status != 0:
+    for i in range(count if flags & (SetFlag.SET_NX | SetFlag.SET_XX) else 0):
+        status = op_type(store.keyspace, pairs[2 * i])
+        if status < 0 or flags & (SetFlag.SET_NX if status else SetFlag.SET_XX):
             reply_count(call.reply, status, 0)
             return
-    for i in range(1, call.count, 2):
-        status = op_set(store.keyspace, call.args[i], call.args[i + 1], 0, 0, NULL, NULL)
+    for i in range(count):
+        status = op_set(store.keyspace, pairs[2 * i], pairs[2 * i + 1], flags & SetFlag.SET_KEEPTTL, expiry, NULL, NULL)
         if status < 0:
             call.aborted = True
             break
     reply_count(call.reply, status, 1)
+
+
+cdef void run_msetnx(Store store, Call* call) noexcept nogil:
+    if call.count % 2 == 0:
+        reply_wrong_arity(call.reply, b"msetnx")
+    else:
+        _set_all(store, call, call.args + 1, call.count // 2, SetFlag.SET_NX, 0)
+
+
+cdef void run_msetex(Store store, Call* call) noexcept nogil:
+    cdef SetOptions options
+    cdef int64_t count = 0
+    if not parse_integer(call.args[1], &count) or not 0 < count <= INT32_MAX:
+        reply_error(call.reply, b"ERR invalid numkeys value")
+    elif <size_t>count > (call.count - 2) // 2:
+        reply_error(call.reply, b"ERR wrong number of key-value pairs")
+    elif _set_options(store, call, 2 + 2 * count, False, &options):
+        _set_all(store, call, call.args + 2, count, options.flags, options.deadline_ms)
 
 
 cdef void run_getdel(Store store, Call* call) noexcept nogil:
@@ -317,6 +331,51 @@ cdef void run_delifeq(Store store, Call* call) noexcept nogil:
     if status > 0:
         status = op_delete(store.keyspace, call.args[1]) if _is_same(value, call.args[2]) else 0
     reply_count(call.reply, status, status)
+
+
+cdef int _meets_condition(Call* call, Slice value) noexcept nogil:
+    """Whether a value meets the condition of DELEX: 1 or 0, or -1 if the error was replied."""
+    cdef Slice condition = call.args[2], operand = call.args[3]
+    cdef char digest[HEX_DIGEST_BYTES + 1]
+    if is_word(condition, b"IFEQ") or is_word(condition, b"IFNE"):
+        return _is_same(value, operand) == is_word(condition, b"IFEQ")
+    if not (is_word(condition, b"IFDEQ") or is_word(condition, b"IFDNE")):
+        reply_error(call.reply, b"ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
+    elif operand.size != HEX_DIGEST_BYTES:
+        reply_error(call.reply, b"ERR must be exactly 16 hexadecimal characters")
+    else:
+        snprintf(digest, sizeof(digest), b"%016llX", <unsigned long long>xxh3(value))
+        return is_word(operand, digest) == is_word(condition, b"IFDEQ")
+    return -1
+
+
+cdef void run_delex(Store store, Call* call) noexcept nogil:
+    cdef Slice value
+    cdef int status = 1
+    if call.count != 2 and call.count != 4:
+        reply_wrong_arity(call.reply, b"delex")
+        return
+    if call.count == 4:
+        status = op_get(store.keyspace, call.args[1], &value)
+        if status == Status.ERR_WRONG_TYPE:
+            reply_error(call.reply, b"ERR Key should be of string type if conditions are specified")
+            return
+        if status > 0:
+            status = _meets_condition(call, value)
+            if status < 0:
+                return
+    if status > 0:
+        status = op_delete(store.keyspace, call.args[1])
+    reply_count(call.reply, status, status)
+
+
+cdef void run_digest(Store store, Call* call) noexcept nogil:
+    cdef Slice value
+    cdef char digest[HEX_DIGEST_BYTES + 1]
+    cdef int found = op_get(store.keyspace, call.args[1], &value)
+    if found > 0:
+        snprintf(digest, sizeof(digest), b"%016llx", <unsigned long long>xxh3(value))
+    reply_value(call, found, slice_of(digest, HEX_DIGEST_BYTES))
 
 
 cdef void run_strlen(Store store, Call* call) noexcept nogil:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Sequence
-from hashlib import blake2b
+from hashlib import blake2b, sha1
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access
@@ -17,13 +17,14 @@ if TYPE_CHECKING:
     from everwrite.replica.store import Store
     from everwrite.server.reactor.events import Events
 
-__all__ = ["ALL_KEYS", "WITH_COMMANDS", "Changes", "fingerprint"]
+__all__ = ["ALL_KEYS", "WITH_COMMANDS", "Changes", "fingerprint", "script_name"]
 
 # The topics of tracking clients. Those with NOLOOP also need the command that made each change.
 ALL_KEYS: Final = (TRACKING, b"")
 WITH_COMMANDS: Final = (TRACKING, b"noloop")
 COMMANDS_MAX: Final = 65536
 EXPIRED_MAX: Final = 16384
+SCRIPT_NAME_BYTES_MAX: Final = 128
 _RECORD_PREFIX: Final = b"\0ew.once\0"
 
 
@@ -35,6 +36,13 @@ def fingerprint(words: Sequence[bytes]) -> bytes:
         digest.update(b"%d:" % len(each))
         digest.update(each)
     return digest.digest()
+
+
+def script_name(words: Sequence[bytes]) -> bytes:
+    """Identifies the script or function that a command runs, whatever its arguments."""
+    if words[0].lower() in (b"eval", b"eval_ro"):
+        return sha1(words[1], usedforsecurity=False).hexdigest().encode()
+    return words[1][:SCRIPT_NAME_BYTES_MAX].lower()
 
 
 class Changes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
@@ -40,7 +41,8 @@ _NAMES: Final = {
         "zincr": "zincrby",
         "sortstore": "sort",
         "georadiusstore": "georadius georadiusbymember",
-        "": "xack xclaim xautoclaim xreadgroup pfcount flushall flushdb",
+        "hdel": "hgetdel",
+        "": "xack xackdel xdelex xclaim xautoclaim xreadgroup pfcount flushall flushdb",
     }.items()
     for command in commands.split()
 }
@@ -183,7 +185,9 @@ def _set(command: _Command) -> list[Event]:
 
 
 def _set_many(command: _Command) -> list[Event]:
-    return [("$", "set", state) for state in command.keys]
+    options = command.words[2 + 2 * len(command.keys) :] if command.name == "msetex" else ()
+    expiry = [] if _EXPIRY_OPTIONS.isdisjoint(map(word, options)) else [("g", "expire")]
+    return [(kind, name, state) for state in command.keys for kind, name in (*expiry, ("$", "set"))]
 
 
 def _delete(command: _Command) -> list[Event]:
@@ -244,12 +248,30 @@ def _expire_fields(command: _Command) -> list[Event]:
     ]
 
 
+def _change_fields(command: _Command) -> list[Event]:
+    """HSETEX and HGETEX, whose options may also follow the fields."""
+    words, sets = command.words, command.name == "hsetex"
+    names, at = ["hset"] if sets else [], 2
+    while at < len(words):
+        option = word(words[at])
+        if option == "fields":
+            at += 1 + int(words[at + 1]) * (2 if sets else 1)
+        elif option == "persist":
+            names.append("hpersist")
+        elif option in _EXPIRY_OPTIONS:
+            at += 1
+            now = time.time() * (1000 if option == "pxat" else 1) if option.endswith("at") else 0
+            names.append("hexpire" if int(words[at]) > now else "hdel")
+        at += 1
+    return [("h", name, command.keys[0]) for name in names]
+
+
 _RULES: Final[dict[str, Callable[[_Command], list[Event]]]] = {
     command: rule
     for commands, rule in {
         "set setex psetex": _set,
-        "mset msetnx": _set_many,
-        "del unlink getdel": _delete,
+        "mset msetnx msetex": _set_many,
+        "del unlink getdel delex": _delete,
         "expire pexpire expireat pexpireat getex": _expire,
         "rename renamenx move ew.move": _rename,
         "copy": _copy,
@@ -259,6 +281,7 @@ _RULES: Final[dict[str, Callable[[_Command], list[Event]]]] = {
         "blpop brpop lmpop blmpop bzpopmin bzpopmax zmpop bzmpop": _pop_first,
         "zadd": _add_scored,
         "hexpire hpexpire hexpireat hpexpireat": _expire_fields,
+        "hsetex hgetex": _change_fields,
     }.items()
     for command in commands.split()
 }

@@ -13,7 +13,7 @@ import trio
 from everwrite.server.commands.command_table import TABLE
 from everwrite.server.conf.pubsub_settings import normalize_keyspace_events
 from everwrite.server.peers.effects import Effect, LeadersChanged, PubSubReceived
-from everwrite.server.pubsub.changes import WITH_COMMANDS, Changes
+from everwrite.server.pubsub.changes import WITH_COMMANDS, Changes, script_name
 from everwrite.server.pubsub.channels import Channels
 from everwrite.server.pubsub.notifications import KeyState, Notifications, is_leaf, split_database
 from everwrite.server.pubsub.pushes import OutputLimit, Pushes
@@ -24,6 +24,8 @@ from everwrite.server.pubsub.topics import (
     PATTERN,
     REGIONAL,
     REGIONAL_SHARD,
+    SCRIPT_READ,
+    SCRIPT_READS,
     SHARD,
     TRACKING,
     Publication,
@@ -46,6 +48,7 @@ EXPIRY_SECONDS: Final = 0.02
 # While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
 BLIND_SECONDS: Final = 1.0
 _FLUSHES: Final = frozenset(index for index, row in enumerate(TABLE) if row.name in ("flushall", "flushdb"))
+_SCRIPTS: Final = frozenset(index for index, row in enumerate(TABLE) if "@scripting" in row.categories and row.keys)
 
 
 class _Confirmation(NamedTuple):
@@ -84,7 +87,8 @@ class PubSub:
         self._notifications = Notifications(lambda: frontend.databases)
         self._changes = Changes(store, self._events)
         self._configured_events = config.notify_keyspace_events
-        self._mode: tuple[str, bool, bool] | None = None
+        self._mode: tuple[str, bool, bool, bool] | None = None
+        self._script_reads: list[Publication] = []
         self._notes_commands = False
         self._watches_expiry = False
         self._confirmations: dict[Client, _Confirmation] = {}  # oldest first
@@ -183,6 +187,9 @@ class PubSub:
         for client in departed:
             self.channels.forget(client)
             self.tracking.forget(client)
+        if self._script_reads:
+            # First, so that no report of a later change overtakes them.
+            messages, self._script_reads = [*self._script_reads, *messages], []
         if messages:
             self._perform(self.router.publish(messages))
             self._deliver_here(messages)
@@ -207,9 +214,19 @@ class PubSub:
         self._changes.note_expired(key)
         return [*messages, (TRACKING, split_database(key)[1], b"")]
 
-    def tracked(self, client: Client, commands: bytes) -> None:
-        """A connection with tracking has run or forwarded these commands."""
-        self.tracking.note_commands(client, commands)
+    def script_read(self, words: list[bytes], keys: Collection[bytes]) -> None:
+        """The script of a command that begins with `words` has read these stored keys without declaring them."""
+        name = script_name(words)
+        self._script_reads += [(SCRIPT_READ, split_database(key)[1], name) for key in keys]
+        self._events.request_delivery()
+
+    def tracked(self, client: Client, commands: bytes, waits: bool) -> None:
+        """A connection with tracking has run or forwarded these commands. `waits`: the last one may block."""
+        self.tracking.note_commands(client, commands, waits=waits)
+
+    def attempted(self, client: Client, retried: bool, waits: bool) -> None:
+        """The blocking command of a connection with tracking has taken a step; see `Tracking.note_attempt`."""
+        self.tracking.note_attempt(client, retried=retried, waits=waits)
 
     # -- for the node
 
@@ -306,15 +323,15 @@ class PubSub:
     def _arrange(self) -> None:
         """Observe commands, expiry and the log only while somebody needs it."""
         tracked = self.router.region.counts[TRACKING]
-        mode = self.keyspace_events, bool(tracked), WITH_COMMANDS[1] in tracked
+        mode = self.keyspace_events, bool(tracked), WITH_COMMANDS[1] in tracked, SCRIPT_READS[1] in tracked
         if mode == self._mode:
             return
-        self._mode = flags, tracks, self._notes_commands = mode
+        self._mode = flags, tracks, self._notes_commands, tracks_reads = mode
         notifications = self._notifications
         notifications.configure(flags)
         writes, misses = notifications.wants("g$lshztn") or self._notes_commands, notifications.wants("m")
         watched = {index for index, row in enumerate(TABLE) if is_leaf(row) and (writes if row.writes else misses)}
-        self._events.watch_commands(watched | _FLUSHES if tracks else watched)
+        self._events.watch_commands(watched | _FLUSHES if tracks else watched, _SCRIPTS if tracks_reads else ())
         self._watches_expiry = tracks or notifications.wants("x")
         self._events.watch_expiry(self._watches_expiry)
         (self._changes.open if tracks else self._changes.close)()

@@ -13,6 +13,8 @@ __all__ = [
     "PATTERN",
     "REGIONAL",
     "REGIONAL_SHARD",
+    "SCRIPT_READ",
+    "SCRIPT_READS",
     "SHARD",
     "TRACKING",
     "Interest",
@@ -31,6 +33,9 @@ REGIONAL: Final = 4
 FLUSH: Final = 5
 # As REGIONAL, for a shard channel.
 REGIONAL_SHARD: Final = 6
+# A message that names a key, and the script that has read it without declaring it. It goes to the topic below.
+SCRIPT_READ: Final = 7
+SCRIPT_READS: Final = (TRACKING, b"reads")
 
 # Kind and name.
 Topic = tuple[int, bytes]
@@ -68,6 +73,8 @@ class Interest:
             return self.counts[SHARD].get(channel, 0)
         if kind in (TRACKING, FLUSH):
             return len(self.counts[TRACKING])
+        if kind == SCRIPT_READ:
+            return self.count(SCRIPT_READS)
         found = self.counts[CHANNEL].get(channel, 0)
         for pattern, count in self.counts[PATTERN].items():
             if matches(pattern, channel):

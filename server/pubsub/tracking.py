@@ -3,7 +3,11 @@
 As in Redis, keys are tracked by name in all databases. The leaders report the keys that change (changes.py).
 
 Invariant: a key is entered before the read that fetches it leaves this node, and pushes wait for the replies that are
-under way. So an invalidation never overtakes the value that it invalidates.
+under way. So an invalidation never overtakes the value that it invalidates. Each retry of a blocking read enters its
+keys again.
+
+Only the leader learns which undeclared keys a script reads. It reports them ahead of their later changes, and they are
+entered for every client of this node that has run that script.
 """
 
 from __future__ import annotations
@@ -14,11 +18,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from everwrite.server.commands.command_table import TABLE
-from everwrite.server.pubsub.changes import ALL_KEYS, WITH_COMMANDS, fingerprint
+from everwrite.server.pubsub.changes import ALL_KEYS, WITH_COMMANDS, fingerprint, script_name
 from everwrite.server.pubsub.channels import Confirm
 from everwrite.server.pubsub.pushes import Pushes, bulk
 from everwrite.server.pubsub.router import Router
-from everwrite.server.pubsub.topics import FLUSH, TRACKING, Publication
+from everwrite.server.pubsub.topics import FLUSH, SCRIPT_READ, SCRIPT_READS, TRACKING, Publication
 from everwrite.server.redis.arguments import OK, SYNTAX, CommandError, integer, shown, word
 from everwrite.server.redis.dispatch import locate
 from everwrite.server.redis.resp import Raw, RespParser, encode
@@ -34,6 +38,9 @@ OWN_KEYS_MAX: Final = 16384
 OWN_WRITES_MAX: Final = 64
 KEY_BYTES_MAX: Final = 65536
 PREFIXES_MAX: Final = 1024
+# A client that has run more scripts follows the reads of all.
+SCRIPTS_MAX: Final = 1024
+ANY_SCRIPT: Final = b""
 _MODE_SWITCH: Final = (
     "ERR You can't switch {} before disabling tracking for this client, and then re-enabling it with a different mode."
 )
@@ -51,10 +58,8 @@ class _Tracker:
     caching: bool = False  # CLIENT CACHING applies to the next command or transaction
     queued: list[list[bytes]] | None = None  # the commands since MULTI
     keys: set[bytes] = field(default_factory=set)
-
-    @property
-    def topic(self) -> tuple[int, bytes]:
-        return WITH_COMMANDS if "noloop" in self.options else ALL_KEYS
+    scripts: set[bytes] = field(default_factory=set)  # the names of those that it has run
+    blocked: tuple[list[bytes], bool] | None = None  # its unanswered blocking command, and `caching` for that
 
 
 class Tracking:
@@ -78,6 +83,7 @@ class Tracking:
         self._own_writes: dict[bytes, list[tuple[_Tracker, bytes]]] = {}
         self._table: OrderedDict[bytes, set[_Tracker]] = OrderedDict()
         self._prefixes: dict[bytes, set[_Tracker]] = {}
+        self._scripts: dict[bytes, set[_Tracker]] = {}
 
     def __len__(self) -> int:
         return len(self._trackers)
@@ -107,34 +113,56 @@ class Tracking:
         client.tracking = False
         if (tracker := self._trackers.pop(client, None)) is None:
             return
-        self._router.subscribe(tracker.topic, -1)
-        for table, names in ((self._table, tracker.keys), (self._prefixes, tracker.prefixes)):
+        self._subscribe(tracker, -1)
+        tables = (self._table, tracker.keys), (self._prefixes, tracker.prefixes), (self._scripts, tracker.scripts)
+        for table, names in tables:
             for name in names:
                 table[name].discard(tracker)
                 if not table[name]:
                     del table[name]
 
+    def _subscribe(self, tracker: _Tracker, change: int) -> None:
+        self._router.subscribe(WITH_COMMANDS if "noloop" in tracker.options else ALL_KEYS, change)
+        if "bcast" not in tracker.options:
+            self._router.subscribe(SCRIPT_READS, change)
+
     # -- reads
 
-    def note_commands(self, client: Client, text: bytes) -> None:
-        """Enter the keys of commands that a client's connection has just run or forwarded."""
+    def note_commands(self, client: Client, text: bytes, *, waits: bool = False) -> None:
+        """Enter the keys of commands that a client's connection has just run or forwarded.
+
+        `waits`: the last one is a blocking command that has no reply yet.
+        """
         tracker = self._trackers[client]
-        for words in RespParser().feed(text):
+        commands = RespParser().feed(text)
+        tracker.blocked = None
+        for words in commands:
             name = word(words[0])
             if name == "multi" and tracker.queued is None:
                 tracker.queued = []
             elif tracker.queued is not None and name not in ("exec", "discard"):
                 tracker.queued.append(words)
             elif name != "client":
+                answered = not (waits and words is commands[-1])
                 for each in tracker.queued or () if name == "exec" else [words]:
-                    self._note(tracker, each)
+                    self._note(tracker, each, tracker.caching, sent=True, answered=answered)
+                tracker.blocked = None if answered else (words, tracker.caching)
                 tracker.queued, tracker.caching = None, False
-        while 0 < self.keys_max < len(self._table):
-            self._invalidate(next(iter(self._table)), b"")
+        self._trim()
         # Within the round, so that invalidations of the client's own writes leave with their replies.
         self._pushes.flush()
 
-    def _note(self, tracker: _Tracker, words: list[bytes]) -> None:
+    def note_attempt(self, client: Client, *, retried: bool, waits: bool) -> None:
+        """A client's blocking command was run or forwarded again (`retried`), or has its reply (not `waits`)."""
+        tracker = self._trackers[client]
+        if tracker.blocked is not None:
+            self._note(tracker, *tracker.blocked, sent=retried, answered=not waits)
+            tracker.blocked = tracker.blocked if waits else None
+            self._trim()
+            self._pushes.flush()
+
+    def _note(self, tracker: _Tracker, words: list[bytes], caching: bool, *, sent: bool, answered: bool) -> None:
+        """`sent`: the command has just left or run. `answered`: no push can precede its reply any more."""
         if words[0].lower() == b"ew.fresh":
             words = words[2:]
         if (found := locate(words)) is None:
@@ -142,20 +170,39 @@ class Tracking:
         row, keys = TABLE[found[0]], [words[at] for at in found[1] if len(words[at]) <= KEY_BYTES_MAX]
         options, script = tracker.options, "@scripting" in row.categories
         if row.writes and not script:
-            self._note_write(tracker, fingerprint(words) if "noloop" in options else b"", keys)
-        elif "bcast" not in options and tracker.caching == ("optin" in options) and (script or "readonly" in row.flags):
-            for key in keys:
-                self._table.setdefault(key, set()).add(tracker)
-            tracker.keys.update(keys)
+            if "noloop" in options and sent:
+                self._expect_own_write(tracker, fingerprint(words), keys)
+            elif "noloop" not in options and answered:
+                self._invalidate_own_write(tracker, keys)
+        elif (
+            sent and "bcast" not in options and caching == ("optin" in options) and (script or "readonly" in row.flags)
+        ):
+            self._enter(tracker, keys)
+            if script and row.keys and row.accepts(len(words)):
+                name = script_name(words)
+                name = name if name in tracker.scripts or len(tracker.scripts) < SCRIPTS_MAX else ANY_SCRIPT
+                self._scripts.setdefault(name, set()).add(tracker)
+                tracker.scripts.add(name)
 
-    def _note_write(self, tracker: _Tracker, command: bytes, keys: Sequence[bytes]) -> None:
+    def _enter(self, tracker: _Tracker, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            self._table.setdefault(key, set()).add(tracker)
+        tracker.keys.update(keys)
+
+    def _trim(self) -> None:
+        while 0 < self.keys_max < len(self._table):
+            self._invalidate(next(iter(self._table)), b"")
+
+    def _expect_own_write(self, tracker: _Tracker, command: bytes, keys: Sequence[bytes]) -> None:
         for key in dict.fromkeys(keys):
-            if command:
-                if len(self._own_writes) >= OWN_KEYS_MAX or len(self._own_writes.get(key, ())) >= OWN_WRITES_MAX:
-                    self._own_writes.clear()
-                self._own_writes.setdefault(key, []).append((tracker, command))
-            elif key in tracker.keys:
-                # The leader's report could come after the reply, and the client would read its own stale copy.
+            if len(self._own_writes) >= OWN_KEYS_MAX or len(self._own_writes.get(key, ())) >= OWN_WRITES_MAX:
+                self._own_writes.clear()
+            self._own_writes.setdefault(key, []).append((tracker, command))
+
+    def _invalidate_own_write(self, tracker: _Tracker, keys: Sequence[bytes]) -> None:
+        """The leader's report could come after the reply, and the client would read its own stale copy."""
+        for key in keys:
+            if key in tracker.keys:
                 tracker.keys.remove(key)
                 self._table[key].remove(tracker)
                 if not self._table[key]:
@@ -172,6 +219,9 @@ class Tracking:
         for kind, key, command in messages:
             if kind == FLUSH:
                 self.invalidate_all()
+            elif kind == SCRIPT_READ:
+                for tracker in (*self._scripts.get(command, ()), *self._scripts.get(ANY_SCRIPT, ())):
+                    self._enter(tracker, [key])
             elif kind == TRACKING:
                 writer = self._invalidate(key, command)
                 for prefix, trackers in self._prefixes.items():
@@ -179,6 +229,7 @@ class Tracking:
                         broadcasts.setdefault((tracker, prefix), set()).add(key)
         for (tracker, _), keys in broadcasts.items():
             self._send(tracker, sorted(keys))
+        self._trim()
 
     def invalidate_all(self) -> None:
         """Tell every client to drop its cache."""
@@ -239,9 +290,9 @@ class Tracking:
         _check_options(wanted, before)
         tracker = self._trackers.setdefault(client, _Tracker(client))
         if before is not None:
-            self._router.subscribe(tracker.topic, -1)
+            self._subscribe(tracker, -1)
         tracker.options, tracker.redirect, tracker.redirect_broken = wanted.options, wanted.redirect, False
-        self._router.subscribe(tracker.topic, 1)
+        self._subscribe(tracker, 1)
         for prefix in wanted.prefixes or [b""] if "bcast" in tracker.options else ():
             if prefix not in tracker.prefixes:
                 tracker.prefixes.append(prefix)

@@ -48,9 +48,11 @@ RIVALS_MAX: Final = 10_000
 BATCH_MAX: Final = 1000
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 
-READS: Final = frozenset((b"get", b"strlen", b"exists", b"type", b"ttl", b"pttl", b"expiretime", b"pexpiretime"))
+READS: Final = frozenset(
+    (b"get", b"strlen", b"digest", b"exists", b"type", b"ttl", b"pttl", b"expiretime", b"pexpiretime")
+)
 COMMANDS: Final = READS | {
-    b"set", b"getdel", b"del", b"delifeq", b"incr", b"incrby", b"decr", b"decrby",
+    b"set", b"getdel", b"del", b"delifeq", b"delex", b"incr", b"incrby", b"decr", b"decrby",
     b"expire", b"pexpire", b"expireat", b"pexpireat", b"persist",
 }  # fmt: skip
 

@@ -35,6 +35,11 @@ cdef class Events:
     cdef Buffer existed                 # a byte for each key of the observed command
     cdef uint64_t timestamp_before
     cdef uint64_t misses_before
+    # Reads of scripts:
+    cdef uint8_t scripts[COMMANDS_MAX]  # the rows whose undeclared reads are reported
+    cdef const Call* script             # the one of them that runs, or NULL
+    cdef set undeclared                 # the keys that it has read
+    cdef bint has_undeclared
     # Expiry:
     cdef bint watches_expiry
     cdef readonly int64_t expired_until_ms      # all expiry times up to this one have been reported
@@ -50,6 +55,8 @@ cdef class Events:
     cdef bint answer_subscriber(self, Connection* c, const Command* command) noexcept nogil
     # A connection with tracking has run or forwarded these commands.
     cdef void track(self, Connection* c, Slice commands) noexcept with gil
+    # Its blocking command was `retried`, or has got the reply to an attempt.
+    cdef void track_blocked(self, Connection* c, bint retried) noexcept with gil
     # Report the keys that have expired since the last call; the store is locked.
     cdef void report_expired(self) noexcept nogil
     # Around a handler, as `Call.prepare` and `Call.observe`.
@@ -59,6 +66,9 @@ cdef class Events:
     cdef bint _exists(self, Slice key) noexcept nogil
     cdef bint _leads(self, Slice key) noexcept nogil
     cdef void _tell_command(self, Call* call, size_t start) noexcept with gil
+    cdef void _after_script_command(self, const Call* call) noexcept nogil
+    cdef void _note_undeclared(self, Slice key) noexcept with gil
+    cdef void _tell_undeclared(self, const Call* script) noexcept with gil
     cdef void _tell_expired(self, Slice key) noexcept with gil
     cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, int partition,
                       bint changed) except -1

@@ -10,9 +10,12 @@ from everwrite.keys.expiry cimport reap_due
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.once_commands cimport is_record
-from everwrite.server.connections.connection cimport KEPT_BUFFER_BYTES, Connection, monotonic_ns
+from everwrite.server.connections.connection cimport (
+    AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, ConnectionState, monotonic_ns,
+)
 from everwrite.server.redis.dispatch cimport (
-    COMMANDS_MAX, FAMILY_CONNECTION, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, keys_begin, keys_next,
+    COMMANDS_MAX, FAMILY_CONNECTION, FAMILY_READ, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, keys_begin,
+    keys_next,
 )
 from everwrite.server.redis.resp cimport Reply, reply_array, reply_bulk, reply_error
 from everwrite.server.routing.held_replies cimport HeldReplies
@@ -21,7 +24,7 @@ from everwrite.server.routing.quorums cimport LEVEL_ALL, LEVEL_ONE, PARTITION_AN
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_of,
+    Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_equal, slice_of,
 )
 
 import logging
@@ -29,6 +32,7 @@ from collections import deque
 
 cdef enum:
     EXPIRED_KEYS_MAX = 1000     # per call
+    DECLARED_KEYS_MAX = 64      # of a script, that a read is compared with; later ones count as undeclared
     EXPIRY_PREFIX_BYTES = 9     # of an entry of the expiry index: the space and the time
 
 cdef object logger = logging.getLogger("everwrite.frontend")
@@ -40,6 +44,14 @@ cdef bint _is_for_subscribers(const char* name) noexcept nogil:
         strcmp(name, b"subscribe") and strcmp(word, b"subscribe") and strcmp(word, b"unsubscribe")
         and strcmp(name, b"quit") and strcmp(name, b"reset")
     )
+
+
+cdef bint _declares(const Call* script, Slice key) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(script.command, script.args, script.count)
+    while walk.found < DECLARED_KEYS_MAX and keys_next(&walk) and walk.position:
+        if slice_equal(walk.key, key):
+            return True
+    return False
 
 
 cdef void _prepare(void* events, Store _store, Call* call, size_t _start, bint _changed) noexcept nogil:
@@ -75,6 +87,7 @@ cdef class Events:
         self.ready = []
         self.pending = deque()
         self.pending_by_client = {}
+        self.undeclared = set()
         buffer_init(&self.existed)
         buffer_init(&self.expiry_cursor)
 
@@ -100,14 +113,18 @@ cdef class Events:
             if not (self.connections.ticking or self.releasing):
                 self.connections.wake_up()
 
-    def watch_commands(self, indexes):
-        """Report these rows of the command table to `listener.observed` when they write or miss a key."""
+    def watch_commands(self, indexes, scripts):
+        """Report these rows of the command table to `listener.observed` when they write or miss a key.
+
+        The keys that the rows `scripts` read without declaring them go to `listener.script_read`.
+        """
         cdef int index
         for index in range(COMMANDS_MAX):
             self.watched[index] = index in indexes
+            self.scripts[index] = index in scripts
         self.call.observer = <void*>self
         self.call.prepare = self.call.observe = NULL
-        if indexes:
+        if indexes or scripts:
             self.call.prepare = _prepare
             self.call.observe = _observe
 
@@ -261,10 +278,18 @@ cdef class Events:
 
     cdef void track(self, Connection* c, Slice commands) noexcept with gil:
         try:
-            self.listener.tracked(self.connections.client_of(c), slice_bytes(commands))
+            self.listener.tracked(self.connections.client_of(c), slice_bytes(commands), c.awaits == AWAITS_ATTEMPT)
         except Exception:
             logger.exception("tracking the keys of a client failed")
             # Its cache would go stale.
+            self.connections.drop(c)
+
+    cdef void track_blocked(self, Connection* c, bint retried) noexcept with gil:
+        try:
+            if c.state == ConnectionState.CONNECTION_OPEN:
+                self.listener.attempted(self.connections.client_of(c), retried, c.awaits == AWAITS_ATTEMPT)
+        except Exception:
+            logger.exception("tracking the keys of a blocked client failed")
             self.connections.drop(c)
 
     # -- observation
@@ -274,6 +299,8 @@ cdef class Events:
 
     cdef void before_command(self, Call* call) noexcept nogil:
         cdef KeyWalk walk
+        if self.scripts[call.command.index]:
+            self.script = call
         if not self.watched[call.command.index] or call.internal:
             return
         self.timestamp_before = self.store.keyspace.last_timestamp()
@@ -284,6 +311,8 @@ cdef class Events:
             put_u8(&self.existed, self._exists(walk.key))
 
     cdef void after_command(self, Call* call, size_t start, bint changed) noexcept nogil:
+        if self.script != NULL:
+            self._after_script_command(call)
         if not self.watched[call.command.index] or call.internal or call.reply.failed:
             return
         if (changed or call.misses != self.misses_before) and start < call.reply.out.size:
@@ -308,6 +337,29 @@ cdef class Events:
             )
         except Exception:
             logger.exception("announcing the events of a command failed")
+
+    cdef void _after_script_command(self, const Call* call) noexcept nogil:
+        cdef KeyWalk walk
+        if call == self.script:
+            self.script = NULL
+            if self.has_undeclared:
+                self._tell_undeclared(call)
+        elif call.command.family == FAMILY_READ and not call.internal:
+            walk = keys_begin(call.command, call.args, call.count)
+            while keys_next(&walk) and walk.position:
+                if not _declares(self.script, walk.key):
+                    self._note_undeclared(walk.key)
+
+    cdef void _note_undeclared(self, Slice key) noexcept with gil:
+        self.undeclared.add(slice_bytes(key))
+        self.has_undeclared = True
+
+    cdef void _tell_undeclared(self, const Call* script) noexcept with gil:
+        keys, self.undeclared, self.has_undeclared = self.undeclared, set(), False
+        try:
+            self.listener.script_read([slice_bytes(script.args[0]), slice_bytes(script.args[1])], keys)
+        except Exception:
+            logger.exception("reporting the keys that a script has read failed")
 
     # -- expiry
 

@@ -2,6 +2,7 @@
 
 cimport cython
 from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.stdlib cimport calloc, free
 from libc.string cimport strcmp, strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
@@ -10,6 +11,7 @@ from everwrite.server.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, auth
 from everwrite.server.commands.keyspace_commands cimport (
     ALL_DATABASES, is_sweep, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
+from everwrite.server.commands.noop_writes cimport NOOP_RUNS, NoopRun
 from everwrite.server.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.connections.connection cimport (
     AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection,
@@ -194,11 +196,12 @@ cdef class Executor:
         vector_init(&self.seen)
         self.token_command = find_command(bytes_slice(b"EW.TOKEN"))
         self.call.cursors = &self.cursors
+        self.call.noop_runs = calloc(NOOP_RUNS, sizeof(NoopRun))
         self.call.scratch = &self.scratch
         self.call.features = UINT64_MAX
         self.call.databases = self.levels.databases
         # No two nodes may issue the same cursor; see scatter/scan_cursors.py.
-        if cursors_init(&self.cursors, secrets.randbits(64)) < 0:
+        if cursors_init(&self.cursors, secrets.randbits(64)) < 0 or self.call.noop_runs == NULL:
             raise MemoryError("out of memory")
 
     def __dealloc__(self):
@@ -206,6 +209,7 @@ cdef class Executor:
         buffer_free(&self.retry)
         vector_free(&self.seen)
         cursors_free(&self.cursors)
+        free(self.call.noop_runs)
 
     # -- rounds
 
@@ -439,9 +443,12 @@ cdef class Executor:
         """Take the next step of the connection's last command. Returns how much of the `following` input was used."""
         cdef size_t consumed = 0, taken
         cdef Buffer request = c.request
+        cdef bint blocking = c.awaits == AWAITS_ATTEMPT
         if request.size == 0:
-            if c.awaits == AWAITS_ATTEMPT:
+            if blocking:
                 self.blocking.resume(c)
+                if c.tracking:
+                    self.events.track_blocked(c, False)
             else:
                 self.transactions.resume(c)
             return 0
@@ -455,6 +462,8 @@ cdef class Executor:
             c.request.size = request.size
             return 0
         buffer_reset(&c.request)
+        if blocking and c.tracking:
+            self.events.track_blocked(c, True)
         c.disk_wait_ns = 0
         return taken - request.size
 

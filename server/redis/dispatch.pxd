@@ -105,6 +105,7 @@ cdef struct Call:
     Authorizer authorize    # for commands inside others; NULL: all are allowed
     void* policy
     void* scripts           # the node's Lua interpreter, borrowed; NULL: there is none
+    void* noop_runs         # the table of commands/noop_writes.pxd; NULL: there is none
     Observer prepare        # called before each handler, with `changed` False; NULL: none
     Observer observe        # called after it
     void* observer

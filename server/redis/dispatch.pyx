@@ -113,9 +113,9 @@ cdef void keys_open_spec(KeyWalk* walk) noexcept nogil:
     if first >= walk.count:
         return
     if spec.counted:
-        if parse_integer(walk.args[first], &number) and 0 < number < <int64_t>(walk.count - first):
+        if parse_integer(walk.args[first], &number) and 0 < number <= <int64_t>(walk.count - first - 1) // spec.step:
             walk.at = first + 1
-            walk.end = walk.at + number
+            walk.end = walk.at + number * spec.step
         return
     walk.at = first
     if spec.last >= 0:

@@ -48,7 +48,7 @@ def _key_spec(spec: KeySpec) -> dict[str, object]:
         begin = {"type": "keyword", "spec": {"keyword": spec.keyword, "startfrom": spec.start}}
     find = {"type": "range", "spec": {"lastkey": spec.last, "keystep": spec.step, "limit": spec.limit}}
     if spec.counted:
-        find = {"type": "keynum", "spec": {"keynumidx": 0, "firstkey": 1, "keystep": 1}}
+        find = {"type": "keynum", "spec": {"keynumidx": 0, "firstkey": 1, "keystep": spec.step}}
     return {"flags": _flags(spec.flags), "begin_search": begin, "find_keys": find}
 
 

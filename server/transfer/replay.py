@@ -31,7 +31,10 @@ _STORE_FIRST: Final = frozenset(
 )  # fmt: skip
 _STORE_LAST: Final = frozenset({b"GEORADIUS", b"GEORADIUSBYMEMBER", b"SORT"})
 # PFADD hashes differently. RESTORE may have a relative TTL or a foreign type. PFCOUNT writes only a cache.
-_NOT_REPLAYED: Final = frozenset({b"PFADD", b"PFCOUNT", b"RESTORE", b"RESTORE-ASKING"})
+# The others have conditions or durations that the target could judge differently.
+_NOT_REPLAYED: Final = frozenset(
+    {b"PFADD", b"PFCOUNT", b"RESTORE", b"RESTORE-ASKING", b"DELEX", b"HGETEX", b"MSETEX", b"XACKDEL", b"XDELEX"}
+)
 # A reply of 0 or null means that the key was not as in the source.
 _MUST_SUCCEED: Final = frozenset(
     {b"PEXPIREAT", b"PERSIST", b"LMOVE", b"RPOPLPUSH", b"SMOVE", b"RENAMENX", b"MSETNX", b"SETNX"}

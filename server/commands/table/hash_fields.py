@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from everwrite.server.commands import merges
 from everwrite.server.commands.rows import Native, Row, key
 from everwrite.server.commands.table.strings import FLOAT_INCREMENTS
 
@@ -23,6 +24,12 @@ ROWS: tuple[Row, ...] = (
         "Set the expiry time of fields in Unix milliseconds", keys=_UPDATES, run=_RUN, merge=_NEWEST),
     Row("hpersist", -5, "write fast atomic", "@hash", "7.4.0", "Remove the TTL of fields", keys=_UPDATES, run=_RUN,
         merge="Removes the TTLs that it has seen; one that was set concurrently applies."),
+    Row("hgetex", -5, "write fast atomic", "@hash", "8.0.0", "Get fields and change their TTL",
+        keys=(key(1, "RW access update"),), run=_RUN, merge=_NEWEST),
+    Row("hsetex", -6, "write denyoom fast atomic", "@hash", "8.0.0", "Set fields with a TTL or a condition",
+        keys=_UPDATES, run=_RUN, merge=merges.FIELD_LAST_WRITER, differs="Valkey's NX and XX are accepted too."),
+    Row("hgetdel", -5, "write fast atomic", "@hash", "8.0.0", "Get fields and delete them",
+        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.REMOVES_SEEN),
     Row("httl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in seconds", keys=_READS, run=_RUN),
     Row("hpttl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in milliseconds", keys=_READS,
         run=_RUN),

@@ -6,8 +6,10 @@ _NATIVE = Native("stream_commands")
 _GROUPS = Native("stream_groups")
 _DELIVERY = Native("stream_delivery")
 _CLAIMS = Native("stream_claims")
+_DELETION = Native("stream_deletion")
 _INFO = Native("stream_info")
 _BLOCKS = "An approximate trim removes blocks of 100 entries, whatever their size and earlier deletions."
+_ACKED = "Removes the entries that it has seen. ACKED goes by the groups as the local region knows them."
 _OWNER = "The newest claim names the owner; a concurrent XACK wins."
 
 ROWS: tuple[Row, ...] = (
@@ -30,6 +32,8 @@ ROWS: tuple[Row, ...] = (
         merge="Removes the entries that it has seen; concurrent entries survive.", differs=_BLOCKS),
     Row("xdel", -3, "write fast", "@stream", "5.0.0", "Remove entries by ID",
         keys=(key(1, "RW delete"),), run=_NATIVE, merge="Removes the entries that it has seen."),
+    Row("xdelex", -5, "write fast atomic", "@stream", "8.2.0", "Remove entries by ID, with regard to the groups",
+        keys=(key(1, "RW delete"),), run=_DELETION, merge=_ACKED),
     Row("xsetid", -3, "write denyoom fast", "@stream", "5.0.0", "Set the last ID and the counters of a stream",
         keys=(key(1, "RW update"),), run=_NATIVE, merge="The highest last ID wins."),
     Row("xgroup", -2, "", "", "5.0.0", "Manage consumer groups"),
@@ -56,6 +60,8 @@ ROWS: tuple[Row, ...] = (
                 "it is `streams`."),
     Row("xack", -4, "write fast", "@stream", "5.0.0", "Acknowledge pending entries",
         keys=(key(1, "RW update"),), run=_DELIVERY, merge="Wins over concurrent deliveries and claims."),
+    Row("xackdel", -6, "write fast atomic", "@stream", "8.2.0", "Acknowledge pending entries and remove them",
+        keys=(key(1, "RW update delete"),), run=_DELETION, merge=_ACKED),
     Row("xpending", -3, "readonly", "@stream", "5.0.0", "List the pending entries of a consumer group",
         keys=(key(1, "RO access"),), run=_CLAIMS),
     Row("xclaim", -6, "write fast atomic", "@stream", "5.0.0", "Give pending entries to another consumer",

@@ -3,7 +3,7 @@
 from typing import Final
 
 from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key, key_range
+from everwrite.server.commands.rows import Native, Row, key, key_count, key_range
 
 FLOAT_INCREMENTS: Final = (
     "Increments from all regions add up. A result beyond the range of 64-bit integers is written as a plain value."
@@ -27,6 +27,10 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RW access delete"),), run=Native("string_commands"), merge=merges.REMOVES_SEEN),
     Row("delifeq", 3, "write fast", "@string", "0.1.0", "Delete a key if it holds a value: DELIFEQ key value",
         keys=(key(1, "RW access delete"),), run=Native("string_commands"), merge=merges.REMOVES_SEEN),
+    Row("delex", -2, "write fast", "@string", "8.4.0", "Delete a key, optionally by its value or digest",
+        keys=(key(1, "RW delete variable_flags"),), run=Native("string_commands"), merge=merges.REMOVES_SEEN),
+    Row("digest", 2, "readonly fast", "@string", "8.4.0", "Get the XXH3 hash of a value", keys=(key(1, "RO access"),),
+        run=Native("string_commands")),
     Row("incr", 2, "write denyoom fast", "@string", "1.0.0", "Add one to a counter", keys=(key(1, "RW access update"),),
         run=Native("string_commands"), merge=merges.INCREMENTS_ADD),
     Row("decr", 2, "write denyoom fast", "@string", "1.0.0", "Take one from a counter",
@@ -41,6 +45,8 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "OW insert"),), run=Native("string_commands"), merge=_IF_ABSENT),
     Row("msetnx", -3, "write denyoom atomic", "@string", "1.0.1", "Set several keys if none of them exists",
         keys=(key_range(1, -1, 2, "OW insert"),), run=Native("string_commands"), merge=_IF_ABSENT),
+    Row("msetex", -4, "write denyoom atomic", "@string", "8.4.0", "Set several keys with one TTL or condition",
+        keys=(key_count(1, "OW update", step=2),), run=Native("string_commands"), merge=merges.LAST_WRITER),
     Row("setex", 4, "write denyoom", "@string", "2.0.0", "Set a value with a TTL in seconds",
         keys=(key(1, "OW update"),), run=Native("string_commands"), merge=merges.LAST_WRITER),
     Row("psetex", 4, "write denyoom", "@string", "2.6.0", "Set a value with a TTL in milliseconds",

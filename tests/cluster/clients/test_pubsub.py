@@ -13,6 +13,8 @@ from redis.cache import CacheConfig
 
 from tests.cluster.processes import Node, Region, client
 from tests.support import eventually
+from tests.support.differential import decode
+from tests.support.serving import Peer
 
 pytestmark = pytest.mark.slow
 
@@ -148,3 +150,35 @@ def test_client_side_caches_follow_writes_at_any_node(nodes: list[Node], connect
         assert cached.get_cache().size == 1
         cached.set(key, "own")
         assert cached.get(key) == b"own"
+
+
+def test_undeclared_reads_of_a_script_are_invalidated_at_any_node(nodes: list[Node], connect: Connect) -> None:
+    writer = connect(nodes[0])
+    for at, node in enumerate(nodes[:4]):
+        key = b"undeclared:%d" % at
+        with Peer(node.redis_port) as reader:
+            reader.ask("hello", 3)
+            reader.ask("client", "tracking", "on")
+            assert decode(reader.ask("eval", "return redis.call('get', ARGV[1])", 0, key)) is None
+            writer.set(key, 1)
+            assert decode(reader.reply()) == [b"invalidate", [key]]
+
+
+def test_commands_of_redis_8_run_through_any_node(nodes: list[Node], connect: Connect) -> None:
+    for at, node in enumerate(nodes[:4]):
+        redis_8, other = connect(node), connect(nodes[at - 1 if at else 3])
+        text, fields, stream, members = (f"{{8}}{name}:{at}" for name in ("text", "hash", "stream", "set"))
+        assert redis_8.execute_command("msetex", 1, text, "v", "ex", 100) == 1
+        assert redis_8.hsetex(fields, "f", "v", ex=100) == 1
+        redis_8.xadd(stream, {"f": "v"}, id="1-1")
+        redis_8.xgroup_create(stream, "g", id="0")
+        redis_8.xreadgroup("g", "c", {stream: ">"})
+        redis_8.sadd(members, "a")
+        with redis_8.pipeline() as transaction:
+            transaction.watch(members)
+            other.sadd(members, "a")
+            transaction.multi()
+            transaction.hgetex(fields, "f", persist=True).hgetdel(fields, "f").xackdel(stream, "g", "1-1")
+            transaction.execute_command("delex", text, "ifeq", "v")
+            assert transaction.execute() == [[b"v"], [b"v"], [1], 1]
+        assert (other.exists(text, fields), other.xlen(stream)) == (0, 0)

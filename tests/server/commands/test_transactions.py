@@ -59,6 +59,19 @@ def test_watch_sees_the_changes_that_redis_sees(both: Both) -> None:
         ("sadd k a", "sadd k b / srem k b"),
         ("sadd k a", "srem k b"),
         ("hset k f 1", "hincrby k f 1"),
+        ("sadd k a b", "sadd k a / sadd k b a"),
+        ("sadd k a", "sadd k a b"),
+        ("sadd k a", "sadd k b / sadd k a"),
+        ("sadd k a", "sadd k a / srem k a / sadd k a / sadd k a"),
+        ("sadd k a", "expire k 1000 / persist k / sadd k a"),
+        ("sadd k a", "sadd k a / expire k 1000 / persist k / sadd k a"),
+        ("sadd k a", "sadd k a / expire k 1000 / persist k"),
+        ("sadd k a / sadd k a", "sadd k a"),
+        ("del k", "sadd k a / sadd k a"),
+        ("zadd k 1 a", "zadd k 1 a / zincrby k 0 a / zadd k nx 2 a / zadd k 1 a 1 a"),
+        ("zadd k 1 a", "zadd k 2 a 1 a"),
+        ("zadd k 1 a", "zincrby k 0 b"),
+        ("zadd k 1 a", "zadd k 2 a / zadd k 2 a"),
     ]:
         both.run(f"del k / {before} / watch k")
         other.run(change)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.server.peers.effects import LeadersChanged
+from everwrite.server.peers.effects import LeadersChanged, PubSubReceived
+from everwrite.server.pubsub.topics import TRACKING
 from tests.support import eventually
 from tests.support.differential import Both, decode
 from tests.support.leased import Leased
@@ -100,6 +101,48 @@ def test_the_removal_of_an_expired_key_is_not_reported_again(tmp_path: Path) -> 
         host.call(host.store.reap_expired)
         writer.ask("set", "end", 1)
         assert invalidated(reader) == [b"rewritten"]
+
+
+@pytest.mark.parametrize("call", ["eval {script} 0", "evalsha {sha} 0", "multi / eval_ro {script} 0 / exec"])
+def test_the_undeclared_keys_that_a_script_reads_are_tracked(both: Both, call: str) -> None:
+    script = "return{redis.call([[mget]],[[a]],[[b]]),redis.call([[exists]],[[c]])}"
+    sha = decode(both.compare("script", "load", script)).decode()
+    reader, bystander = both.another(), both.another()
+    for client in (reader, bystander):
+        client.run("! hello 3 / select 3 / client tracking on / get end")
+    reader.run(call.format(script=script, sha=sha.upper()))
+    both.run("select 3 / mset a 1 c 1 d 1 / set end 1")
+    assert invalidated(reader.ours) == invalidated(reader.theirs) == [b"a", b"c"]
+    assert invalidated(bystander.ours) == []
+    both.run("script flush")
+
+
+def test_the_keys_of_a_blocked_read_are_tracked_after_its_reply(tmp_path: Path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node = Leased(host)
+        node.follow(1)
+        setup = ("hello 3", "client tracking on optin", "client caching yes", "xread block 0 streams s 0")
+        peer.send(b"".join(request(*words.split()) for words in setup))
+        for reply in (b"-BLOCKS 1 0 \r\n", b"+READY\r\n", b"+entries\r\n"):
+            node.tick(lambda: node.sent)
+            if reply == b"+READY\r\n":
+                host.pubsub.received(PubSubReceived([(TRACKING, b"s", b"")]))
+            host.frontend.forwarded(node.sent.pop().number, reply)
+        node.tick()
+        host.pubsub.received(PubSubReceived([(TRACKING, b"s", b"")]))
+        invalidation = [b"invalidate", [b"s"]]
+        assert [decode(peer.reply()) for _ in range(6)][3:] == [invalidation, b"entries", invalidation]
+
+
+def test_a_blocked_pop_invalidates_its_key_only_with_its_reply(both: Both) -> None:
+    reader = both.another()
+    reader.run("! hello 3 / client tracking on / llen empty / llen l")
+    reader.ours.send(request("blpop", "empty", "l", 0))
+    eventually(lambda: b"blocked_clients:1" in both.ours.ask("info", "clients"))
+    assert silent(reader.ours)
+    both.ours.ask("rpush", "l", "x")
+    assert decode(reader.ours.reply()) == [b"l", b"x"]
+    assert b"l" in {key for _ in range(2) for key in decode(reader.ours.reply())[1]}
 
 
 def test_redirection(both: Both) -> None:

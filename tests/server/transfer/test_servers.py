@@ -239,6 +239,8 @@ def test_a_second_importer_ends_the_first(transfer):
         ("EXPIRE k 2", "k", "PEXPIREAT k 3000 XX"),
         ("HSETEX k fnx PXAT 7 fields 1 f v", "k", "HSET k f v / HPEXPIREAT k 7 FIELDS 1 f"),
         ("HSETEX k KEEPTTL FIELDS 1 f v", "k", ""),
+        ("MSETEX 1 k v NX PX 7", "k", ""),
+        ("XDELEX k ACKED IDS 1 1-1", "k", ""),
         ("HGETDEL k FIELDS 2 f g", "k", "HDEL k f g"),
         ("BITOP diff k a b", "k", ""),
         ("JSON.SET k $ 1", "k", ""),

@@ -1,0 +1,1 @@
+"""Writes that change nothing visible in a watched key: native functions only."""

@@ -1,0 +1,1 @@
+"""XDELEX and XACKDEL: native handlers only."""

@@ -1,0 +1,1 @@
+"""XXH3: native functions only."""

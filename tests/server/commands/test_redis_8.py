@@ -1,0 +1,199 @@
+"""The commands of Redis 8, against stated replies of Redis 8.8. A reference server that has them is checked too."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.differential import Both, Error, commands_of, decode, random_commands
+from tests.support.sampling import seeds
+from tests.support.serving import Peer, served
+from tests.support.stores import exchange
+
+FAR = 4_000_000_000
+SINCE = (8, 4)
+
+# Each line: commands, the reply to the last one as JSON, and optionally its keyspace events.
+TRANSCRIPTS = {
+    "hash": f"""
+        hsetex h fxx fields 1 a 1 => 0 =>
+        hsetex h exat {FAR} fields 3 a 0 a 1 b 2 => 1 => new:h hset:h hexpire:h
+        hsetex h fnx fields 2 c 3 a 4 => 0 =>
+        hsetex h fields 2 a 5 c 6 keepttl => 1 => hset:h
+        hsetex h fxx fields 1 b 7 / hexpiretime h fields 3 a b c => [{FAR}, -1, -1]
+        hgetex h fields 2 a no => ["5", null] =>
+        hgetex h fields 1 b exat {FAR + 1} => ["7"] => hexpire:h
+        hgetex h persist fields 1 a => ["5"] => hpersist:h
+        hgetex h persist fields 1 a => ["5"] =>
+        hexpiretime h fields 2 a b => [-1, {FAR + 1}]
+        hgetex h px 0 fields 2 a a => ["5", null] => hdel:h
+        hsetex h pxat 1 fields 1 b 8 => 1 => hset:h hdel:h
+        hgetdel h fields 3 b c c => [null, "6", null] => hdel:h del:h
+        hgetex h ex 1 fields 1 a => [null] =>
+    """,
+    "hash errors": """
+        set s v / hgetdel s fields 1 a => "WRONGTYPE Operation against a key holding the wrong kind of value"
+        hsetex s fields 1 a 1 => "WRONGTYPE Operation against a key holding the wrong kind of value"
+        hgetdel h fields 2 a => "ERR The `numfields` parameter must match the number of arguments"
+        hgetex h ex -1 fields 1 a => "ERR invalid expire time, must be >= 0"
+        hgetex h px 70368744177664 fields 1 a => "ERR invalid expire time in 'hgetex' command"
+        hgetex h ex 1 persist => "ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified"
+        hgetex h keepttl fields 1 a => "ERR unknown argument: keepttl"
+        hgetex h fields 1 a ex => "ERR missing expire time"
+        hsetex h fields 0 a 1 => "ERR invalid number of fields"
+        hsetex h fields 2 a 1 b => "ERR wrong number of arguments"
+        hsetex h fnx fxx fields 1 a 1 => "ERR Only one of FXX or FNX arguments can be specified"
+        exists h => 0
+    """,
+    "string": f"""
+        msetex 2 a 1 b 2 nx exat {FAR} => 1 => new:a expire:a set:a new:b expire:b set:b
+        msetex 2 c 1 a 3 nx => 0 =>
+        msetex 2 a 3 c 1 xx => 0 =>
+        msetex 2 a 4 ex 5 keepttl => 1 => set:a new:ex set:ex
+        msetex 1 b 6 xx / mget a b c ex => ["4", "6", null, "5"]
+        expiretime a => {FAR}
+        expiretime b => -1
+        command getkeys msetex 2 a 1 b 2 ex 3 => ["a", "b"]
+        msetex 2 a 1 b => "ERR wrong number of key-value pairs"
+        msetex 0 a 1 => "ERR invalid numkeys value"
+        msetex 1 a 1 get => "ERR syntax error"
+        msetex 1 a 1 ex 0 => "ERR invalid expire time in 'msetex' command"
+        delex a ifeq 5 => 0 =>
+        delex a ifne 4 => 0 =>
+        delex a ifeq 4 => 1 => del:a
+        delex b ifne 4 => 1 => del:b
+        set s v / digest s => "f7042be43fb80714"
+        delex s ifdne f7042be43fb80714 => 0
+        delex s ifdeq f7 => "ERR must be exactly 16 hexadecimal characters"
+        delex s if v => "ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"
+        delex s ifdeq F7042BE43fb80714 => 1
+        digest s => null
+        sadd t a / delex t ifeq a => "ERR Key should be of string type if conditions are specified"
+        delex t => 1 => del:t
+    """,
+    "stream": """
+        xdelex x ids 2 1 2 => [-1, -1]
+        xadd x 1 a b / xadd x 2 a b / xadd x 3 a b / xadd x 4 a b / xadd x 5 a b / xackdel x g ids 1 1 => [-1]
+        xgroup create x g 0 / xreadgroup group g c count 4 streams x > / xgroup create x h 0 => "OK"
+        xreadgroup group h c count 3 streams x > / xdelex x acked ids 2 1 5 => [2, 2] =>
+        xackdel x g acked ids 4 1 4 5 1 => [2, 2, -1, -1] =>
+        xackdel x h ids 1 1 acked => [1] => xdel:x
+        xdelex x ids 2 2 2 => [1, -1] => xdel:x
+        xackdel x g keepref ids 1 2 => [1] =>
+        xackdel x g delref ids 1 3 => [1] => xdel:x
+        xpending x h => [1, "2-0", "2-0", [["c", "1"]]]
+        xdelex x delref ids 1 2 => [-1] =>
+        xpending x h => [0, null, null, null]
+        xdelex x ids 2 4 z => "ERR Invalid stream ID specified as stream command argument"
+        xdelex x ids 2 4 => "ERR The `numids` parameter must match the number of arguments"
+        xdelex x ids 0 4 => "ERR Number of IDs must be a positive integer"
+        xdelex x acked delref ids 1 4 => "ERR syntax error"
+        xrange x - + => [["4-0", ["a", "b"]], ["5-0", ["a", "b"]]]
+    """,
+    "nested": """
+        select 2 / multi / msetex 2 a 1 b 2 / hsetex h ex 100 fields 1 f v / delex a ifeq 1 / exec => [1, 1, 1]
+        eval "redis.call('msetex', 1, 'b', 3, 'xx') return redis.call('hgetdel', 'h', 'fields', 1, 'f')" 0 => ["v"]
+        mget a b => [null, "3"]
+        select 0 / dbsize => 0
+    """,
+}
+# By the length of a value whose bytes count up modulo 251. XXH3 has a formula for each range of lengths.
+DIGESTS = {
+    0: "2d06800538d394c2", 1: "c44bdff4074eecdb", 3: "5f4299fc161c9cbb", 4: "60dab036a58211f2",
+    8: "3a1c2d7c85af88f8", 9: "e9612598145bb9dc", 16: "8355e3a6f61770db", 17: "9ef341a99de37328",
+    96: "278a3e12ea046dfb", 128: "85c6174c7ff4c46b", 129: "ec7642b431ba3e5a", 240: "375a384d957fe865",
+    241: "02e8cd95421c6d02", 1024: "e5d78bafa45b2aa5", 1025: "e95c42288f28186e", 5000: "b418500fc42320ee",
+}  # fmt: skip
+
+
+def as_json(reply: Any) -> Any:
+    if isinstance(reply, list):
+        return [as_json(each) for each in reply]
+    return reply.decode() if isinstance(reply, bytes) else reply
+
+
+@pytest.fixture
+def servers(both_since_7_0: Both) -> Iterator[list[tuple[Peer, Peer]]]:
+    """A connection and a subscriber to keyspace events: of this server, and of Redis if it has the commands."""
+    both, listener = both_since_7_0, both_since_7_0.another()
+    both.run("config set notify-keyspace-events EAn")
+    listener.run("! hello 3 / psubscribe __keyevent@*")
+    yield [(both.ours, listener.ours), (both.theirs, listener.theirs)][: 1 + (both.redis.version >= SINCE)]
+    both.compare("config", "set", "notify-keyspace-events", "")
+
+
+def run_with_events(peer: Peer, listener: Peer, words: list[bytes]) -> tuple[Any, list[str]]:
+    reply = as_json(decode(peer.ask(*words)))
+    if reply == "QUEUED" or words == [b"multi"]:
+        return reply, []
+    peer.ask("publish", "__keyevent@:end", "")
+    messages = iter(lambda: decode(listener.reply())[2:], [b"__keyevent@:end", b""])
+    return reply, [(channel.partition(b":")[2] + b":" + key).decode() for channel, key in messages]
+
+
+@pytest.mark.parametrize("name", TRANSCRIPTS)
+def test_replies_and_events(servers: list[tuple[Peer, Peer]], name: str) -> None:
+    for peer, listener in servers:
+        for line in TRANSCRIPTS[name].strip().splitlines():
+            commands, expected, *expected_events = line.split(" =>")
+            reply, events = [run_with_events(peer, listener, words) for words in commands_of(commands)][-1]
+            assert reply == json.loads(expected), line
+            assert not expected_events or events == expected_events[0].split(), line
+
+
+def test_digests(servers: list[tuple[Peer, Peer]]) -> None:
+    for peer, _ in servers:
+        for size, digest in DIGESTS.items():
+            peer.ask("set", "k", bytes(at % 251 for at in range(size)))
+            assert decode(peer.ask("digest", "k")) == digest.encode(), size
+
+
+def test_hsetex_takes_the_key_conditions_of_valkey_and_checks_sizes_first(both_since_7_0: Both) -> None:
+    ask = both_since_7_0.ours.ask
+    replies = [decode(ask("hsetex", "h", option, "fields", 1, at, "v")) for at, option in enumerate(["xx", "nx"] * 2)]
+    assert replies == [0, 1, 1, 0]
+    assert isinstance(decode(ask("hsetex", "h", "fields", 2, "a", "v", "f" * 70_000, "v")), Error)
+    assert sorted(decode(ask("hkeys", "h"))) == [b"1", b"2"]
+
+
+def test_acked_keeps_an_entry_that_arrived_below_the_last_delivered_id(tmp_path: Path) -> None:
+    with served(tmp_path / "a") as here, served(tmp_path / "b") as there, here.connect() as a, there.connect() as b:
+        b.ask("xadd", "x", 1, "late", 1)
+        for words in commands_of("xadd x 2 f v / xgroup create x g 0 / xreadgroup group g c streams x >"):
+            a.ask(*words)
+        exchange(here.store, there.store)
+        assert decode(a.ask("xdelex", "x", "acked", "ids", 1, 1)) == [2]
+        assert b"late" in a.ask("xreadgroup", "group", "g", "c", "streams", "x", ">")
+        assert decode(a.ask("xackdel", "x", "g", "acked", "ids", 2, 1, 2)) == [1, 1]
+        exchange(here.store, there.store)
+        assert decode(b.ask("xlen", "x")) == decode(b.ask("xpending", "x", "g"))[0] == 0
+
+
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
+def test_random_commands(both_since_7_0: Both, seed: int) -> None:
+    both = both_since_7_0
+    if both.redis.version < SINCE:
+        pytest.skip("set EVERWRITE_TEST_REDIS to a redis-server 8.4 or later")
+    templates = """
+        hsetex H IF? exat|pxat TIME fields 2 F N F N / hsetex H IF? KEEP? fields 1 F N / hgetdel H fields 2 F F
+        hgetex H exat TIME fields 2 F F / hgetex H persist fields 1 F / hexpiretime H fields 2 F F / hgetall H
+        hincrby H F 1 / hgetex H WORD... WORD... / hsetex H WORD... WORD... WORD... / hgetdel H WORD... WORD...
+        msetex 2 S N S N WHEN? KEEP? / msetex N S N WHEN? exat 4000000000 / delex S ifeq|ifne N / delex S
+        digest S / expiretime S / get S
+        xadd x ID f v / xadd x ID f v / xgroup create x G 0 / xreadgroup group G c count N streams x > / xlen x
+        xdelex x REF? ids 2 ID ID / xackdel x G REF? ids 3 ID ID ID / xpending x G / xdelex x WORD... WORD...
+    """
+    pools: dict[str, list[Any]] = {
+        "H": ["h", "i"], "S": ["s", "t", "i"], "F": list("abc"), "N": [1, 2, 3], "G": ["g", "h"],
+        "IF": ["fnx", "fxx"], "WHEN": ["nx", "xx"], "KEEP": ["keepttl"], "TIME": [1, FAR, FAR + 1],
+        "REF": ["keepref", "delref", "acked", "acked"], "ID": list(range(1, 9)),
+        "WORD": ["fields", "ids", 1, 1, "exat", "fnx", "keepttl", "persist", "acked"],
+    }  # fmt: skip
+    for run in range(10):
+        both.clear()
+        both.run(f"xadd x {number} f v".split() for number in range(1, 6))
+        both.run(random_commands(10 * seed + run, templates, pools, 400))
