@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import replace
 from typing import Any, Final, Protocol
 
 import trio
@@ -14,7 +15,7 @@ from everwrite.server.placement.plan import Change
 from everwrite.server.placement.ring import Ring
 from everwrite.server.placement.view import State
 
-__all__ = ["APPLY_SECONDS_MAX", "Pin", "RingHost", "Traffic", "carry_out"]
+__all__ = ["APPLY_SECONDS_MAX", "Pin", "RingHost", "Traffic", "carry_out", "with_groups"]
 
 # How long the nodes may take to agree on a change.
 APPLY_SECONDS_MAX: Final = 10.0
@@ -68,9 +69,19 @@ class RingHost(Protocol):
         ...
 
 
+def with_groups(host: RingHost, change: Change) -> Change:
+    """`change`, forming replica groups if it grows an unsharded region that places keys by slot.
+
+    Such a region has no layout to keep, and no node of a release that knows no groups.
+    """
+    ring = host.ring
+    grows = ring is not None and not ring.sharded and ring.replication_factor > 1 and change.add
+    return replace(change, regroup=True) if grows and host.placement.slots else change
+
+
 async def carry_out(host: RingHost, change: Change) -> driver.Request:
     """Ask for a change, and wait until it is agreed on or refused, APPLY_SECONDS_MAX at most."""
-    wanted = host.change(change)
+    wanted = host.change(with_groups(host, change))
     try:
         with trio.move_on_after(APPLY_SECONDS_MAX):
             # It is done in the middle of what the node does with messages, where nothing waits for it.

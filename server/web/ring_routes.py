@@ -20,7 +20,7 @@ from everwrite.server.placement.view import (
     plan_shown,
     ring_shown,
 )
-from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, Pin, RingHost, Traffic, carry_out
+from everwrite.server.ring_control.ring_changes import APPLY_SECONDS_MAX, Pin, RingHost, Traffic, carry_out, with_groups
 from everwrite.server.web.bodies import error_response, json_response, small_body
 from everwrite.server.web.specs import describe
 
@@ -60,7 +60,7 @@ class _Handlers:
         if ring is None:
             return _no_ring()
         try:
-            shown = plan_shown(ring, change, self._host.partition_bytes())
+            shown = plan_shown(ring, with_groups(self._host, change), self._host.partition_bytes())
         except ValueError as error:
             return error_response(409, "ring_refused", str(error))
         traffic = await self._traffic() if shown["separates_keys"] else None

@@ -95,7 +95,7 @@ def test_clients_follow_the_leader(language, tmp_path):
         target = [f"--node={HOST}:{successor.http_port}", f"--tls-ca={region.authority}"]
         target.append(f"--password-file={region.password_file}")
         adds = [f"--add={node.name}={HOST}:{node.peer_port}" for node in added]
-        everwrite("ring", "apply", *target, *adds, "--regroup", "--wait", cwd=tmp_path, seconds=5 * HANG_SECONDS)
+        everwrite("ring", "apply", *target, *adds, "--wait", cwd=tmp_path, seconds=5 * HANG_SECONDS)
         wait_for_rounds()
         assert log.read_text().count("FAILED") == failures
 

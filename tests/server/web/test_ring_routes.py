@@ -14,6 +14,7 @@ import pytest
 import trio
 import trio.testing
 
+from everwrite.crdt.placement import PlacementRule
 from everwrite.server.cmdline import cli
 from everwrite.server.cmdline import ring as ring_command
 from everwrite.server.peers.effects import LeadersChanged
@@ -92,6 +93,28 @@ def test_a_plan_shows_what_would_move_and_changes_nothing() -> None:
     assert all(move["gains"] == ["d"] for move in found["moves"])
     node.ring.bytes = None
     assert post(node, "plan", ADD_D)[1]["bytes"] is None
+
+
+@pytest.mark.parametrize(
+    ("names", "slots", "regroup", "groups"),
+    [
+        ("ab", True, False, [1, 1, 2, 2]),
+        ("ab", False, False, [None] * 4),
+        ("abc", True, False, [None] * 4),
+        ("abc", False, True, [1, 1, 2, 2]),
+    ],
+)
+def test_groups_form_on_request_or_when_slots_are_first_sharded(
+    names: str, slots: bool, regroup: bool, groups: list[int | None]
+) -> None:
+    node = FakeNode()
+    node.ring.ring = initial_ring("eu", [RingNode(name, f"{name}:1") for name in names], 16, 2)
+    node.ring.placement = PlacementRule(4, slots=slots)
+    added = [{"name": name, "address": f"{name}:1"} for name in "abcd" if name not in names]
+    planned = post(node, "plan", {"add": added, "regroup": regroup})[1]
+    applied = post(node, "apply", {"add": added, "regroup": regroup})[1]
+    assert sorted((each.get("group") for each in applied["nodes"]), key=str) == groups
+    assert planned["replicas"] == applied["change"]["replicas_left"]
 
 
 def test_a_change_is_made_as_the_body_says() -> None:
