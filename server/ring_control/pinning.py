@@ -71,7 +71,7 @@ class Pinning:
         if obstacle := self._prepare():
             raise ValueError(obstacle)
         answers, missing = await self._surveyor.gather(_TOPIC, str)
-        if obstacle := next(filter(None, answers.values()), None):
+        if obstacle := next((each for each in answers.values() if each), ""):
             raise ValueError(obstacle)
         if missing:
             raise Unavailable(
