@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
-from libc.string cimport strcmp, strlen
+from libc.string cimport strcmp, strlen, strncmp
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.crdt.databases cimport is_instance
@@ -128,10 +128,18 @@ cdef inline bint _may_change_muting(const Connection* c, const Command* command)
     return c.muted or strcmp(command.text, b"client|reply") == 0
 
 
+cdef bint _passes_pause(const char* name) noexcept nogil:
+    """Logins have a time limit, and Sentinel clients must still find the leader, after their handshake."""
+    return not (
+        strcmp(name, b"auth") and strcmp(name, b"hello") and strncmp(name, b"client|set", 10)
+        and strncmp(name, b"sentinel", 8)
+    )
+
+
 cdef bint _is_paused(Executor executor, const Connection* c, const Command* command) noexcept nogil:
     """Whether CLIENT PAUSE holds a command back."""
     cdef int verb = executor.transactions.verb_of(command)
-    if c.token or command == NULL or executor.connections.draining:
+    if c.token or command == NULL or executor.connections.draining or _passes_pause(command.text):
         return False
     return executor.connections.pause == Pausing.PAUSE_ALL or command.family == Family.FAMILY_WRITE or (
         verb == VERB_EFFECT or (verb == VERB_EXEC and c.transaction.open and c.transaction.writes)

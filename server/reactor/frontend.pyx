@@ -325,6 +325,9 @@ cdef class Frontend:
         cdef Connection* c = self.connections.first
         self.connections.pause = Pausing.PAUSE_ALL if reads else Pausing.PAUSE_WRITES if writes else Pausing.PAUSE_NONE
         while c != NULL and not self.connections.closed:
+            if not (self.connections.pause or c.each_ns):
+                # A pause is no overload. Only a deadline that the client has stated keeps counting.
+                c.arrived_ns = c.age_ns = 0
             self.connections.make_ready(c)
             c = c.next
         self.connections.wake_up()

@@ -6,7 +6,9 @@ from libc.string cimport memset
 from everwrite.server.auth.policy cimport ALLOWED
 from everwrite.server.connections.access cimport judge_command
 from everwrite.server.connections.client cimport Client
-from everwrite.server.connections.connection cimport Connection, ConnectionState, has_sequel, input_drop, input_waiting
+from everwrite.server.connections.connection cimport (
+    Connection, ConnectionState, Muting, has_sequel, input_drop, input_waiting,
+)
 from everwrite.server.connections.databases cimport store_keys
 from everwrite.server.reactor.executor cimport Executor
 from everwrite.server.redis.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, command_of, keys_begin, keys_next
@@ -44,6 +46,8 @@ cdef class Pipelined:
             return found
         if c.awaits or has_sequel(c) or c.in_session or c.across or c.tracking or c.subscribed or c.readmitted:
             return found
+        if c.muted > Muting.MUTE_ALL or self.executor.connections.pause:
+            return found    # the executor has to see the next command
         waiting = input_waiting(c)
         waiting.size = min(waiting.size, bytes_max)
         try:

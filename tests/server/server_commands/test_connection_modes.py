@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import stat
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 
 from everwrite.errors import PortInUseError, StorageError
 from everwrite.server.process.ports import listen_unix
+from everwrite.server.redis.arguments import LATER
 from tests.support import eventually
 from tests.support.differential import Both, decode
 from tests.support.leased import Leased
@@ -77,6 +79,19 @@ def test_a_follower_skips_one_reply_of_a_pipeline(node: Leased) -> None:
         assert [peer.reply(), peer.reply()] == [b":2\r\n", b":3\r\n"]
 
 
+@pytest.mark.parametrize(("mode", "paused", "joined"), [("on", False, 1), ("skip", False, 0), ("on", True, 0)])
+def test_no_write_for_another_home_joins_a_skipped_reply_or_passes_a_pause(
+    node: Leased, mode: str, paused: bool, joined: int
+) -> None:
+    node.frontend.set_homes({b"here:": 1, b"away:": 2})
+    node.host.control.add({"lolwut": lambda client, args: LATER})
+    with node.host.connect() as peer:
+        send(peer, f"client reply {mode} / lolwut / set away:k 1")
+        node.tick(lambda: any(each.deferred and each.last_command == "lolwut" for each in node.frontend.clients()))
+        node.frontend.pause_clients(paused, False)
+        assert len(node.frontend.pipelined.peek(node.frontend.clients()[0], 10, 1000)) == joined
+
+
 def test_pause_errors_match_redis(both: Both) -> None:
     both.run("client pause x / client pause -1 / client pause 1 some / client pause 0 write / client unpause / ping")
 
@@ -100,6 +115,22 @@ def test_a_write_pause_holds_writes_until_it_is_ended(host: Serving, write: str)
 def test_a_pause_ends_by_itself(host: Serving) -> None:
     with host.connect() as peer:
         assert replies_to(peer, "client pause 20 / incr n") == [b"OK", 1]
+
+
+def test_a_pause_lets_handshakes_pass_and_is_no_overload(host: Serving) -> None:
+    host.frontend.shedding.client_seconds = 0.3
+    with host.connect() as peer:
+        assert peer.ask("ping") == b"+PONG\r\n"
+        host.call(host.frontend.pause_clients, True, True)
+        assert peer.ask("hello", 2).startswith(b"*")
+        assert peer.ask("client", "setname", "n") == b"+OK\r\n"
+        assert peer.ask("auth", "none").startswith(b"-")
+        send(peer, "incr n")
+        eventually(lambda: any(client.buffer_bytes[0] for client in host.frontend.clients()))
+        time.sleep(0.35)
+        assert silent(peer)
+        host.call(host.frontend.pause_clients, False, False)
+        assert peer.reply() == b":1\r\n"
 
 
 def test_a_paused_follower_forwards_reads_but_not_the_writes_behind_them(node: Leased) -> None:
