@@ -18,6 +18,7 @@ HANDOVER_STAGGER: Final = 0.375  # the same after a handover, which a slow succe
 BACK_OFF: Final = (0.125, 0.375)  # how long a contested candidate persists, and then pauses
 PATIENCE: Final = 2.0  # of an uncontested candidate, and of a leader whose lease has lapsed
 STABLE: Final = 4.0  # how long the preferred node must be healthy before it gets leadership back
+SETTLE: Final = 2.0  # how long after an election a leader stays, so that no request waits for two takeovers
 
 
 @dataclass(slots=True)
@@ -42,6 +43,7 @@ class Election:
         self._vacant_since: dict[Group, float] = {}
         self._give_up_at: dict[Group, float] = {}
         self._released = 0
+        self._won_at = -math.inf
         self._incumbents: Mapping[str, int] = {}
         self._stand_at = self._lapsed_at = math.inf
         self._busy_timeout, self._stalled_at = busy_timeout, -math.inf
@@ -60,6 +62,10 @@ class Election:
         During a ring change partitions enter a replica set a few at a time. They go to the leader that it has.
         """
         self._incumbents = leaders if sets.ring.target is not None else {}
+
+    def won(self, now: float) -> None:
+        """This node has begun a tenure."""
+        self._won_at = now
 
     def released(self, partitions: int) -> None:
         """Their leader has handed these partitions over, so the preferred candidate is known to be alive."""
@@ -125,7 +131,7 @@ class Election:
         A leader stays while it is willing. Only a sharded region moves leadership back, to spread the load, and any
         region does so to reunite a replica set that has two leaders.
         """
-        found = 0
+        found, settled = 0, now >= self._won_at + SETTLE * self._duration
         for group in sets.groups if led else ():
             partitions = group.partitions & led
             if not partitions:
@@ -133,7 +139,7 @@ class Election:
             divided = partitions != group.partitions
             if not willing:
                 ahead, stable = group.candidates, 0.0
-            elif divided or (sets.ring.target is None and len(sets.groups) > 1):
+            elif divided or (settled and sets.ring.target is None and len(sets.groups) > 1):
                 ahead, stable = self._ahead(group, willing=True), 0.0 if divided else STABLE * self._duration
             else:
                 continue

@@ -309,6 +309,7 @@ class Leases:
                 holder.floor = max(holder.floor, self._store.last_timestamp)
             self._resigning &= ~begun
             self._changed_at = now
+            self._election.won(now)
             self._counters["elections_won"] += 1
             self._log(logging.INFO, "leading", f"elected leader of {plural(begun.bit_count(), 'partition')}")
         lapsed = holder.tenure & ~holder.valid

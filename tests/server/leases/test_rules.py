@@ -124,3 +124,15 @@ def test_partitions_that_enter_a_replica_set_go_to_its_leader(incumbent: str) ->
         led = sets.all & ~arrived if node == incumbent else arrived
         election.note_leaders(sets, {incumbent: sets.all & ~arrived, node: led})
         assert election.to_hand_over(0.0, sets, led, "abc", willing=True) == (0 if node == incumbent else arrived)
+
+
+def test_a_new_leader_does_not_hand_back_at_once() -> None:
+    sets = ReplicaSets(initial_ring("eu", map(RingNode, "abcde"), PARTITIONS_MIN, 3))
+    group = sets.groups[0]
+    preferred, node, _ = group.candidates
+    election, handed = Election(node, 1.0, random.Random(0)), {}
+    election.won(5.0)
+    for now in (tick / 2 for tick in range(20)):
+        election.heard(now, preferred, sets.all)
+        handed[now] = election.to_hand_over(now, sets, group.partitions, [preferred], willing=True)
+    assert (handed[5.0], handed[6.5], handed[7.0]) == (0, 0, group.partitions)
