@@ -335,7 +335,9 @@ class Leases:
                 self._changed_at = now
         if takeover.unconfirmed and self._timestamp() > holder.floor:
             takeover.confirm(sets, self._seal(now, sets, tenures) if tenures is not None else sets.all)
-        self._tails = tenures.tails(sets, takeover.reports, takeover.behind) if tenures is not None else []
+        self._tails = []
+        for partitions, reports in takeover.reports_by_election() if takeover.behind else ():
+            self._tails += tenures.tails(sets, reports, partitions) if tenures is not None else []
         if takeover.behind:
             lacking = reduce(or_, (tail.partitions for tail in self._tails), 0)
             takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()), lacking)

@@ -37,6 +37,8 @@ class Takeover:
         self.unconfirmed = self.behind = 0
         self._first_round = 0
         self._reports: dict[str, Report] = {}
+        # For each election: its partitions, and the reports since it.
+        self._elections: list[tuple[int, dict[str, Report]]] = []
         # The partitions of which this node has all that a majority knew, and its positions when it got there.
         self._applied = 0
         self._mark: Vector = {}
@@ -46,7 +48,9 @@ class Takeover:
         self.unconfirmed |= partitions
         self.behind |= partitions
         self._first_round = next_round
-        self._reports.clear()
+        self._reports = {}
+        earlier = [(mask & ~partitions, reports) for mask, reports in self.reports_by_election()]
+        self._elections = [*earlier, (partitions, self._reports)]
         self._applied = 0
 
     def keep(self, partitions: int) -> None:
@@ -62,12 +66,20 @@ class Takeover:
         # A target that moved with each answer might never be reached. It moves when the replica has filled more.
         if before is not None and before.known is not None and not report.able & ~before.able:
             report.known = before.known
-        self._reports[node] = report
+        for _, reports in self._elections:
+            reports[node] = report
 
     @property
     def reports(self) -> Mapping[str, Report]:
         """The reports since the last tenure began, by node."""
         return self._reports
+
+    def reports_by_election(self) -> list[tuple[int, dict[str, Report]]]:
+        """The partitions `behind`, with the reports since their own tenures began.
+
+        Those that already serve cannot wait for new reports when this node wins other partitions.
+        """
+        return [(mask & self.behind, reports) for mask, reports in self._elections if mask & self.behind]
 
     def confirm(self, sets: ReplicaSets, sealed: int = -1) -> None:
         """Let those of the partitions `sealed` serve for which a majority has reported."""

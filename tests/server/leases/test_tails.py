@@ -2,7 +2,7 @@
 
 from everwrite.server.leases.replica_sets import ReplicaSets
 from everwrite.server.leases.tails import minority_tails, readers
-from everwrite.server.leases.takeover import Report
+from everwrite.server.leases.takeover import Report, Takeover
 from everwrite.server.peers.messages import Seal
 from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 
@@ -34,3 +34,15 @@ def test_any_majority_does_once_the_tail_is_safe():
     assert asked("qy", p=CUT, q=40, y=40) == everyone
     assert asked("qy", nodes={}, p=40, q=40, y=40) == everyone
     assert asked("xqyh", x=0, h=40, p=40, q=40, y=40) == everyone
+
+
+def test_partitions_that_serve_keep_their_reports_when_others_are_won():
+    takeover, holder, other = Takeover(), Report(SETS.all, None, {X: CUT}), Report(SETS.all, None, {X: 40})
+    takeover.begin(0b011, 1)
+    takeover.count("h", 1, holder)
+    takeover.begin(0b110, 2)
+    takeover.count("q", 2, other)
+    assert takeover.reports_by_election() == [(0b001, {"h": holder, "q": other}), (0b110, {"q": other})]
+    assert takeover.reports == {"q": other}
+    takeover.keep(0b100)
+    assert takeover.reports_by_election() == [(0b100, {"q": other})]
