@@ -114,7 +114,8 @@ class Homes:
         # Whether some of these keys are in a former generation of a regional database.
         self.is_retired: Callable[[Sequence[bytes]], bool] = lambda _keys: False
         self.is_regional: Callable[[int], bool] = lambda _database: False
-        # Raises unless the cluster supports sealed moves; with True, unless one can be completed now.
+        # Raises unless the cluster supports sealed moves; with True, unless one can be completed now, for which it
+        # brings the configuration up to date.
         self.check_sealing: Callable[[bool], Awaitable[None]] | None = None
         self.table = HomeTable(store, region, configured, trio.current_time)
         self.home_of = self.table.home_of
@@ -369,8 +370,14 @@ class Homes:
             raise ConfigError("only the forced move of a whole database from one home to another can be sealed")
         if not (region or force) and self.table.lacks_seal(before):
             raise _refused(f"{name_of(prefix)} is being copied after its last move: try again, or add --force")
-        if self.check_sealing is not None and (seal or (is_database and automatic and not force)):
+        if self.check_sealing is None:
+            return
+        if seal or (is_database and automatic and not force):
             await self.check_sealing(seal)
+        elif force and self.table.lacks_seal(before):
+            # This move gives up an unfinished seal, and with a stale configuration a finished one looks the same.
+            with suppress(EverwriteError):
+                await self.check_sealing(True)
 
     async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
         voters = self.table.newest(prefix).voters

@@ -7,7 +7,8 @@ confirmed that it is empty.
 Home regions do the fencing: an instance that was taken over has its holder as its home, and keys that nobody may write
 have a home whose move is unfinished.
 
-A global database whose home was sealed has generations too. A node selects the new one only when it has the whole copy.
+A global database whose home was sealed has generations too. A node selects the new one only when it has the whole copy,
+and so have the nodes of its region to which it may forward reads.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from everwrite.crdt.database_keys import (
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, PeerError, Unavailable
 from everwrite.server.conf.global_settings import Settings, changed, regional_in
-from everwrite.server.conf.instance_settings import database_ids, instance_in, instances_in
+from everwrite.server.conf.instance_settings import Instance, database_ids, instance_in, instances_in
 from everwrite.server.homes.home_table import Move
 from everwrite.server.peers.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.quorum.rpc import InTurn, Request, call_peers, everybody
@@ -54,6 +55,7 @@ SURVEY_SECONDS: Final = 3.0
 RELAYED_PART: Final = 0.8
 # Longer than a survey and a change of the configuration together.
 FENCE_SECONDS: Final = 15.0
+RETRY_SECONDS: Final = 0.05
 
 
 class _Survey(msgspec.Struct, array_like=True, frozen=True):
@@ -77,7 +79,7 @@ class Findings(msgspec.Struct, array_like=True, frozen=True):
 
     `silent`: the nodes and regions that did not answer. `applied`: how far the others had applied each log.
     `selected` and `stored`: the nodes at which a watched database id has clients, and keys. `behind`: those that
-    lack the survey's positions.
+    lack the survey's positions. `holding`: the regions in which every partition has a replica with these positions.
     """
 
     objections: list[str] = []
@@ -86,6 +88,7 @@ class Findings(msgspec.Struct, array_like=True, frozen=True):
     selected: list[tuple[int, str]] = []
     stored: list[tuple[int, str]] = []
     behind: list[str] = []
+    holding: list[str] = []
 
 
 _FINDINGS: Final = msgspec.msgpack.Decoder(Findings)
@@ -96,7 +99,7 @@ class RegionalDatabases:
 
     `regions(kind)` gives the other regions with their reachable nodes, with a `kind` only those that answer it.
     `neighbours()` gives the other nodes of this region, and `version()` that of the configuration. `stores`: this is a
-    data node.
+    data node. `covers(nodes)`: whether every partition has a reachable replica other than these nodes.
     """
 
     def __init__(
@@ -112,15 +115,20 @@ class RegionalDatabases:
         neighbours: Callable[[], Sequence[str]],
         version: Callable[[], int],
         stores: bool,
+        covers: Callable[[Collection[str]], bool],
     ) -> None:
         self._store, self._frontend, self._remote, self._homes = store, frontend, remote, homes
         self._region, self._node = place
         self._regions, self._neighbours, self._version = regions, neighbours, version
-        self._arrivals, self._stores = arrivals, stores
+        self._arrivals, self._stores, self._covers = arrivals, stores, covers
+        # Whether a global database has sealed generations.
+        self.has_seals: Callable[[int], bool] = lambda _number: False
         self._settings: Settings = {}
-        # The positions of the copies that are still on their way, and the current ids of instances by their first ones.
-        self._awaited: list[dict[int, int]] = []
+        # The global databases whose copies are on their way, and the current ids of instances by their first ones.
+        self._awaited: list[Instance] = []
         self._current: dict[int, int] = {}
+        # By number, the `copied` that this region is known to have. None until the first settings.
+        self._arrived: dict[int, str] | None = None
         self._paused = False
         # By key prefix, until when a change of scope keeps this node from writing it.
         self._fences: dict[bytes, float] = {}
@@ -137,8 +145,21 @@ class RegionalDatabases:
         while True:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_after, self._changed, nursery.cancel_scope)
-                await self._arrivals.reach(*self._awaited)
-                self.follow(self._settings)
+                for each in self._awaited:
+                    nursery.start_soon(self._select_copy, each)
+
+    async def _select_copy(self, instance: Instance) -> None:
+        if self._stores:
+            await self._arrivals.reach(instance.copy_positions)
+        while True:
+            found = await self.survey_logs([self._region], instance.copy_positions)
+            # The home's leaders wrote the copy, and a slow follower must not keep the database read-only.
+            is_home = self._homes.table.newest(database_prefix(instance.number)).region == self._region
+            if is_home or not (found.behind or self._region in found.silent):
+                break
+            await trio.sleep(RETRY_SECONDS)
+        self._arrived = (self._arrived or {}) | {instance.number: instance.copied}
+        self.follow(self._settings)
 
     async def _lift_fences(self) -> None:
         while True:
@@ -166,12 +187,16 @@ class RegionalDatabases:
         """Tell the homes of the global databases' generations. Returns the settings with those that are usable here."""
         table, regional, applied = self._homes.table, regional_in(settings), self._store.applied
         table.generations, table.copying, self._awaited = {}, set(), []
+        if self._arrived is None:
+            # A restart must not return to a generation that may have been discarded long ago.
+            self._arrived = {each.number: each.copied for each in instances_in(settings) if each.is_global}
         for each in instances_in(settings):
             if not each.is_global or each.number in regional:
                 continue
             table.generations[each.number] = each
-            if self._stores and lack_of(applied, each.copy_positions):
-                self._awaited.append(each.copy_positions)
+            is_new = each.copied != self._arrived.get(each.number, "")
+            if is_new or (self._stores and lack_of(applied, each.copy_positions)):
+                self._awaited.append(each)
                 table.copying.add(each.number)
                 table.generations[each.number] = each._replace(generation=each.previous)
                 settings = changed(settings, table.generations[each.number].changes())
@@ -273,6 +298,8 @@ class RegionalDatabases:
                 )
             if to_regional and any(database_of(each) == number for each in self._homes.homed_prefixes()):
                 yield f"keys of database {number} have a home region of their own: remove it first"
+            if to_regional and self.has_seals(number):
+                yield f"database {number} has sealed keys: run `everwrite database discard {number}` first"
 
     def _abandoned_prefixes(self, survey: _Survey) -> list[bytes]:
         """The prefix that the keys of each changed database have before the change."""
@@ -324,7 +351,10 @@ class RegionalDatabases:
             if self._stores:
                 await self._arrivals.reach(survey.positions)
         silent = Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
-        return msgspec.msgpack.encode(_combined([self._findings(survey), silent, *replies.answers.values()]))
+        found = _combined([self._findings(survey), silent, *replies.answers.values()])
+        if not survey.passed_on and self._covers({name.partition("/")[2] for name in (*found.silent, *found.behind)}):
+            found = replace(found, holding=[self._region])
+        return msgspec.msgpack.encode(found)
 
     def _findings(self, survey: _Survey) -> Findings:
         name = f"{self._region}/{self._node}"
@@ -340,6 +370,7 @@ class RegionalDatabases:
             self._fences |= dict.fromkeys(self._abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
             self._assign_homes()
         selected = {client.database for client in self._frontend.clients()} if survey.watched else set()
+        selected |= {each._replace(generation=each.previous).id for each in self._awaited}
         return Findings(
             applied=dict(self._store.applied),
             selected=[(each, name) for each in survey.watched if each in selected],
@@ -380,4 +411,5 @@ def _combined(parts: Sequence[Findings]) -> Findings:
         [each for part in parts for each in part.selected],
         [each for part in parts for each in part.stored],
         [each for part in parts for each in part.behind],
+        [each for part in parts for each in part.holding],
     )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import hiredis
@@ -42,6 +43,7 @@ RETRY_SECONDS: Final = 0.5
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 1 << 20
 PAGE_KEYS: Final = 5000
+UNFILLED: Final = "it does not have all keys of its partitions"
 
 _DONE: Final = msgspec.msgpack.Decoder(Done)
 
@@ -56,36 +58,53 @@ class KeyJobs:
         self.early = early
 
     async def run_everywhere(self, job: Job) -> list[Done]:
-        """Run a job on all partitions, and return the result of each node. Raises `Unavailable`."""
-        if (shares := self._coordination.shares()) is None:
-            raise refused("a partition has no reachable replica in this region")
+        """Run a job on all partitions, and return the result of each share. Raises `Unavailable`."""
+        done: list[Done] = []
+        unfilled: set[str] = set()
+        shares = self._coordination.shares()
+        while shares:
+            replies = await call_peers(partial(self._send, job, shares), everybody(shares))
+            for node, failure in replies.failures.items():
+                if not failure.refused.startswith(UNFILLED):
+                    raise refused(f"{node}: {failure.refused or 'no answer'}")
+            done += replies.answers.values()
+            unfilled.update(replies.failures)
+            left = [partition for node in replies.failures for partition in shares[node]]
+            shares = self._coordination.shares(left, without=unfilled)
+        if shares is None:
+            raise refused("a partition has no reachable, complete replica in this region")
+        return done
 
-        async def send(node: str, _seconds: float) -> Done | Outcome:
-            payload = msgspec.msgpack.encode(replace(job, partitions=shares[node]))
-            outcome = await self._remote.ask(node, INSTANCES, payload, JOB_SECONDS)
-            return _DONE.decode(outcome.data) if outcome.data else Outcome(None, outcome.refused)
-
-        replies = await call_peers(send, everybody(shares))
-        for node, failure in replies.failures.items():
-            raise refused(f"{node}: {failure.refused or 'no answer'}")
-        return list(replies.answers.values())
+    async def _send(self, job: Job, shares: Mapping[str, frozenset[int]], node: str, _seconds: float) -> Done | Outcome:
+        payload = msgspec.msgpack.encode(replace(job, partitions=shares[node]))
+        outcome = await self._remote.ask(node, INSTANCES, payload, JOB_SECONDS)
+        return _DONE.decode(outcome.data) if outcome.data else Outcome(None, outcome.refused)
 
     async def run_here(self, job: Job) -> Done:
         """Run a job on its partitions. Raises an `EverwriteError`."""
+        self._check_filled(job)
         if isinstance(job, ListLate):
-            return await trio.to_thread.run_sync(self._list_late, job)
+            listed = await trio.to_thread.run_sync(self._list_late, job)
+            self._check_filled(job)
+            return listed
         with trio.move_on_after(CATCH_UP_SECONDS):
             await self._arrivals.reach(job.positions)
         if not job.force and lack_of(self._store.applied, job.positions):
             raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
         if isinstance(job, Copy):
             await self.early.fetch(job)
+        self._check_filled(job)
         # One cut of the logs, although writes of a returning region may arrive meanwhile.
         frozen = FrozenDatabase.of(self._store)
         try:
             return Done(await self._write(frozen, job), dict(frozen.applied))
         finally:
             frozen.let_go()
+
+    def _check_filled(self, job: Job) -> None:
+        # The applied vector does not show it: a node that bootstraps follows the logs before it has the older keys.
+        if self._coordination.shares(job.partitions) != {self._coordination.node: job.partitions}:
+            raise refused(UNFILLED)
 
     async def _write(self, frozen: Database, job: Copy | Clear) -> int:
         skipped, count = len(database_prefix(job.database)), 0

@@ -148,9 +148,8 @@ class Transfers:
         asked = self._reachable() - {move.former} | {self._region}
         while is_home():
             findings = await self._databases.survey_logs(asked, positions)
-            holders = asked - {*findings.silent} - {name.partition("/")[0] for name in findings.behind}
             voters = {*move.voters} or asked
-            if 2 * len(holders & voters) > len(voters) and is_home():
+            if 2 * len(voters.intersection(findings.holding)) > len(voters) and is_home():
                 return positions
             await trio.sleep(RETRY_SECONDS)
             asked = self._reachable()
@@ -161,7 +160,10 @@ class Transfers:
 
     async def discard_if_empty(self, seal: Seal) -> bool:
         """Delete a sealed generation that has no late writes. False: it is too early to tell."""
-        if seal.writer not in self._reachable() or self._unheard(seal.writer, found := await self._databases.survey()):
+        if seal.writer not in self._reachable():
+            return False
+        found = await self._databases.survey(seal.id)
+        if found.selected or self._unheard(seal.writer, found):
             return False
         if (await self._databases.survey_logs([self._region], found.applied)).behind:
             return False
@@ -177,7 +179,12 @@ class Transfers:
     async def discard(self, order: Discard) -> int:
         """Delete the sealed generations of an instance, and return the number of their keys."""
         seals = self._seals.of(self._instance(order.number, order.region))
-        findings = await self._databases.survey()
+        findings = await self._databases.survey(*(seal.id for seal in seals if seal.region == ALL_REGIONS))
+        if findings.selected and not order.force:
+            raise ConfigError(
+                f"{findings.selected[0][1]} still reads the sealed keys, because its region lacks the copy: wait, or "
+                "add --force"
+            )
         for seal in seals:
             if not order.force and seal.writer not in self._expelled() and self._unheard(seal.writer, findings):
                 raise ConfigError(

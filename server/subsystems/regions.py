@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.server.conf.instance_settings import instance_in
 from everwrite.server.failover.drains import Drains
 from everwrite.server.homes.broadcast import Broadcast
 from everwrite.server.homes.database_homes import move_databases
@@ -136,6 +137,7 @@ class Regions:
             neighbours=core.other_nodes,
             version=lambda: configuration.document.version,
             stores="data" in core.config.roles,
+            covers=lambda without: routing.coordination.shares(without=without) is not None,
         )
         databases.follow(configuration.document.settings)
         configuration.followers.append(databases.follow)
@@ -149,6 +151,9 @@ class Regions:
         early = EarlyStates(store, routing.coordination, messaging.arrivals, remote.ask, region=region, regions=regions)
         jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals, early)
         seals = Seals(store, messaging.transport.local_write)
+        databases.has_seals = lambda number: bool(
+            seals.of(instance_in(configuration.document.settings, number, ALL_REGIONS))
+        )
         transfers = Transfers(
             configuration, databases, jobs, seals, region=region, regions=regions,
             expelled=lambda: membership.left_out, drained=self.homes.drained, origins=core.origin_names,

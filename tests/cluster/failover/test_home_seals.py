@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
+import urllib.error
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -13,9 +16,9 @@ import redis
 
 from tests.cluster.consistency.test_regional_databases import set_scope
 from tests.cluster.consistency.test_takeover import content, fill
-from tests.cluster.failover.test_homes import configure, home_at, links, nodes, reply_of
+from tests.cluster.failover.test_homes import configure, home_at, links, move, nodes, reply_of
 from tests.cluster.links import Links
-from tests.cluster.processes import HOST, Node, everwrite, http_get
+from tests.cluster.processes import HOST, Node, Region, everwrite, http_get
 from tests.support import eventually
 
 __all__ = ["links", "nodes"]
@@ -67,6 +70,19 @@ def seal(node: Node, database: int) -> None:
     eventually(lambda: run(node, *words, check=False).returncode == 0, seconds=60)
 
 
+def discard(node: Node, database: int) -> str:
+    """The output of a discard. It is refused until every node of the former home answers in time."""
+    outputs: list[str] = []
+
+    def succeeds() -> bool:
+        done = run(node, "database", "discard", database, check=False)
+        outputs.append(done.stdout)
+        return bool(done.returncode == 0)
+
+    eventually(succeeds, seconds=60)
+    return outputs[-1]
+
+
 @pytest.fixture
 def opened() -> Iterator[ExitStack]:
     with ExitStack() as stack:
@@ -112,7 +128,7 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
         opened.enter_context(c.client(db=2)).eval("return redis.call('flushdb')", 0)
     assert "database 2 is not empty" in configure(b, {"databases.2.home": None, "databases.2.scope": "regional"})
 
-    assert f"deleted {len(replicated)} sealed keys" in run(c, "database", "discard", 2).stdout
+    assert f"deleted {len(replicated)} sealed keys" in discard(c, 2)
     assert (sealed(c, 2), reply_of(a, "LRANGE", "jobs", 0, -1, database=2)) == ([], [b"second", b"third"])
 
 
@@ -206,3 +222,63 @@ def test_a_write_at_global_quorum_survives_the_seal(nodes: list[Node], links: Li
     links.heal()
     a.launch()
     a.wait_ready()
+
+
+@pytest.mark.soak
+def test_a_database_becomes_regional_only_after_its_seals_are_discarded(nodes: list[Node], links: Links) -> None:
+    a, b, c = nodes
+    replicated = filled(nodes, 8)
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    write_late(a, 8)
+    a.end()
+    seal(b, 8)
+    assert reply_of(b, "DEL", "absent", database=8) == 0
+    links.heal()
+    a.launch()
+    a.wait_ready()
+    eventually(lambda: late(b, 8), seconds=60)
+    assert configure(b, {"databases.8.home": None}) == ""
+    assert reply_of(b, "FLUSHDB", database=8)
+    eventually(lambda: "database discard 8` first" in configure(b, {"databases.8.scope": "regional"}), seconds=60)
+    assert f"deleted {len(replicated)} sealed keys" in discard(b, 8)
+    eventually(lambda: set_scope(b.http_port, 8, "regional")[0] == 200, seconds=60)
+
+
+@pytest.mark.soak
+def test_a_sharded_region_copies_every_key_while_a_node_bootstraps(tmp_path: Path, opened: ExitStack) -> None:
+    old = Region(tmp_path, 1, "--partitions=16", name="a")
+    new = Region(tmp_path, 5, "--partitions=16", "--fill-bytes-per-second=65536", name="b", beside=[old])
+    for region in (old, new):
+        opened.callback(region.end)
+    for node in (*old.nodes, *new.nodes):
+        node.launch()
+    for node in (*old.nodes, *new.nodes):
+        node.wait_ready()
+    for region in (old, new):
+        region.wait_connected()
+    new.wait_whole()
+    new.wait_leaders()
+    (a,), (b, *_, emptied) = old.nodes, new.nodes
+    assert configure(a, {"databases.2.home": "a"}) == ""
+    values = {f"k{number}": os.urandom(4000) for number in range(1000)}
+    reply_of(a, "DEL", "absent", database=2)
+    assert opened.enter_context(a.client(db=2)).mset(values)
+    eventually(lambda: old.quiet() and new.quiet(), seconds=60)
+    emptied.end()
+    shutil.rmtree(emptied.folder / "data")
+    emptied.launch()
+    emptied.wait_started()
+    new.wait_connected()
+
+    def moves() -> bool:
+        with suppress(urllib.error.HTTPError):
+            move(b, database=2, region="b", force=True, seal=True)
+            return True
+        return False
+
+    eventually(moves, seconds=60)
+    assert reply_of(a, "DEL", "absent", database=2) == 0
+    eventually(lambda: json.loads(http_get(a.http_port, "/v1/databases")[1])[0]["generation"], seconds=60)
+    copied = reply_of(a, "MGET", *values, database=2)
+    assert sum(got == value for got, value in zip(copied, values.values(), strict=True)) == len(values)

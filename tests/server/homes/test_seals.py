@@ -89,6 +89,26 @@ def test_later_moves_inherit_an_unfinished_seal_unless_they_are_forced() -> None
     play("a0 b0 c0", main)
 
 
+def test_a_forced_move_keeps_a_seal_that_has_finished_elsewhere() -> None:
+    async def main(world: World) -> None:
+        homes = world.nodes["c0"].homes
+        await homes.move(PREFIX, "a")
+        await homes.move(PREFIX, "b", force=True, seal=True)
+        seal_ms = homes.table.newest(PREFIX).seal_ms
+
+        async def update_configuration(_at_once: bool) -> None:
+            homes.table.generations = {2: Instance(2, ALL_REGIONS, generation=1, sealed_ms=seal_ms)}
+
+        homes.check_sealing = update_configuration
+        await homes.move(PREFIX, "a", force=True)
+        world.replicate()
+        await trio.sleep(1.1)
+        # The new home has not heard of the new generation.
+        assert (world.writers(key_in(0)), homes.table.newest(PREFIX).seal_ms) == ([], seal_ms)
+
+    play("a0 b0 c0", main)
+
+
 def test_a_copy_gets_the_states_that_a_witness_has_ahead_of_the_log() -> None:
     lost, home, witness = (open_store(number) for number in (1, 2, 3))
     lost[key_in(0, b"balance")] = b"0"
