@@ -10,6 +10,7 @@ __all__ = [
     "DATABASES",
     "DATABASE_ID_MAX",
     "GENERATIONS",
+    "RECORD_MARK",
     "database_number",
     "database_of",
     "database_pin",
@@ -18,6 +19,7 @@ __all__ = [
     "instances_prefix",
     "is_instance",
     "is_regional_id",
+    "recorded_key",
     "reserved_range_end",
     "without_generation",
 ]
@@ -29,7 +31,9 @@ DATABASE_ID_MAX: Final = (1 << 31) - 1
 GENERATIONS: Final = 128
 _GENERATION_SHIFT: Final = 24
 _MARK: Final = b"\0ew.db\0"
-_RECORD_MARK: Final = b"\0ew.once\0"
+# The name of a record of EW.ONCE: this mark, a slot, a salt, and the stored key of the command.
+RECORD_MARK: Final = b"\0ew.once\0"
+_RECORD_PREFIX_BYTES: Final = 23
 _REGION_TAGS: Final = (1 << 20) - 1
 # Of the bits of an id that the letters of an instance's prefix spell.
 _SHIFTS: Final = range(4, 32, 4)
@@ -102,8 +106,13 @@ def database_of(key: bytes) -> int:
     return instance & DATABASE_ID_MAX | database_number(code)
 
 
+def recorded_key(key: bytes) -> bytes:
+    """The stored key that a record of EW.ONCE belongs to; any other key itself."""
+    return key[_RECORD_PREFIX_BYTES:] if key.startswith(RECORD_MARK) else key
+
+
 def reserved_range_end(key: bytes) -> bytes | None:
     """The first key after the range that hides `key` from database 0; None if database 0 shows `key`."""
     if database_of(key):
         return _MARK + bytes([DATABASES if key[len(_MARK)] < DATABASES else 2 * DATABASES])
-    return _RECORD_MARK[:-1] + b"\1" if key.startswith(_RECORD_MARK) else None
+    return RECORD_MARK[:-1] + b"\1" if key.startswith(RECORD_MARK) else None

@@ -1,1 +1,3 @@
-"""EW.ONCE: nothing of it is for Python."""
+"""EW.ONCE."""
+
+def moved_record(record: bytes, key: bytes, bits: int) -> bytes: ...

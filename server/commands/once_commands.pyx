@@ -3,6 +3,7 @@
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memchr, memcmp
 
+from everwrite.crdt.databases cimport DATABASES, database_number, database_of, put_database_prefix, without_database
 from everwrite.crdt.digest cimport whole_key_partition
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.strings cimport op_get, op_set
@@ -10,8 +11,10 @@ from everwrite.replica.store cimport Store
 from everwrite.server.redis.dispatch cimport Call, Command, Family, check_call, command_of, run_checked
 from everwrite.server.redis.replies cimport reply_error_about, reply_status
 from everwrite.server.redis.resp cimport Reply, reply_bulk, reply_error, reply_null, reply_raw
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_slice, load_u32, load_u64, put_bytes, put_u32, put_u64, slice_of, store_u32,
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, load_u32, load_u64, put_bytes, put_u32, put_u64, slice_of,
+    store_u32,
 )
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.hashing cimport hash64
@@ -27,6 +30,8 @@ cdef enum:
     # So many times the expected number of salts, 2**bits, are tried: all fail once in e**64.
     SALTS_BITS = 6
     SALT_AT = MARK_BYTES + SLOT_BYTES
+    # In a database id.
+    REGION_TAG_MASK = 0xfffff0
 
 
 cdef int _put_name(Buffer* out, Slice id, Slice key, uint32_t salt) noexcept nogil:
@@ -51,13 +56,43 @@ cdef int put_record_key(Buffer* out, Slice id, Slice key, int bits) noexcept nog
     return Status.OK
 
 
-cdef uint64_t _hash_of(const Call* call) noexcept nogil:
-    """A hash of all words of a command; each one's seeds the next one's, with its length."""
-    cdef uint64_t hash = 0
+def moved_record(bytes record not None, bytes key not None, int bits):
+    """The name of the record with the slot of the name `record`, for the stored `key`, among 2 ** `bits` partitions."""
+    cdef Buffer name
+    cdef bytes slot = record[MARK_BYTES:SALT_AT]
+    if len(slot) != SLOT_BYTES or not 0 <= bits <= 14:
+        raise ValueError(f"a record's name has a slot, and a partition number 0 to 14 bits: {record!r}, {bits}")
+    buffer_init(&name)
+    try:
+        if put_record_key(&name, bytes_slice(slot), bytes_slice(key), bits) != 0:
+            raise MemoryError("out of memory for the name of a record")
+        return slice_bytes(buffer_slice(&name))
+    finally:
+        buffer_free(&name)
+
+
+cdef int _hash_command(const Call* call, uint64_t* hash) noexcept nogil:
+    """Hash all words of a command; each one's hash seeds the next one's, with its length. Nonzero: out of memory.
+
+    Keys of a global database count as those of generation 0, so that a record stays valid when a seal copies it.
+    """
+    cdef int database = database_of(call.args[1])
+    cdef bint later_generation = database >= DATABASES and not database & REGION_TAG_MASK
+    cdef Slice word
     cdef size_t i
+    hash[0] = 0
     for i in range(call.count):
-        hash = hash64(call.args[i], hash + call.args[i].size)
-    return hash
+        word = call.args[i]
+        if later_generation and database_of(word) == database:
+            word = without_database(word)
+            if put_database_prefix(call.scratch, database_number(database)):
+                return 1
+            if put_bytes(call.scratch, word.data, word.size):
+                return 1
+            word = buffer_slice(call.scratch)
+        hash[0] = hash64(word, hash[0] + word.size)
+        call.scratch.size = 0
+    return 0
 
 
 cdef int _compare_bytes(const uint8_t* one, const uint8_t* other, size_t size) noexcept nogil:
@@ -173,7 +208,7 @@ cdef void run_once(Store store, Call* call) noexcept nogil:
     cdef const Command* command
     cdef Call inner = call[0]
     cdef Slice record
-    cdef uint64_t hash
+    cdef uint64_t hash = 0
     cdef uint32_t salt
     cdef int found
     if call.args[1].size != ID_BYTES:
@@ -192,8 +227,7 @@ cdef void run_once(Store store, Call* call) noexcept nogil:
         reply_error_about(call.reply, b"ERR EW.ONCE: '", inner.args[0], b"' with several keys can't be recorded; "
                           b"send it key by key")
         return
-    hash = _hash_of(&inner)
-    if put_record_key(call.scratch, call.args[1], inner.args[1], call.partition_bits) != 0:
+    if _hash_command(&inner, &hash) or put_record_key(call.scratch, call.args[1], inner.args[1], call.partition_bits):
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     salt = load_u32(call.scratch.data + SALT_AT)

@@ -312,6 +312,11 @@ class Coordination:
             partition in self._filled or not ring.sharded or self.node not in ring.read_set(partition)
         )
 
+    @property
+    def partition_bits(self) -> int:
+        """The bits of a partition's number; 0 as long as there is no ring."""
+        return 0 if self._ring is None else self._ring.bits
+
     def partition_of(self, key: bytes) -> int:
         """The partition of a key; 0 as long as there is no ring."""
         return 0 if self._ring is None else self._store.placement.partition_of(key, self._ring.bits)

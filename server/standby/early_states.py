@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import RECORD_MARK, database_prefix, recorded_key
 from everwrite.errors import ReadTimeout
 from everwrite.replica.updated_keys import updated_keys
 from everwrite.server.cluster_config.config_agent import refused
@@ -84,9 +84,11 @@ class EarlyStates:
         prefix = database_prefix(asked.database)
         after = dict.fromkeys(self._store.applied, 0) | asked.positions
         found: list[tuple[bytes, bytes]] = []
-        start: bytes | None = prefix
-        while start is not None and start.startswith(prefix):
-            keys, start = updated_keys(self._store, after, b"\1", 0, start)
-            found += [(key, self._store.key_state(_USER_SPACE + key)) for key in keys if key.startswith(prefix)]
-            await trio.lowlevel.checkpoint()
+        for scanned in (prefix, RECORD_MARK):
+            start: bytes | None = scanned
+            while start is not None and start.startswith(scanned):
+                keys, start = updated_keys(self._store, after, b"\1", 0, start)
+                keys = [key for key in keys if key.startswith(scanned) and recorded_key(key).startswith(prefix)]
+                found += [(key, self._store.key_state(_USER_SPACE + key)) for key in keys]
+                await trio.lowlevel.checkpoint()
         return States(found, self._store.transaction_positions([state for _, state in found]) if found else {})

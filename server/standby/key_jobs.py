@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from everwrite.api.snapshot import FrozenDatabase
 from everwrite.bindings import access
 from everwrite.bindings.late_writes import written_after
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import RECORD_MARK, database_of, database_prefix, is_regional_id, recorded_key
 from everwrite.crdt.tokens import lack_of
 from everwrite.server.cluster_config.config_agent import refused
 from everwrite.server.commands.loading import Words, commands_for
+from everwrite.server.commands.once_commands import moved_record
 from everwrite.server.conf.consistency import Level
 from everwrite.server.peers.request_kinds import INSTANCES
 from everwrite.server.quorum.remote import request_in
@@ -43,6 +44,7 @@ RETRY_SECONDS: Final = 0.5
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 1 << 20
 PAGE_KEYS: Final = 5000
+KEY_BYTES_MAX: Final = 65536
 UNFILLED: Final = "it does not have all keys of its partitions"
 
 _DONE: Final = msgspec.msgpack.Decoder(Done)
@@ -111,16 +113,31 @@ class KeyJobs:
 
         def commands() -> Iterator[Words]:
             nonlocal count
-            for key, kind in _keys(frozen, job.database, b""):
+            for key, kind in _keys(frozen, database_prefix(job.database), b""):
                 if self._coordination.partition_of(key) in job.partitions:
                     count += 1
                     name = key[skipped:]
                     yield from commands_for(frozen, key, name, kind) if isinstance(job, Copy) else [(b"DEL", name)]
 
-        batches = _batches(commands())
-        while batch := await trio.to_thread.run_sync(next, batches, None):
-            await self._run_batch(job.target if isinstance(job, Copy) else job.database, batch)
+        await self._run_all(job.target if isinstance(job, Copy) else job.database, commands())
+        if isinstance(job, Copy) and not is_regional_id(job.database):
+            await self._run_all(0, self._record_copies(frozen, job))
         return count
+
+    def _record_copies(self, frozen: Database, job: Copy) -> Iterator[Words]:
+        """The commands that give the copied keys their records of EW.ONCE, so that retries are still recognized."""
+        skipped, prefix = len(database_prefix(job.database)), database_prefix(job.target)
+        for record, kind in _keys(frozen, RECORD_MARK, b""):
+            key = recorded_key(record)
+            if database_of(key) == job.database and self._coordination.partition_of(record) in job.partitions:
+                name = moved_record(record, prefix + key[skipped:], self._coordination.partition_bits)
+                if len(name) <= KEY_BYTES_MAX:
+                    yield from commands_for(frozen, record, name, kind)
+
+    async def _run_all(self, database: int, commands: Iterable[Words]) -> None:
+        batches = _batches(commands)
+        while batch := await trio.to_thread.run_sync(next, batches, None):
+            await self._run_batch(database, batch)
 
     async def _run_batch(self, database: int, batch: list[Words]) -> None:
         """Run idempotent commands in order, through changes of leader."""
@@ -141,7 +158,7 @@ class KeyJobs:
     def _list_late(self, job: ListLate) -> Done:
         late: list[LateKey] = []
         size = 0
-        for index, (key, kind) in enumerate(_keys(self._store, job.database, job.start)):
+        for index, (key, kind) in enumerate(_keys(self._store, database_prefix(job.database), job.start)):
             if index == PAGE_KEYS or size > BATCH_BYTES:
                 return Done(late=late, start=key)
             if self._coordination.partition_of(key) in job.partitions and (
@@ -152,9 +169,8 @@ class KeyJobs:
         return Done(late=late)
 
 
-def _keys(store: Database, database: int, start: bytes) -> Iterator[tuple[bytes, str]]:
-    """The stored keys of a database id from `start` on, with their kinds."""
-    prefix = database_prefix(database)
+def _keys(store: Database, prefix: bytes, start: bytes) -> Iterator[tuple[bytes, str]]:
+    """The stored keys with a prefix from `start` on, with their kinds."""
     start = max(start, prefix)
     while page := access.keys(store, start, BATCH_KEYS):
         for key, kind in page:

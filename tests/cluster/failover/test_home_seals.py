@@ -93,6 +93,8 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
     nodes: list[Node], links: Links, opened: ExitStack
 ) -> None:
     a, b, c = nodes
+    once = "EW.ONCE", b"0123456789abcdef", "INCRBY", "once", 7
+    assert reply_of(a, *once, database=2) == 7
     replicated = filled(nodes, 2)
     assert "only the forced move of a whole database" in run(b, "home", "move", "x:", "b", "--seal", check=False).stderr
     links.cut(a.name, b.name)
@@ -101,6 +103,7 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
     a.end()
     seal(b, 2)
     assert reply_of(c, "DEL", "absent", database=2) == 0
+    assert reply_of(c, *once, database=2) == 7
     assert content_at(b, 2) == content_at(c, 2) == replicated
     assert [reply_of(node, "INCR", "id", database=2) for node in (b, c)] == [4, 5]
     moved_on = content_at(b, 2)
@@ -176,9 +179,11 @@ def test_a_forced_move_merges_unless_it_is_sealed(nodes: list[Node], links: Link
 def test_a_sealed_database_is_restored_and_changes_its_scope(nodes: list[Node], tmp_path: Path) -> None:
     a, b, c = nodes
     replicated = filled(nodes, 5)
+    once = "EW.ONCE", b"0123456789abcdef", "DEL", "once"
+    assert (reply_of(a, "SET", "once", 1, database=5), reply_of(a, *once, database=5)) == (True, 1)
     for node in (b, c):
         seal(node, 5)
-        assert reply_of(a, "DEL", "absent", database=5) == 0
+        assert reply_of(a, *once, database=5) == 1
     eventually(lambda: sealed(c, 5) == [], seconds=60, what="generations without late writes are deleted")
     assert reply_of(a, "INCR", "id", database=5) == 4
     run(a, "backup", tmp_path)

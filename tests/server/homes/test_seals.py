@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix, instance_id
+from everwrite.crdt.database_keys import ALL_REGIONS, RECORD_MARK, database_prefix, instance_id
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.conf.global_settings import changed, check
 from everwrite.server.conf.instance_settings import Instance, database_ids, instances_in
@@ -114,6 +114,7 @@ def test_a_copy_gets_the_states_that_a_witness_has_ahead_of_the_log() -> None:
     lost[key_in(0, b"balance")] = b"0"
     exchange(lost, home, witness)
     keys = [key_in(0, b"balance"), key_in(0, b"new"), database_prefix(3) + b"other"]
+    keys += [RECORD_MARK + bytes(14) + key for key in keys[1:]]
     for key in keys:
         lost[key] = b"100"
     witness.join_states(lost.answer(witness.question(keys)))
@@ -128,4 +129,4 @@ def test_a_copy_gets_the_states_that_a_witness_has_ahead_of_the_log() -> None:
         return EarlyStates(store, coordination, Arrivals(store), call, region="b", regions=lambda: {"c": ["c/0"]})
 
     trio.run(early_at(home).fetch, Copy(2, 0, dict(witness.applied), False, frozenset([0]), ("c",)))
-    assert [home.get(key) for key in keys] == [b"100", b"100", None]
+    assert [home.get(key) for key in keys] == [b"100", b"100", None, b"100", None]
