@@ -19,7 +19,7 @@ __all__ = ["migrate"]
 @click.argument("paths", metavar="STORE...", type=click.Path(path_type=Path), nargs=-1, required=True)
 @click.option(
     "--to", "rule", type=click.Choice(["slots", "hash-tags", "whole-key"]), default="hash-tags", show_default=True,
-    help="The new placement rule.",
+    help="The new placement rule. Without this option, stores with slots keep them.",
 )  # fmt: skip
 @click.option("--pin", "pins", multiple=True, metavar="PREFIX", help="Keep a bucket on one replica set; name them all.")
 @click.option(
@@ -53,6 +53,9 @@ def migrate(
 
     with ExitStack() as stack:
         stores = [stack.enter_context(everwrite.open(path, create=False, background=False)) for path in paths]
+        defaulted = click.get_current_context().get_parameter_source("rule") is click.core.ParameterSource.DEFAULT
+        if defaulted and any(store.placement.slots for store in stores):
+            rule = "slots"
         if cancel:
             results = [placement_migration.Migration(store, exchange).cancel() for store in stores]
         else:

@@ -195,6 +195,8 @@ def _nodes_of_host(host: Member, count: int) -> Iterator[Member]:
             name, port = split_host_port(host.setting(path))
             settings[path] = join_host_port(name, port + step)
         settings["data"] = Path(f"{host.settings.get('data', DATA_DIRECTORY)}-{number}")
+        if socket := host.settings.get("redis_socket"):
+            settings["redis_socket"] = type(socket)(f"{socket}-{number}")
         yield Member(host.region, f"{host.name}-{number}", host.address, settings, host.origins, number)
 
 

@@ -1,44 +1,55 @@
 """Decides when the nodes of a new region begin with replica groups. Sans-I/O.
 
 A node with an empty directory cannot tell whether its region is new, or already runs on the first ring of an earlier
-release. So it has no ring until a peer sends one, or until the region's other data nodes turn out to be waiting too.
+release. So it has no ring until a peer sends one, or until all of the region's data nodes turn out to be waiting too.
+Other regions may remember a first ring of this one, so they get time to send it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from everwrite.server.peers.messages import Hello
-from everwrite.server.placement.ring import Ring, quorum_of
+from everwrite.server.placement.ring import Ring
 
 __all__ = ["PATIENCE_SECONDS", "Founding"]
 
-# How long a majority waits for the other nodes, one of which may have the region's ring and data.
+# How long the nodes wait for regions that they have not met, and for the ring that follows a region's hello.
 PATIENCE_SECONDS: Final = 10.0
+NEWS_SECONDS: Final = 0.5
+# A release without this bit of `Hello.features` sends no region its own ring, and knows no groups.
+_SENDS_RINGS_BACK: Final = 128
 
 
 class Founding:
-    """The wait of `node`. `ring` is the first ring if the region is new, and `earlier` if it is not."""
+    """The wait of `node`, with peers in `regions`. `ring` is the first ring if the region is new, else `earlier`."""
 
-    def __init__(self, node: str, ring: Ring, earlier: Ring) -> None:
-        self.ring: Final = ring
+    def __init__(self, node: str, ring: Ring, earlier: Ring, regions: Iterable[str]) -> None:
+        self.ring = self._grouped = ring
         self._earlier = earlier
-        self._waiting = {node}
+        self._awaited = set(ring.data_nodes()) - {node}
+        self._unmet = set(regions) - {ring.region}
+        self._news_at = 0.0
         self.due_at: float | None = None
 
     def greeted(self, now: float, hello: Hello) -> None:
         """Take a peer's hello, which may set `due_at`: the time at which the node adopts `ring`."""
-        # A node that joins, or has lost its ring, names no members.
-        if hello.region != self.ring.region or hello.ring or not hello.members:
+        if hello.region != self.ring.region:
+            if hello.region in self._unmet:
+                self._unmet.remove(hello.region)
+                self._news_at = now + NEWS_SECONDS
+            if not hello.features & _SENDS_RINGS_BACK:
+                self.ring = self._earlier
+        elif hello.members and not hello.ring:  # a node that joins, or has lost its ring, names no members
+            self._awaited.discard(hello.node)
+        if self._awaited:
             return
-        self._waiting.add(hello.node)
-        holders = self.ring.data_nodes()
-        waiting = len(self._waiting.intersection(holders))
-        if waiting == len(holders):
-            self.due_at = now
-        elif waiting >= quorum_of(len(holders)) and self.due_at is None:
+        if not self._unmet:
+            self.due_at = max(now, self._news_at)
+        elif self.due_at is None:
             self.due_at = now + PATIENCE_SECONDS
 
     def expected(self, ring: Ring) -> Ring:
         """The first ring that the configuration gives in the layout of a peer's `ring`."""
-        return self.ring if ring.grouped else self._earlier
+        return self._grouped if ring.grouped else self._earlier

@@ -134,7 +134,7 @@ class Membership:
             self._keep(ring)
         self._founding: Founding | None = None
         if identity.region not in self.known_rings and setup.initial is not None and setup.founding is not None:
-            self._founding = Founding(identity.node, setup.founding, setup.initial)
+            self._founding = Founding(identity.node, setup.founding, setup.initial, (peer.region for peer in peers))
         elif stored is None and setup.initial is not None:
             self._keep(setup.initial)
         votes = setup.votes
@@ -263,6 +263,10 @@ class Membership:
         """
         for ring in self._elsewhere.values():
             self._tell_ring(link, ring)
+        remembered = self._elsewhere.get(hello.region)
+        if hello.members and not hello.ring and remembered is not None and remembered.epoch == 1:
+            # Its region may have lost all disks, and must not begin with another first ring; see founding.py.
+            self._send(link, RingNews(remembered.encode()))
         if hello.region == self.identity.region:
             # It may have been restarted, and have less than it said before. It says anew what it has.
             self.states[hello.node] = NodeState(0, frozenset())

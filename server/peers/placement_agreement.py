@@ -1,8 +1,8 @@
 """Keeps all nodes of a cluster on one placement rule; see docs/guides/ring.md. Sans-I/O.
 
 A new node cannot tell whether it founds a cluster or joins one. It starts with hash tags *provisionally* and adopts the
-rule of the first peer whose rule is final, as that of release 0.1.0 always is. A node that expects cluster clients or
-replica groups starts with slots instead, which prevail over provisional hash tags.
+rule of the first peer whose rule is final, as that of release 0.1.0 always is. A node that expects cluster clients
+starts with slots instead, and gives way to provisional hash tags too: such a peer may have data, or lack slots.
 
 Invariant: nothing but hellos is accepted from a peer with another rule, except while pins are added online.
 """
@@ -19,12 +19,10 @@ from everwrite.errors import ConfigError, FormatError, PeerError
 from everwrite.replica.identity import PlacementState
 from everwrite.server.conf.config import NodeConfig
 from everwrite.server.peers.effects import Effect, Log
-from everwrite.server.peers.features import Feature
 from everwrite.server.peers.membership import Membership
 from everwrite.server.peers.messages import Hello
 from everwrite.server.peers.online_pins import OnlinePins, ordered_pins
 from everwrite.server.peers.reports import origin_names
-from everwrite.server.peers.ring_setup import has_replica_groups
 
 __all__ = ["PlacementAgreement", "choose_placement"]
 
@@ -42,7 +40,7 @@ def choose_placement(config: NodeConfig, store: Database) -> None:
     pins = [*(prefix.encode() for prefix in config.pinned_buckets), *map(database_pin, config.pinned_databases)]
     automatic = config.placement == "auto" and not pins
     bits = 0 if config.placement == "whole-key" else config.partitions.bit_length() - 1
-    slots = config.placement == "slots" or (automatic and (config.redis_cluster or has_replica_groups(config)))
+    slots = config.placement == "slots" or (automatic and config.redis_cluster)
     try:
         wanted = PlacementRule(bits, pins, slots)
     except ValueError as error:
@@ -108,14 +106,12 @@ class PlacementAgreement:
                 "configure the same number in the whole cluster",
                 cause="region_mismatch",
             )
-        # A release that lacks this feature also lacks slots, so it cannot adopt them.
-        yields = hello.provisional and not (own.slots and hello.features and not hello.features & Feature.REPLACEMENTS)
-        if yields and (own.slots or not self.provisional) and not dialled:
+        if hello.provisional and (theirs.slots or not self.provisional) and not dialled:
             # The peer reads this node's hello first, and then adopts the rule or disconnects.
             return False
-        prevails = theirs.slots or not yields
+        prevails = own.slots or not hello.provisional
         if self._store is not None and self.provisional and prevails and self._can_adopt(theirs):
-            self._store.set_placement(theirs, PlacementState.PROVISIONAL if yields else PlacementState.FINAL)
+            self._store.set_placement(theirs, PlacementState.PROVISIONAL if hello.provisional else PlacementState.FINAL)
             self._agreeing.clear()
             self._note_agreement(hello)
             self._emit(Log(logging.INFO, "placement", f"adopted the placement rule {theirs} from {who}"))

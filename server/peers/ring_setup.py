@@ -15,7 +15,7 @@ from everwrite.server.placement.replica_groups import grouped_ring
 from everwrite.server.placement.ring import Ring, RingNode, initial_ring
 from everwrite.server.util.addresses import ANY_HOST, is_loopback
 
-__all__ = ["announced_address", "has_replica_groups", "own_ring_node", "ring_setup"]
+__all__ = ["announced_address", "own_ring_node", "ring_setup"]
 
 logger = logging.getLogger("everwrite.node")
 
@@ -37,11 +37,6 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     return RingSetup(
         None if lost else ring, config.partitions, *kept, store, config.moves_at_once, lost, features, founding
     )
-
-
-def has_replica_groups(config: NodeConfig) -> bool:
-    """Whether the configured region has replica groups if it is new. Raises `ConfigError` if it makes no ring."""
-    return not config.join and grouped_ring(_configured_ring(config)) is not None
 
 
 def _founding_ring(store: Database, configured: Ring, file: RingFile) -> Ring | None:

@@ -36,6 +36,17 @@ def wait_slots(nodes, listed):
     return eventually(agreed, seconds=READY_SECONDS)
 
 
+def settled_slots(region):
+    """As `wait_slots`, once the preferred nodes lead, so that no leader hands over later."""
+    preferred = {status["ports"]["cluster"] for status in region.statuses()[:2]}
+
+    def settled():
+        slots = wait_slots(region.nodes, len(region.nodes))
+        return {row[2][1] for row in slots} == preferred and slots
+
+    return eventually(settled, seconds=READY_SECONDS)
+
+
 def node_at(region, port):
     return region.nodes[[status["ports"]["cluster"] for status in region.statuses()].index(port)]
 
@@ -84,7 +95,7 @@ def check_redirects(region, slots):
 
 def test_redis_py_follows_a_rebalance_and_a_killed_leader(tmp_path):
     with running_region(tmp_path, 6, *OPTIONS) as region:
-        slots = wait_slots(region.nodes, 6)
+        slots = settled_slots(region)
         assert [(first, last, len(nodes)) for first, last, *nodes in slots] == [(0, 8191, 3), (8192, 16383, 3)]
         with RedisCluster(*address(region.nodes[0]), **PATIENT) as cluster:
             cluster.mset_nonatomic(VALUES)
@@ -101,7 +112,7 @@ def test_redis_py_follows_a_rebalance_and_a_killed_leader(tmp_path):
                     everwrite(
                         "ring", "apply", f"--node={HOST}:{region.nodes[0].http_port}", *weights, "--wait", cwd=tmp_path
                     )
-                    slots = wait_slots(region.nodes, 6)
+                    slots = settled_slots(region)
                 finally:
                     stop.set()
                 assert counting.result() > 0

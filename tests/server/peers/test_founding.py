@@ -4,8 +4,9 @@ import pytest
 
 import everwrite
 from everwrite.server.conf.config import NodeConfig, Peer
-from everwrite.server.peers.founding import PATIENCE_SECONDS
+from everwrite.server.peers.founding import NEWS_SECONDS, PATIENCE_SECONDS, Founding
 from everwrite.server.peers.membership import RingSetup
+from everwrite.server.peers.messages import Hello
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from everwrite.server.peers.ring_recovery import RingTraces
@@ -50,19 +51,31 @@ def test_new_nodes_form_groups_once_all_have_met():
 
 def test_a_majority_waits_for_a_node_that_may_have_the_ring():
     network = region(NAMES[:3], {"us-d": (EARLIER, None)})
+    network.run(2 * PATIENCE_SECONDS)
     assert rings(network) == [None] * 3
     start(network, "us-d")
-    network.run(3.0)
+    network.run(7.0)
     assert rings(network) == [EARLIER] * 4
 
 
-def test_a_majority_starts_without_a_node_that_stays_away():
-    network = region(NAMES[:3])
-    network.run(PATIENCE_SECONDS)
-    assert rings(network) == [GROUPED] * 3
-    start(network, "us-d")
-    network.run(1.0)
-    assert rings(network) == [GROUPED] * 4
+@pytest.mark.parametrize(("features", "expected"), [(255, GROUPED), (7, EARLIER)])
+def test_founders_wait_for_other_regions_and_follow_an_earlier_release(features, expected):
+    founding = Founding("us-a-0", GROUPED, EARLIER, ["us", "eu"])
+    for name in NAMES[1:]:
+        founding.greeted(1.0, Hello(1, "test", "us", f"{name}-0", 2, 2 << 16, 0, {}, members=("us-a-0",)))
+    assert founding.due_at == 1.0 + PATIENCE_SECONDS
+    founding.greeted(2.0, Hello(1, "test", "eu", "eu-0", 3, 3 << 16, 0, {}, features=features))
+    assert (founding.due_at, founding.ring) == (2.0 + NEWS_SECONDS, expected)
+
+
+def test_a_rebuilt_region_gets_its_first_ring_from_another_region():
+    network = region([], {"eu": (initial_ring("eu", [RingNode("eu-0")], PARTITIONS, 1), None)})
+    network.region_of["eu"] = "eu"
+    network.add("eu", NAMES)
+    network.nodes["eu"].replicator.membership.adopt(network.now, EARLIER)
+    network.add("us-a", [*NAMES[1:], "eu"])
+    network.run(2.0)
+    assert rings(network)[1] == EARLIER
 
 
 def test_nodes_that_have_lost_their_ring_do_not_count_as_new():

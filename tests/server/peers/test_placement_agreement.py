@@ -9,9 +9,8 @@ import pytest
 from everwrite.crdt.placement import WHOLE_KEY, PlacementRule
 from everwrite.errors import ConfigError
 from everwrite.replica.identity import PlacementState
-from everwrite.server.conf.config import NodeConfig, Peer
-from everwrite.server.peers.messages import Hello
-from everwrite.server.peers.placement_agreement import PlacementAgreement, choose_placement
+from everwrite.server.conf.config import NodeConfig
+from everwrite.server.peers.placement_agreement import choose_placement
 from everwrite.server.peers.protocol import Identity
 from everwrite.server.peers.reports import announce_origin
 from tests.support.bootstrap import BITS
@@ -37,7 +36,6 @@ def rules(network: PlacedNetwork) -> set[Start]:
     [
         ({}, NEW),
         ({"redis_cluster": True}, NEW_SLOTS),
-        ({"peers": tuple(Peer("local", f"h:{n}", f"n{n}") for n in range(1, 6))}, NEW_SLOTS),
         ({"placement": "slots"}, SLOTS),
         ({"placement": "hash-tags", "redis_cluster": True}, TAGGED),
         ({"placement": "hash-tags"}, TAGGED),
@@ -101,19 +99,21 @@ def test_a_new_sharded_region_adopts_the_rule_of_the_cluster(existing: Start) ->
 
 @pytest.mark.parametrize(
     ("starts", "settled"),
-    [((NEW, NEW_SLOTS, NEW), SLOTS), ((NEW_SLOTS, NEW, NEW), SLOTS), ((NEW_SLOTS, NEW, TAGGED), TAGGED)],
+    [((NEW_SLOTS,) * 3, SLOTS), ((NEW_SLOTS, NEW, NEW_SLOTS), TAGGED), ((NEW, NEW, SLOTS), SLOTS)],
 )
-def test_provisional_slots_prevail_only_over_provisional_hash_tags(starts: tuple[Start, ...], settled: Start) -> None:
+def test_provisional_slots_last_only_if_all_nodes_have_them(starts: tuple[Start, ...], settled: Start) -> None:
     network = PlacedNetwork(dict(zip(("us-a", "eu-a", "ap-a"), starts, strict=True)))
     network.run(5.0)
     assert rules(network) == {settled}
 
 
-def test_slots_give_way_to_the_provisional_rule_of_a_release_without_them() -> None:
-    network = PlacedNetwork({"us-a": NEW_SLOTS})
-    agreement = PlacementAgreement(network.nodes["us-a"].replicator.membership, lambda _effect: None)
-    hello = Hello(1, "test", "eu", "a", 2, 2 << 16, 0, {}, features=7, placement=NEW[0].encode(), provisional=True)
-    assert agreement.check(hello, dialled=False)
+def test_a_new_region_with_slots_does_not_split_a_provisional_cluster() -> None:
+    network = PlacedNetwork(dict.fromkeys([*SHARDED, "eu-a"], NEW) | {"ap-a": NEW_SLOTS}, late="ap")
+    network.run(1.0)
+    for node in network.nodes.values():
+        node.set(b"early", b"value")
+    network.start("ap-a")
+    network.run(5.0)
     assert rules(network) == {TAGGED}
 
 
