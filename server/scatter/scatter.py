@@ -277,6 +277,8 @@ class Scatter:
             else:
                 text, flags = request_in(database, [b"EXISTS", key[key.index(b"\n") + 1 : -2]])
                 self._remote.run_commands(text, level, 2, seconds, checked, flags=flags)
+                # A peer's answer arrives outside a tick, and an idle follower has no other reason for one.
+                self._frontend.wake_up()
 
         def list_share(cursor: bytes) -> None:
             ask([b"SCAN", cursor, b"COUNT", b"1000", b"PARTITIONS", self._bitmap(nodes[-1][1])], listed)
