@@ -7,8 +7,10 @@ from typing import Final, NamedTuple
 
 from everwrite.server.leases.ledger import Ledger, Writes
 
-__all__ = ["Doubt", "Recorded", "Verdict", "is_sealed", "judge"]
+__all__ = ["MESSAGES", "Doubt", "Recorded", "Verdict", "is_sealed", "judge", "messages_of"]
 
+# Added to a command's index in the record that has its pub/sub messages.
+MESSAGES: Final = 1 << 31
 _READ_LOST: Final = b"-READTIMEOUT the reply was lost with the leader: try again (received 0, required 1)\r\n"
 
 
@@ -79,6 +81,17 @@ def judge(ledger: Ledger, doubt: Doubt, answers: Collection[Recorded]) -> Verdic
         else:
             replies[index] = _READ_LOST
     return Verdict(replies, complete)
+
+
+def messages_of(doubt: Doubt, verdict: Verdict, answers: Collection[Recorded]) -> list[bytes]:
+    """The records with the messages of the committed commands, in their order."""
+    records = {
+        index - MESSAGES: record
+        for answer in answers
+        for request, index, _, record in answer.records
+        if request == doubt.request and index - MESSAGES in verdict.replies
+    }
+    return [record for _, record in sorted(records.items())]
 
 
 def _unsealed(ledger: Ledger, doubt: Doubt) -> int:

@@ -427,12 +427,14 @@ class SubscriptionsAck(msgspec.Struct, array_like=True, frozen=True, tag=32):
 class Published(msgspec.Struct, array_like=True, frozen=True, tag=33):
     """From the sender: pub/sub messages (kind, channel, payload).
 
-    With a `region` they are to be passed on to it, and have reached their `hops`-th hub.
+    With a `region` they are to be passed on to it, and have reached their `hops`-th hub. `leader`: the origin of a
+    failed leader in whose place they are sent.
     """
 
     messages: list[tuple[Unsigned, bytes, bytes]]
     region: Annotated[str, msgspec.Meta(max_length=128)] = ""
     hops: Unsigned = 0
+    leader: Unsigned = 0
 
 
 class PublishedAck(msgspec.Struct, array_like=True, frozen=True, tag=34):

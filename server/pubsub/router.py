@@ -5,7 +5,7 @@ subscriber counts of all others. A node that follows a node of another region, a
 the whole region; each message crosses to one gateway, which fans it out.
 
 Invariants:
-- A message takes one path to each node, and links keep its order. Nothing is sent again.
+- A message takes one path to each node, and links keep its order. Only `recover` sends one again.
 - The confirmation of a subscription change follows every message that was sent under the old subscriptions.
 - A link has at most WINDOW_BYTES in flight and BACKLOG_BYTES waiting, each plus one frame. The rest is dropped.
 """
@@ -24,6 +24,7 @@ from everwrite.server.peers.membership import Link
 from everwrite.server.peers.messages import Message, Published, PublishedAck, Subscriptions, SubscriptionsAck
 from everwrite.server.peers.protocol import Role
 from everwrite.server.peers.session import Session
+from everwrite.server.pubsub.recovered import Duplicates
 from everwrite.server.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, Interest, Publication, Topic
 
 __all__ = ["Router"]
@@ -46,6 +47,7 @@ class _Inlet:
 
     session: Session
     node: str
+    origin: int
     near: bool
     acked: int
     dirty: dict[Topic, None]
@@ -60,6 +62,7 @@ class _Outlet:
 
     session: Session
     region: str
+    origin: int
     interest: Interest = field(default_factory=Interest)
     backlog: deque[tuple[bytes, int]] = field(default_factory=deque)
     backlog_bytes: int = 0
@@ -83,6 +86,7 @@ class Router:
         self._name = region
         self._hubs = hubs
         self._own = Interest()
+        self._duplicates = Duplicates()
         self._inlets: dict[int, _Inlet] = {}
         self._outlets: dict[int, _Outlet] = {}
         self._effects: list[Effect] = []
@@ -123,6 +127,14 @@ class Router:
                         self._relay(crossing, region, 0)
         return self.flush()
 
+    def recover(self, leader: int, messages: list[Publication]) -> list[Effect]:
+        """Send messages to the region, this node included, in place of the failed leader with this origin."""
+        for outlet in self._outlets.values():
+            if outlet.region == self._name and outlet.origin != leader:
+                self._send_matching(outlet, messages, leader)
+        self._effects.append(PubSubReceived(self._duplicates.recovered_for(leader, messages)))
+        return self.flush()
+
     def confirmed(self) -> int:
         """The `version` that all connected nodes of the region know, except for those that lag."""
         waited_for = (inlet.acked for inlet in self._inlets.values() if inlet.near and not inlet.lagging)
@@ -151,12 +163,12 @@ class Router:
             return []
         near = hello.region == self._name
         if session.role is Role.SENDER:
-            self._outlets[session.connection] = _Outlet(session, hello.region)
+            self._outlets[session.connection] = _Outlet(session, hello.region, hello.origin)
             return []
         dirty = dict.fromkeys(self._own if near else (topic for topic in self.region if topic[0] != TRACKING))
         has_setting = self.setting[0] > 0
         acked = 0 if dirty or has_setting else self.version
-        self._inlets[session.connection] = _Inlet(session, hello.node, near, acked, dirty, has_setting)
+        self._inlets[session.connection] = _Inlet(session, hello.node, hello.origin, near, acked, dirty, has_setting)
         return self.flush()
 
     def link_lost(self, link: Link) -> list[Effect]:
@@ -236,9 +248,14 @@ class Router:
             self._relay(message.messages, message.region, message.hops)
             return
         self.received += len(message.messages)
+        messages = message.messages
         if not inlet.near:
-            self._fan_out(message.messages)
-        self._effects.append(PubSubReceived(message.messages))
+            self._fan_out(messages)
+        elif message.leader:
+            messages = self._duplicates.recovered_for(message.leader, messages)
+        else:
+            messages = self._duplicates.sent_by(inlet.origin, messages)
+        self._effects.append(PubSubReceived(messages))
 
     def _fan_out(self, messages: Sequence[Publication]) -> None:
         for outlet in self._outlets.values():
@@ -257,19 +274,21 @@ class Router:
         elif hops < HOPS_MAX and (hub := gateways.get(self._hubs().get(region, ""))) is not None:
             self._send(hub, messages, region, hops + 1)
 
-    def _send_matching(self, outlet: _Outlet, messages: Sequence[Publication]) -> None:
+    def _send_matching(self, outlet: _Outlet, messages: Sequence[Publication], leader: int = 0) -> None:
         if any(outlet.interest.counts):
             receivers = outlet.interest.receivers
-            self._send(outlet, [message for message in messages if receivers(message[0], message[1])])
+            self._send(outlet, [message for message in messages if receivers(message[0], message[1])], leader=leader)
 
-    def _send(self, outlet: _Outlet, messages: Sequence[Publication], region: str = "", hops: int = 0) -> None:
+    def _send(
+        self, outlet: _Outlet, messages: Sequence[Publication], region: str = "", hops: int = 0, leader: int = 0
+    ) -> None:
         for batch, size in _batches(messages):
             if outlet.backlog_bytes >= BACKLOG_BYTES:
                 self.dropped += len(batch)
                 outlet.gap = outlet.region == self._name
             else:
                 self.sent += len(batch)
-                self._queue(outlet, Published(batch, region, hops), size)
+                self._queue(outlet, Published(batch, region, hops, leader), size)
 
     def _queue(self, outlet: _Outlet, message: Published | SubscriptionsAck, size: int) -> None:
         outlet.backlog.append((outlet.session.encode(message), size))

@@ -17,6 +17,7 @@ from everwrite.server.pubsub.changes import WITH_COMMANDS, Changes, script_name
 from everwrite.server.pubsub.channels import Channels
 from everwrite.server.pubsub.notifications import KeyState, Notifications, is_leaf, split_database
 from everwrite.server.pubsub.pushes import OutputLimit, Pushes
+from everwrite.server.pubsub.recovered import decode_record, encode_record
 from everwrite.server.pubsub.router import Router
 from everwrite.server.pubsub.topics import (
     CHANNEL,
@@ -96,6 +97,8 @@ class PubSub:
         self._published = 0
         self._polling = False
         self.watches_log = False
+        # Takes (request, index, timestamp, record), to keep beside the reply of a forwarded command.
+        self.record_messages: Callable[[int, int, int, bytes], None] | None = None
         self._timer = trio.CancelScope()
         self._events.listen(self)
         self._arrange()
@@ -195,6 +198,11 @@ class PubSub:
             self._deliver_here(messages)
         self._advance()
 
+    def staged_for(self, request: int, index: int, timestamp: int, messages: Sequence[Publication]) -> None:
+        """Command `index` of another node's request has run at `timestamp`, and its messages wait for the commit."""
+        if self.record_messages is not None and (record := encode_record(messages, self.router.region)):
+            self.record_messages(request, index, timestamp, record)
+
     def observed(
         self, index: int, words: list[bytes], keys: list[KeyState], reply: bytes, before: int, after: int
     ) -> None:
@@ -234,6 +242,10 @@ class PubSub:
         """Take an effect of the router."""
         self._deliver_here(effect.messages)
         self._advance()
+
+    def recover(self, leader: int, record: bytes) -> None:
+        """Publish the recorded messages of a committed command whose leader, with this origin, has failed."""
+        self._perform(self.router.recover(leader, decode_record(record)))
 
     def announce(self, channel: bytes, payload: bytes) -> None:
         """Publish an event of this node to its own subscribers only."""

@@ -9,11 +9,12 @@ import msgspec
 import trio
 
 from everwrite.errors import ProtocolError
-from everwrite.server.leases.outcomes import Doubt, Recorded, is_sealed, judge
+from everwrite.server.leases.outcomes import MESSAGES, Doubt, Recorded, is_sealed, judge, messages_of
 from everwrite.server.peers.request_kinds import REPLIES
 
 if TYPE_CHECKING:
     from everwrite.server.leases.tenures import Tenures
+    from everwrite.server.pubsub.service import PubSub
     from everwrite.server.quorum.remote import Remote
     from everwrite.server.reactor.frontend import Frontend
 
@@ -33,14 +34,16 @@ class ReplyRecovery:
         tenures: Tenures,
         frontend: Frontend,
         remote: Remote,
+        pubsub: PubSub,
         neighbours: Callable[[], Sequence[str]],
         earliest_ms: Callable[[], int],
     ) -> None:
-        self._tenures, self._frontend, self._remote = tenures, frontend, remote
+        self._tenures, self._frontend, self._remote, self._pubsub = tenures, frontend, remote, pubsub
         self._neighbours, self._earliest_ms = neighbours, earliest_ms
         self._leaders: dict[int, str] = {}  # by origin
         self._woken = trio.Event()
         frontend.record_replies(tenures.replies, self.wake)
+        pubsub.record_messages = self._record_messages
         remote.instant_servers[REPLIES] = self._serve
 
     def wake(self) -> None:
@@ -107,9 +110,16 @@ class ReplyRecovery:
             verdict = judge(self._tenures.ledger, doubt, answers)
             if verdict is not None and (verdict.complete or give_up):
                 doubts.remove(doubt)
+                # A leader that is still in its tenure sends them itself.
+                if is_sealed(self._tenures.ledger, doubt):
+                    for record in messages_of(doubt, verdict, answers):
+                        self._pubsub.recover(doubt.origin, record)
                 number = doubt.request - self._remote.request_base
                 self._frontend.resolve(number, verdict.replies, complete=verdict.complete)
         return not doubts
+
+    def _record_messages(self, request: int, index: int, timestamp: int, record: bytes) -> None:
+        self._tenures.replies.add(request, MESSAGES + index, timestamp, record)
 
     def _serve(self, payload: bytes) -> bytes:
         try:

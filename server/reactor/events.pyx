@@ -174,6 +174,8 @@ cdef class Events:
         if not changed and (call.aborted or start >= c.output.size or c.output.data[start] == c'-'):
             return
         if call.command.family != FAMILY_CONNECTION:
+            if c.request_id and messages:
+                self.listener.staged_for(c.request_id, c.commands - 1, self.store.keyspace.last_timestamp(), messages)
             self._enqueue(messages, c.id, self.store.keyspace.last_timestamp(), level, partition, changed)
             return
         if self.pending:

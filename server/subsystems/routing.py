@@ -69,6 +69,7 @@ class Routing:
                 tenures,
                 frontend,
                 self.remote,
+                messaging.pubsub,
                 self.coordination.living_neighbours,
                 lambda: store.wall_ms() - config.max_clock_drift_ms,
             )

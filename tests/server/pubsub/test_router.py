@@ -160,3 +160,23 @@ def test_a_hub_relays_between_regions_without_a_link():
     eu.publish((CHANNEL, b"c", b"1"), (CHANNEL, b"other", b"2"))
     network.run(0.2)
     assert ap.payloads() == us.payloads() == [b"1"]
+
+
+@pytest.mark.parametrize("order", ["recovered", "sent recovered", "recovered sent"])
+def test_a_recovered_message_is_heard_once(order):
+    network, (leader, client, other) = one_region(3)
+    for node in (leader, client, other):
+        node.subscribe(CHANNEL, b"news")
+    network.run(0.1)
+    message = (CHANNEL, b"news", b"done")
+    for step in order.split():
+        if step == "sent":
+            leader.publish(message)
+        else:
+            client.perform(client.router.recover(leader.store.origin, [message]))
+        network.run(0.1)
+    assert [node.payloads() for node in (leader, client, other)] == [[], [b"done"], [b"done"]]
+    if "sent" in order:
+        leader.publish(message)
+        network.run(0.1)
+        assert other.payloads() == [b"done"] * 2
