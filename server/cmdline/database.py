@@ -31,7 +31,7 @@ def sealed_arguments(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group()
 def database() -> None:
-    """Take over and hand back regional databases, and inspect sealed writes."""
+    """Move regional databases, and inspect sealed writes."""
 
 
 @database.command("list")

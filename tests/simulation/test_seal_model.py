@@ -223,7 +223,7 @@ BUGS: Final[dict[str, tuple[str, Callable[..., Any], int, str]]] = {
     "a seal that may be chosen is not adopted": ("ledger.Ledger.propose", _without_adoption, 3, "has changed"),
     "a cut at the successor's own position": ("sealing.Sealing._cut", _own_position, 3, "is void"),
     "a cut that no majority holds": ("sealing.cut_bounds", _without_waiting, 5, "may miss"),
-    "a successor without the sealed logs": ("sealing.Sealing._has_history", lambda *_: True, 3, "lacks"),
+    "a successor without the sealed logs": ("sealing.Sealing._check_history", lambda *_: [], 3, "lacks"),
 }
 
 

@@ -15,7 +15,7 @@ from tests.support import eventually
 @pytest.mark.slow
 def test_subscribers_get_it_once_although_the_leader_died_before_the_acknowledgement(tmp_path):
     with running_links() as links, ExitStack() as stack:
-        region = Region(tmp_path, 3, "--request-timeout-ms=20000", links=links)
+        region = Region(tmp_path, 3, "--request-timeout-ms=6000", links=links)
         stack.callback(region.end)
         region.start().wait_leaders()
         leader = leader_of(region, "result")
