@@ -152,11 +152,13 @@ def test_ranges_and_set_algebra_are_refused_before_their_members_are_copied(tmp_
             peer.ask("ZADD", "z", number, long_name(number))
             peer.ask("SADD", "s", long_name(number))
         peer.ask("SADD", "few", long_name(0))
+        host.store.compact()
 
         def refused(read: tuple[str | int, ...]) -> None:
             assert peer.ask(*read) == b"-ERR " + TOO_LARGE
 
         for read in reads:
+            refused(read)  # fills the block cache
             assert peak_bytes_of(partial(refused, read)) < 16 << 20, read
         assert decode(peer.ask("ZRANGEBYSCORE", "z", 10, 39)) == [long_name(number) for number in range(10, 40)]
         assert decode(peer.ask("ZDIFF", 2, "z", "s")) == []
