@@ -37,7 +37,8 @@ CFLAGS = "-g0 -fno-plt -fno-tree-slp-vectorize -Wno-unreachable-code -Wno-mislea
 # These packages mostly call Python or the kernel: -O2 makes them no faster, and compiles 50% longer.
 CALL_BOUND = {
     *(f"everwrite.{name}" for name in ("bindings", "feed", "fs", "integrity")),
-    *(f"everwrite.server.{name}" for name in ("quorum", "sink", "transfer", "util", "web")),
+    *(f"everwrite.server.{name}" for name in ("common.util", "requests.quorum", "services.web")),
+    *(f"everwrite.server.tools.{name}" for name in ("sink", "transfer")),
 }
 # Module initialization is a fifth of the code, and runs once.
 MACROS = [("CYTHON_SMALL_CODE", '__attribute__((cold, optimize("O0")))')]

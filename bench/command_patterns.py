@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from everwrite.server.commands.command_table import GROUP_OF
+from everwrite.server.commands.handlers.command_table import GROUP_OF
 
 Command = tuple[bytes | str | int | float, ...]
 

@@ -12,7 +12,7 @@ import random
 from collections import OrderedDict
 from collections.abc import Iterator
 
-from everwrite.server.routing.hot_cache import HotCache
+from everwrite.server.requests.routing.hot_cache import HotCache
 
 KEYS = 100_000
 READS = 400_000

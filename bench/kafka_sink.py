@@ -19,10 +19,10 @@ from typing import Any
 from processes import HOST, environment, running_node
 
 import everwrite
-from everwrite.server.replicator.kafka_client import kafka_library, kafka_settings
-from everwrite.server.sink.coordination import Checkpoint, Topics
-from everwrite.server.sink.envelope import Envelopes
-from everwrite.server.sink.publisher import PRODUCER_DEFAULTS, Options, Sink
+from everwrite.server.replication.replicator.kafka_client import kafka_library, kafka_settings
+from everwrite.server.tools.sink.coordination import Checkpoint, Topics
+from everwrite.server.tools.sink.envelope import Envelopes
+from everwrite.server.tools.sink.publisher import PRODUCER_DEFAULTS, Options, Sink
 from tests.support.kafka import running_broker
 
 VALUE_BYTES = 100

@@ -27,8 +27,8 @@ import trio
 from processes import environment, running_lab
 from replication import Client, quantiles
 
-from everwrite.server.labs.plan import round_trip_ms
-from everwrite.server.labs.proxy import Link
+from everwrite.server.tools.labs.plan import round_trip_ms
+from everwrite.server.tools.labs.proxy import Link
 from tests.cluster.processes import REGIONS, Lab
 from tests.support import eventually
 

@@ -26,8 +26,8 @@ from typing import Any
 from processes import HOST, cpu_seconds, environment
 from replication import Client, encode, write_steadily
 
-from everwrite.server.conf.node_config import NodeConfig
-from everwrite.server.placement.driver import LEAVING_PATIENCE_SECONDS
+from everwrite.server.common.placement.driver import LEAVING_PATIENCE_SECONDS
+from everwrite.server.common.settings.node_config import NodeConfig
 from tests.cluster.processes import Node, Region, everwrite
 from tests.support import eventually
 

@@ -33,7 +33,7 @@ from typing import Any
 
 from processes import HOST, environment, program, running_lab
 
-from everwrite.server.labs.plan import round_trip_ms
+from everwrite.server.tools.labs.plan import round_trip_ms
 from tests.cluster.processes import REGIONS, Lab
 from tests.support import eventually
 

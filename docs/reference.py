@@ -13,17 +13,17 @@ from unittest import mock
 
 import click
 
-from everwrite.server.cmdline.cli import cli
-from everwrite.server.cmdline.login import login_options
-from everwrite.server.commands.command_table import GROUP_OF, SUBCOMMANDS, TABLE
-from everwrite.server.commands.rows import Row
-from everwrite.server.conf import global_settings
-from everwrite.server.conf.config import SETTINGS
-from everwrite.server.failover import health
-from everwrite.server.peers import protocol
-from everwrite.server.web.app import routes_of
-from everwrite.server.web.metrics import FAMILIES
-from everwrite.server.web.openapi import endpoints
+from everwrite.server.commands.handlers.command_table import GROUP_OF, SUBCOMMANDS, TABLE
+from everwrite.server.commands.handlers.rows import Row
+from everwrite.server.common.settings import global_settings
+from everwrite.server.common.settings.config import SETTINGS
+from everwrite.server.control.region_health import health
+from everwrite.server.replication.protocol import protocol
+from everwrite.server.services.web.app import routes_of
+from everwrite.server.services.web.metrics import FAMILIES
+from everwrite.server.services.web.openapi import endpoints
+from everwrite.server.tools.cmdline.cli import cli
+from everwrite.server.tools.cmdline.login import login_options
 
 BLOCK = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 GROUP_TITLES = {

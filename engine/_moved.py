@@ -19,12 +19,13 @@ MOVED: Final = {
     "everwrite.ordered_views": "everwrite.api.ordered_views",
     "everwrite.register_views": "everwrite.api.register_views",
     "everwrite.report": "everwrite.integrity.report",
-    "everwrite.server.cli": "everwrite.server.cmdline.cli",
-    "everwrite.server.config": "everwrite.server.conf.config",
-    "everwrite.server.node_config": "everwrite.server.conf.node_config",
+    "everwrite.server.cli": "everwrite.server.tools.cmdline.cli",
+    "everwrite.server.config": "everwrite.server.common.settings.config",
+    "everwrite.server.node": "everwrite.server.runtime.node",
+    "everwrite.server.node_config": "everwrite.server.common.settings.node_config",
     # A running node starts these two by name, also after the package was upgraded under it.
-    "everwrite.server.resolver_worker": "everwrite.server.conflicts.resolver_worker",
-    "everwrite.server.services.resolver_worker": "everwrite.server.conflicts.resolver_worker",
+    "everwrite.server.resolver_worker": "everwrite.server.requests.conflicts.resolver_worker",
+    "everwrite.server.services.resolver_worker": "everwrite.server.requests.conflicts.resolver_worker",
     "everwrite.siblings": "everwrite.bindings.siblings",
     "everwrite.snapshot": "everwrite.api.snapshot",
     "everwrite.stability": "everwrite.crdt.stability",
@@ -32,8 +33,61 @@ MOVED: Final = {
     "everwrite.watched_files": "everwrite.fs.watched_files",
     "everwrite.write_batch": "everwrite.bindings.write_batch",
 }
-# Packages that exist only as the parents of old paths.
-REMOVED_PACKAGES: Final = frozenset({"everwrite.server.services"})
+# The packages of `everwrite.server` up to release 0.3. Their modules moved with them.
+MOVED_PACKAGES: Final = {
+    "auth": "commands.auth",
+    "backup": "services.backup",
+    "cluster_config": "control.config_sync",
+    "cmdline": "tools.cmdline",
+    "commands": "commands.handlers",
+    "conf": "common.settings",
+    "conflicts": "requests.conflicts",
+    "connections": "requests.connections",
+    "discovery": "services.discovery",
+    "dns": "common.dns",
+    "eviction": "requests.eviction",
+    "failover": "control.region_health",
+    "feed": "services.feed",
+    "homes": "requests.homes",
+    "inspection": "services.inspection",
+    "labs": "tools.labs",
+    "leases": "replication.leadership",
+    "peers": "replication.protocol",
+    "placement": "common.placement",
+    "process": "common.process",
+    "pubsub": "requests.pubsub",
+    "quorum": "requests.quorum",
+    "rdb": "commands.rdb",
+    "reactor": "requests.reactor",
+    "redis": "commands.resp",
+    "replicator": "replication.replicator",
+    "ring_control": "control.rings",
+    "routing": "requests.routing",
+    "scatter": "requests.scatter",
+    "scripting": "commands.scripting",
+    "server_commands": "services.admin",
+    "sessions": "requests.sessions",
+    "sink": "tools.sink",
+    "standby": "control.database_moves",
+    "subsystems": "runtime.subsystems",
+    "traffic": "control.traffic",
+    "transfer": "tools.transfer",
+    "util": "common.util",
+    "web": "services.web",
+}
+_SERVER: Final = "everwrite.server."
+
+
+def current_path(name: str) -> str | None:
+    """The import path that has replaced `name`, or None if `name` is not an old path."""
+    if name in MOVED or not name.startswith(_SERVER):
+        return MOVED.get(name)
+    package, dot, module = name.removeprefix(_SERVER).partition(".")
+    # `commands` is now the group around the old package, and its subpackages are not old paths.
+    if package not in MOVED_PACKAGES or (package == "commands" and (module in ("", "handlers") or "." in module)):
+        return None
+    path = f"{_SERVER}{MOVED_PACKAGES[package]}{dot}{module}"
+    return path if importlib.util.find_spec(path) else None
 
 
 class _Importer:
@@ -42,22 +96,19 @@ class _Importer:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         # Not derived from importlib.abc.Loader, whose import would slow down `import everwrite`.
         loader: Any = self
-        if name in REMOVED_PACKAGES:
-            return ModuleSpec(name, loader, is_package=True)
-        return ModuleSpec(name, loader, origin=MOVED[name]) if name in MOVED else None
+        current = current_path(name)
+        return ModuleSpec(name, loader, origin=current) if current else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        if module.__name__ in REMOVED_PACKAGES:
-            vars(module)["__getattr__"] = lambda name: submodule(module.__name__, name)
-        else:
-            sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+        spec: Any = module.__spec__
+        sys.modules[spec.name] = importlib.import_module(spec.origin)
 
     def get_code(self, name: str) -> CodeType | None:
         """Support `python -m OLD_PATH`."""
-        spec: Any = importlib.util.find_spec(MOVED[name])
+        spec: Any = importlib.util.find_spec(current_path(name) or name)
         code: CodeType | None = spec.loader.get_code(spec.name)
         return code
 
@@ -69,6 +120,6 @@ def install() -> None:
 
 def submodule(package: str, name: str) -> ModuleType:
     """Resolve `package.name` for a package's `__getattr__`. Raises AttributeError unless it is an old path."""
-    if f"{package}.{name}" not in MOVED:
+    if current_path(f"{package}.{name}") is None:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return importlib.import_module(f"{package}.{name}")

@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from everwrite.errors import LabError, NotRunningError
-from everwrite.server.labs import control
-from everwrite.server.labs.plan import Plan
-from everwrite.server.labs.settings import settings_for
-from everwrite.server.util import http_client
+from everwrite.server.common.util import http_client
+from everwrite.server.tools.labs import control
+from everwrite.server.tools.labs.plan import Plan
+from everwrite.server.tools.labs.settings import settings_for
 
 __all__ = ["Lab", "LabError"]
 

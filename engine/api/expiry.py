@@ -1,4 +1,4 @@
-"""When an embedded store removes expired keys. A server's node decides that in `server/replicator/expiry.py`."""
+"""When an embedded store removes expired keys. A server's node decides that in `replicator/expiry.py`."""
 
 from __future__ import annotations
 

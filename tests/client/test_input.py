@@ -94,7 +94,7 @@ def test_oversized_requests_are_refused_without_a_node() -> None:
 
 
 def test_the_limits_are_the_servers() -> None:
-    declared = re.findall(r"(\w+) = (\d+) << (\d+)", (ROOT / "server/redis/resp.pxd").read_text())
+    declared = re.findall(r"(\w+) = (\d+) << (\d+)", (ROOT / "server/commands/resp/resp.pxd").read_text())
     limits = {name: int(number) << int(shift) for name, number, shift in declared}
     assert limits["BULK_BYTES_MAX"] == commands.ARGUMENT_BYTES_MAX
     assert limits["REQUEST_BYTES_MAX"] == commands.REQUEST_BYTES_MAX

@@ -19,8 +19,8 @@ from everwrite.client.request import BUDGET_MAX, BUDGET_PART, PIECE_COMMANDS_MAX
 from everwrite.client.router import BACKOFF_MIN_SECONDS, RETURN_MAX_SECONDS, RETURN_MIN_SECONDS, Router
 from everwrite.client.wire import Identity, Wire
 from everwrite.errors import Behind, EverwriteError, ReadTimeout, Unavailable
-from everwrite.server.conf.node_config import NodeConfig
-from everwrite.server.failover.endpoints import Place, RoundTrips, client_address, place_lines
+from everwrite.server.common.settings.node_config import NodeConfig
+from everwrite.server.control.region_health.endpoints import Place, RoundTrips, client_address, place_lines
 from tests.client import test_core as core
 from tests.client.test_core import SLOW, Steps, World, command, outcome_of
 from tests.support.sampling import examples

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import redis
 
-from everwrite.server.conf import certs
+from everwrite.server.common.settings import certs
 from tests.cluster.hosts import Host, Network, private_network
 from tests.cluster.name_server import running_name_server, serving
 from tests.cluster.processes import REGIONS, Background, http_get

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 import trio
 
-from everwrite.server.labs.proxy import Link
+from everwrite.server.tools.labs.proxy import Link
 
 if TYPE_CHECKING:
     from tests.cluster.processes import Node

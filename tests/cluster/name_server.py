@@ -11,7 +11,7 @@ from typing import Final
 
 from dnslib import RR, DNSRecord
 
-from everwrite.server.placement.steering import SERVING
+from everwrite.server.common.placement.steering import SERVING
 from tests.cluster.processes import HOST, Background
 from tests.support import eventually, free_port
 

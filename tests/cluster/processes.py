@@ -21,11 +21,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from everwrite.crdt.tokens import encode_token
-from everwrite.server.conf import certs
-from everwrite.server.conf.node_config import NodeConfig
-from everwrite.server.conf.token_keys import read_token_keys
-from everwrite.server.labs import control as lab_control
-from everwrite.server.labs.plan import REGIONS as ALL_REGIONS
+from everwrite.server.common.settings import certs
+from everwrite.server.common.settings.node_config import NodeConfig
+from everwrite.server.common.settings.token_keys import read_token_keys
+from everwrite.server.tools.labs import control as lab_control
+from everwrite.server.tools.labs.plan import REGIONS as ALL_REGIONS
 from tests.cluster.links import Links
 from tests.support import eventually
 from tests.support.ports import free_base

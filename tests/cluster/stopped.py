@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import everwrite
-from everwrite.server.placement.file import RingFile, decode_rings
-from everwrite.server.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
+from everwrite.server.common.placement.file import RingFile, decode_rings
+from everwrite.server.common.placement.ring import PARTITIONS, Ring, RingNode, initial_ring
 from tests.simulation.engine_store import EngineStore
 
 __all__ = ["REPLICAS", "check_stopped"]

@@ -25,10 +25,10 @@ from starlette.applications import Starlette
 
 import everwrite
 from everwrite import client
-from everwrite.server.cmdline.cli import cli
-from everwrite.server.commands.command_table import TABLE
-from everwrite.server.conf.config import SETTINGS
-from everwrite.server.web.app import make_app
+from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.common.settings.config import SETTINGS
+from everwrite.server.services.web.app import make_app
+from everwrite.server.tools.cmdline.cli import cli
 
 FOLDER = Path(__file__).resolve().parent
 PUBLIC_MEMBER = re.compile(

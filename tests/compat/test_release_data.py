@@ -17,8 +17,8 @@ import pytest
 import everwrite
 from everwrite.crdt.tokens import decode_token
 from everwrite.replica.identity import decode_identity, encode_identity, place_of
-from everwrite.server.conf import certs
-from everwrite.server.sink.coordination import Topics
+from everwrite.server.common.settings import certs
+from everwrite.server.tools.sink.coordination import Topics
 from tests.cluster.processes import HOST, Node, client, http_get, running_node
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden.make import FOLDER, NOW_MS, show

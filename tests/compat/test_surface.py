@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from everwrite.server.conf.node_config import NodeConfig
+from everwrite.server.common.settings.node_config import NodeConfig
 from tests.compat.surface import FOLDER, SECTIONS, Entries, accepts_same_calls, cli_commands, describe, parameters
 
 SNAPSHOTS = sorted(FOLDER.glob("surface-*.json"))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.server.web.metrics import FAMILIES
+from everwrite.server.services.web.metrics import FAMILIES
 from tests.cluster.processes import program
 from tests.deploy.machines import EVERWRITE, blocks
 from tests.support import ROOT, eventually

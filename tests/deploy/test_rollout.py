@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from everwrite.server.conf import certs
+from everwrite.server.common.settings import certs
 from tests.cluster.processes import HOST, program
 from tests.support import ROOT, eventually, free_port
 

@@ -35,7 +35,7 @@ import redis
 
 import everwrite
 from everwrite.crdt.tokens import TokenKey, decode_token, encode_token
-from everwrite.server.conf.config import NodeConfig
+from everwrite.server.common.settings.config import NodeConfig
 from tests.cluster.processes import HOST, Node, Region, http_get, running_node
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden import tool_state

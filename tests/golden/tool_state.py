@@ -14,7 +14,7 @@ from typing import Any
 from unittest import mock
 
 import everwrite
-from everwrite.server.sink.coordination import Checkpoint, Topics
+from everwrite.server.tools.sink.coordination import Checkpoint, Topics
 from tests.cluster.processes import HOST, Background, Node, client
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden.make import show

@@ -13,7 +13,7 @@ import pytest
 from everwrite.crdt import parts
 from everwrite.fs.files import PosixFiles
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.peers import codec
+from everwrite.server.replication.protocol import codec
 from tests.project.sources import module_of, sources
 from tests.support import ROOT, lines_of
 from tests.support.compiled import patch_compiled
@@ -144,7 +144,7 @@ def test_a_traceback_names_the_original_file_and_line():
     with pytest.raises(TypeError) as caught:
         codec.encode_frame(object())
     frame = traceback.extract_tb(caught.tb)[-1]
-    assert Path(frame.filename) == Path("server/peers/codec.pyx")
+    assert Path(frame.filename) == Path("server/replication/protocol/codec.pyx")
     assert "_encode(message)" in lines_of(ROOT / frame.filename)[frame.lineno - 1]
 
 

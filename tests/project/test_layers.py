@@ -6,30 +6,41 @@ import re
 
 import pytest
 
-from everwrite._moved import MOVED
+from everwrite._moved import current_path
 from tests.project.sources import module_of, sources
 
 ENGINE = (
     "_extensions _moved errors util fs wal storage crdt keys replica bindings documents integrity feed api tools "
     "reconcile"
 )
-SERVER = (
-    "util placement dns conf peers leases replicator rdb redis commands auth scripting connections routing eviction "
-    "reactor pubsub quorum homes conflicts scatter sessions feed failover cluster_config standby ring_control "
-    "inspection server_commands discovery backup traffic process web subsystems node transfer sink labs cmdline"
-)
+SERVER = {
+    "common": "util process placement dns settings",
+    "replication": "protocol leadership replicator",
+    "commands": "rdb resp handlers table auth scripting",
+    "requests": "connections routing eviction reactor pubsub quorum homes conflicts scatter sessions",
+    "control": "region_health config_sync database_moves rings traffic",
+    "services": "feed inspection admin discovery backup web",
+    "runtime": "subsystems node",
+    "tools": "transfer sink labs cmdline",
+}
 LAYERS = [
     *(f"everwrite.{name}" for name in ENGINE.split()),
     "everwrite",
     "everwrite.client",
     "everwrite.server",
-    *(f"everwrite.server.{name}" for name in SERVER.split()),
+    *(
+        f"everwrite.server.{group}.{name}".rstrip(".")
+        for group, names in SERVER.items()
+        for name in ("", *names.split())
+    ),
     "everwrite.testing",
     "everwrite.pytest_plugin",
     "everwrite.__main__",
 ]
 # `everwrite.Client` is a lazy re-export.
 EXCEPTIONS = {("everwrite", "everwrite.client")}
+# Packages that resolve old import paths as attributes.
+RESOLVING = {"everwrite", "everwrite.server", "everwrite.server.commands", "everwrite.server.services"}
 FILES = sources(".py", ".pyi", ".pyx", ".pxd")
 MODULES = {module_of(path) for path in FILES}
 IMPORT = re.compile(r"^ *(?:from +([\w.]+) +)?c?import +(\([^)]*\)|.*)", re.MULTILINE)
@@ -42,12 +53,12 @@ def imported(text, package):
         for name in re.findall(r"([\w.*]+)(?: +as +\w+)?", names):
             parent = importlib.util.resolve_name(origin, package) if origin else name
             child = f"{parent}.{name}"
-            found.add(child if child in MODULES or child in MOVED else parent)
+            found.add(child if child in MODULES or (parent in RESOLVING and current_path(child)) else parent)
     return {name for name in found if name.split(".")[0] == "everwrite"}
 
 
 def rank(module):
-    layer = ".".join(module.split(".")[: 3 if module.startswith("everwrite.server.") else 2])
+    layer = ".".join(module.split(".")[: 4 if module.startswith("everwrite.server.") else 2])
     assert layer in LAYERS, f"{module} belongs to no layer"
     return LAYERS.index(layer)
 
@@ -78,7 +89,7 @@ def test_every_form_of_import_is_seen(text):
 
 def test_subpackages_have_only_a_docstring():
     for path in FILES:
-        if path.stem == "__init__" and module_of(path) not in {"everwrite", "everwrite.client", "everwrite.server"}:
+        if path.stem == "__init__" and module_of(path) not in {"everwrite.client", *RESOLVING}:
             tree = ast.parse(path.read_text(encoding="utf-8"))
             assert ast.get_docstring(tree), path
             assert len(tree.body) == 1, path

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from everwrite.server.routing.hot_cache import hash_of_text
+from everwrite.server.requests.routing.hot_cache import hash_of_text
 
 __all__ = ["S3Fifo"]
 

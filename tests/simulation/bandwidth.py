@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from everwrite.server.failover.health import LOOK_SECONDS, Finding, Health, Report, State
-from everwrite.server.failover.health_agent import ANSWER_SECONDS
-from everwrite.server.failover.health_signals import arrivals
-from everwrite.server.peers.effects import (
+from everwrite.server.common.placement.region_paths import Topology
+from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, Health, Report, State
+from everwrite.server.control.region_health.health_agent import ANSWER_SECONDS
+from everwrite.server.control.region_health.health_signals import arrivals
+from everwrite.server.replication.protocol.effects import (
     Delivered,
     Effect,
     ForwardAnswered,
@@ -25,11 +26,10 @@ from everwrite.server.peers.effects import (
     RegionChanged,
     SendFrame,
 )
-from everwrite.server.peers.messages import Forward
-from everwrite.server.peers.outbox import Outbox
-from everwrite.server.peers.peer import called
-from everwrite.server.peers.request_kinds import HEALTH
-from everwrite.server.placement.region_paths import Topology
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.replication.protocol.outbox import Outbox
+from everwrite.server.replication.protocol.peer import called
+from everwrite.server.replication.protocol.request_kinds import HEALTH
 from tests.reference.replica import Observer
 from tests.reference.vocabulary import Request, Verb
 from tests.simulation.node import Node

@@ -11,13 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from everwrite.errors import Recovering, StorageError, Unavailable
-from everwrite.server.conf.consistency import Level
-from everwrite.server.peers.effects import ForwardAnswered, ForwardLost, ForwardReceived
-from everwrite.server.peers.messages import Forward
-from everwrite.server.quorum.coordinator import Coordination
-from everwrite.server.reactor.shedding import Shedding
-from everwrite.server.routing.caching import Caching
-from everwrite.server.routing.quorums import Quorums
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.requests.quorum.coordinator import Coordination
+from everwrite.server.requests.reactor.shedding import Shedding
+from everwrite.server.requests.routing.caching import Caching
+from everwrite.server.requests.routing.quorums import Quorums
 from tests.reference.vocabulary import Dot, Request
 
 if TYPE_CHECKING:

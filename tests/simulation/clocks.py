@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from everwrite.replica.store import clock_of
-from everwrite.server.peers.clock_watch import ClockWatch
+from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.tools.clock_repair import repair_stores
 from tests.simulation.digests import check_digests
 from tests.simulation.disks import Disk

@@ -9,7 +9,7 @@ from contextlib import suppress
 from itertools import count
 
 from everwrite.errors import ReadOnlyError
-from everwrite.server.conf.global_config import Council, Document, Letter, Roll, region_of, voter
+from everwrite.server.common.settings.global_config import Council, Document, Letter, Roll, region_of, voter
 
 __all__ = ["EPOCH_MS", "Node", "World", "check_leaders", "storm"]
 

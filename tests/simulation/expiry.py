@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from everwrite.bindings import access
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.peer import PeerAddress, PeerTable
-from everwrite.server.placement.region_paths import Topology
+from everwrite.server.common.placement.region_paths import Topology
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.peer import PeerAddress, PeerTable
 from tests.simulation.digests import check_digests
 from tests.simulation.node import Node
 from tests.simulation.regions import RegionsScenario

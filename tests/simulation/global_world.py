@@ -21,14 +21,14 @@ import trio.testing
 from everwrite.api.database import Database
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.read_repair import question_about
-from everwrite.server.conf.consistency import Level
-from everwrite.server.peers.request_kinds import HOLD, REGION
-from everwrite.server.placement.ring import quorum_of
-from everwrite.server.quorum.global_quorum import GlobalQuorum
-from everwrite.server.quorum.node_choice import TIMED, NodeChoice
-from everwrite.server.quorum.region_calls import Reach
-from everwrite.server.quorum.rpc import Outcome
-from everwrite.server.quorum.serial import Serial
+from everwrite.server.common.placement.ring import quorum_of
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
+from everwrite.server.requests.quorum.node_choice import TIMED, NodeChoice
+from everwrite.server.requests.quorum.region_calls import Reach
+from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.quorum.serial import Serial
 from tests.reference.linearizability import Operation, violation
 from tests.support.stores import open_store
 

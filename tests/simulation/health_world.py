@@ -6,11 +6,11 @@ from ipaddress import ip_address
 from random import Random
 from typing import Final
 
-from everwrite.server.dns.zone import Region, Zone
-from everwrite.server.failover.health import LOOK_SECONDS, Finding, Health, Report, State, Transition
-from everwrite.server.placement.ring import quorum_of
-from everwrite.server.placement.steering import UNKNOWN
-from everwrite.server.traffic.health import Hearing, view_of
+from everwrite.server.common.dns.zone import Region, Zone
+from everwrite.server.common.placement.ring import quorum_of
+from everwrite.server.common.placement.steering import UNKNOWN
+from everwrite.server.control.region_health.health import LOOK_SECONDS, Finding, Health, Report, State, Transition
+from everwrite.server.control.traffic.health import Hearing, view_of
 
 __all__ = ["Cluster", "storm"]
 

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
-from everwrite.server.homes.home_table import HomeTable, Move, Order
-from everwrite.server.homes.lease_grantor import HomeGrantor, Vote
-from everwrite.server.homes.lease_holder import TICK_SECONDS, HomeHolder, Round, Standing
+from everwrite.server.requests.homes.home_table import HomeTable, Move, Order
+from everwrite.server.requests.homes.lease_grantor import HomeGrantor, Vote
+from everwrite.server.requests.homes.lease_holder import TICK_SECONDS, HomeHolder, Round, Standing
 
 PREFIX: Final = b"jobs:"
 FAILOVER_SECONDS: Final = 10.0

@@ -18,10 +18,11 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import ClockDriftError, StorageError
 from everwrite.replica.read_repair import Conversation, question_about
-from everwrite.server.leases.commit_gate import Awaited
-from everwrite.server.leases.outcomes import Doubt
-from everwrite.server.leases.replica_sets import mask_of
-from everwrite.server.peers.effects import (
+from everwrite.server.common.placement.ring import Ring, quorum_of
+from everwrite.server.replication.leadership.commit_gate import Awaited
+from everwrite.server.replication.leadership.outcomes import Doubt
+from everwrite.server.replication.leadership.replica_sets import mask_of
+from everwrite.server.replication.protocol.effects import (
     Acknowledged,
     Answered,
     Effect,
@@ -32,10 +33,9 @@ from everwrite.server.peers.effects import (
     RegionChanged,
     RingChanged,
 )
-from everwrite.server.peers.messages import Forward
-from everwrite.server.peers.request_flags import RELAY
-from everwrite.server.peers.request_kinds import COMMANDS, HOLD, REPLIES
-from everwrite.server.placement.ring import Ring, quorum_of
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.replication.protocol.request_flags import RELAY
+from everwrite.server.replication.protocol.request_kinds import COMMANDS, HOLD, REPLIES
 from tests.reference.model_store import LOGICAL_BITS
 from tests.reference.vocabulary import Request, Verb
 from tests.simulation.lease_judge import Command, Run

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.digest import partition_of
-from everwrite.server.leases.ledger import Writes
-from everwrite.server.peers.effects import LeadersChanged
+from everwrite.server.replication.leadership.ledger import Writes
+from everwrite.server.replication.protocol.effects import LeadersChanged
 from tests.reference.history import History
 from tests.reference.serial_history import Call, explained
 from tests.reference.serial_history import run as outcome_of

@@ -1,4 +1,4 @@
-"""The simulated twin of server/quorum/reply_recovery.py, with the real reply logs and verdicts."""
+"""The simulated twin of server/requests/quorum/reply_recovery.py, with the real reply logs and verdicts."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from everwrite.server.leases.outcomes import Doubt, Recorded, is_sealed, judge
-from everwrite.server.peers.request_kinds import REPLIES
-from everwrite.server.quorum.reply_recovery import ANSWER_SECONDS, RETRY_SECONDS
+from everwrite.server.replication.leadership.outcomes import Doubt, Recorded, is_sealed, judge
+from everwrite.server.replication.protocol.request_kinds import REPLIES
+from everwrite.server.requests.quorum.reply_recovery import ANSWER_SECONDS, RETRY_SECONDS
 
 if TYPE_CHECKING:
     from tests.simulation.lease_clerk import LeaseClerk

@@ -12,10 +12,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.digest import partition_of
-from everwrite.server.peers.effects import Effect, LeadersChanged, RingChanged
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.placement.plan import Change
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, RingChanged
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.simulation.lease_clerk import LeaseClerk, roles
 from tests.simulation.lease_judge import Command, LeaseJudge, Run, is_void
 from tests.simulation.node import Node
@@ -24,7 +24,7 @@ from tests.simulation.sharded import BITS, SHARD_SETTINGS, Holder, ShardNode, Sh
 from tests.support.replication import RingMemory
 
 if TYPE_CHECKING:
-    from everwrite.server.leases.tenures import Tenures
+    from everwrite.server.replication.leadership.tenures import Tenures
     from tests.simulation.disks import Disk
 
 # Failover time depends on the failure detector, so heartbeats are a server's.

@@ -9,8 +9,9 @@ from random import Random
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from everwrite.errors import StorageError
-from everwrite.server.peers.clock_watch import ClockWatch
-from everwrite.server.peers.effects import (
+from everwrite.server.common.placement.region_paths import MESH
+from everwrite.server.replication.protocol.clock_watch import ClockWatch
+from everwrite.server.replication.protocol.effects import (
     Acknowledged,
     Answered,
     Close,
@@ -30,12 +31,11 @@ from everwrite.server.peers.effects import (
     SendFrame,
     SetTimer,
 )
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.peer import PeerAddress
-from everwrite.server.peers.protocol import Identity
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.placement.region_paths import MESH
-from everwrite.server.replicator.replication import Replicator
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.peer import PeerAddress
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.replication import Replicator
 from tests.reference.history import History, Pulled
 from tests.reference.model_store import LOGICAL_BITS
 from tests.reference.replica import Replica

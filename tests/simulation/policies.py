@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from everwrite.errors import Behind, SiblingsError, StorageError
-from everwrite.server.conf.policies import CUSTOM, Policies, Policy
+from everwrite.server.common.settings.policies import CUSTOM, Policies, Policy
 from tests.reference.replica import Replica
 from tests.reference.siblings import policy_write, siblings_left
 from tests.reference.vocabulary import Dot, Kind, Vector, covers

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from everwrite.errors import StorageError
-from everwrite.server.peers.effects import RegionChanged
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring, quorum_of
+from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring, quorum_of
+from everwrite.server.replication.protocol.effects import RegionChanged
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.reference.vocabulary import Dot, Request, Verb
 from tests.simulation.node import SETTINGS, Node
 from tests.simulation.scenario import FAULTS, HEAVY_BYTES, HEAVY_KEY, KEYS, Plan, Scenario

@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from everwrite.server.peers.features import Feature
-from everwrite.server.placement.region_paths import Topology
+from everwrite.server.common.placement.region_paths import Topology
+from everwrite.server.replication.protocol.features import Feature
 from tests.simulation.node import Node
 from tests.simulation.scenario import Plan, Scenario, make_plan
 

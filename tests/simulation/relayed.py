@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite.crdt.clock import merge
 from everwrite.errors import StorageError
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.messages import Route
-from everwrite.server.placement.region_paths import MESH, Topology
-from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.common.placement.region_paths import MESH, Topology
+from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.messages import Route
 from tests.reference.replica import Observer
 from tests.reference.vocabulary import Request, Verb
 from tests.simulation.node import Node

@@ -12,8 +12,8 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
-from everwrite.server.placement.plan import advance, retarget
-from everwrite.server.placement.ring import Phase, Ring, RingNode, initial_ring, quorum_of
+from everwrite.server.common.placement.plan import advance, retarget
+from everwrite.server.common.placement.ring import Phase, Ring, RingNode, initial_ring, quorum_of
 
 PARTITIONS = 16
 KEYS = 3  # in each partition

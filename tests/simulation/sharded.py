@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any
 from everwrite.crdt.clock import merge
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import StorageError
-from everwrite.server.peers.effects import (
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.ring import PARTITIONS_MIN, Phase, Ring, RingNode, initial_ring, quorum_of
+from everwrite.server.replication.protocol.effects import (
     Acknowledged,
     Answered,
     Effect,
@@ -24,10 +26,8 @@ from everwrite.server.peers.effects import (
     RegionChanged,
     RingChanged,
 )
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.placement.plan import Change
-from everwrite.server.placement.ring import PARTITIONS_MIN, Phase, Ring, RingNode, initial_ring, quorum_of
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.reference.oracle import Effect as Seen
 from tests.reference.oracle import view
 from tests.reference.replica import Observer

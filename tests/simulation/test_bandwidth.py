@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from everwrite.server.failover.health import Health, State
-from everwrite.server.peers import send_window
-from everwrite.server.peers.outbox import Outbox
+from everwrite.server.control.region_health.health import Health, State
+from everwrite.server.replication.protocol import send_window
+from everwrite.server.replication.protocol.outbox import Outbox
 from tests.simulation import bandwidth
 from tests.simulation.health_world import Cluster
 from tests.simulation.runner import SeedFailed, run_seeds

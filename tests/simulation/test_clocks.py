@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from everwrite.server.peers.clock_watch import ClockWatch
+from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from tests.simulation.runner import SeedFailed, run_seeds
 from tests.support.sampling import sized
 

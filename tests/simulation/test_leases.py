@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from everwrite.server.leases.machine import Leases
-from everwrite.server.placement.plan import Change
-from everwrite.server.placement.ring import PARTITIONS_MIN
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.ring import PARTITIONS_MIN
+from everwrite.server.replication.leadership.machine import Leases
 from tests.reference.vocabulary import covers
 from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_region import KEY, Region
@@ -223,7 +223,7 @@ def test_a_node_that_cannot_reach_the_leader_relays_through_another() -> None:
 def test_a_write_that_a_new_replica_got_by_filling_is_found_at_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its leader is lost, so no log brings it to the replica that missed it, which leads next."""
     # With many keys, anti-entropy takes longer than the ring change.
-    monkeypatch.setattr("everwrite.server.replicator.anti_entropy.Comparisons._add", lambda *_: None)
+    monkeypatch.setattr("everwrite.server.replication.replicator.anti_entropy.Comparisons._add", lambda *_: None)
     region = Region(4, spares=1)
     scenario, lost = region.scenario, region.leader
     holder, lacking = (node for node in scenario.holders(KEY) if node is not lost)

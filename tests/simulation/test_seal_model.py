@@ -13,12 +13,12 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from everwrite.server.leases.ledger import Ledger, Writes, cut_bounds, majority_position
-from everwrite.server.leases.replica_sets import ReplicaSets
-from everwrite.server.leases.sealing import Sealing
-from everwrite.server.leases.takeover import Report
-from everwrite.server.peers.messages import Tenure, TenureNews
-from everwrite.server.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.replication.leadership.ledger import Ledger, Writes, cut_bounds, majority_position
+from everwrite.server.replication.leadership.replica_sets import ReplicaSets
+from everwrite.server.replication.leadership.sealing import Sealing
+from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.protocol.messages import Tenure, TenureNews
 from tests.support.sampling import sized
 
 PARTITION: Final = 1
@@ -218,7 +218,7 @@ def _without_waiting(members: Iterable[str], leader: str, reported: Mapping[str,
     return needed, needed
 
 
-# What is replaced in `everwrite.server.leases`, by what, the number of replicas, and the finding.
+# What is replaced in `everwrite.server.replication.leadership`, by what, the number of replicas, and the finding.
 BUGS: Final[dict[str, tuple[str, Callable[..., Any], int, str]]] = {
     "a seal that may be chosen is not adopted": ("ledger.Ledger.propose", _without_adoption, 3, "has changed"),
     "a cut at the successor's own position": ("sealing.Sealing._cut", _own_position, 3, "is void"),
@@ -239,7 +239,7 @@ def finding_of(size: int, seed: int) -> str:
 def test_the_model_finds(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, planted, size, finding = BUGS[bug]
     with monkeypatch.context() as patch:
-        patch.setattr(f"everwrite.server.leases.{name}", planted)
+        patch.setattr(f"everwrite.server.replication.leadership.{name}", planted)
         seed = next((seed for seed in range(500) if finding in finding_of(size, seed)), None)
     assert seed is not None
     assert finding_of(size, seed) == ""

@@ -15,9 +15,9 @@ import pytest
 from everwrite.bindings import siblings
 from everwrite.bindings.siblings import resolve
 from everwrite.crdt.stability import Stability
-from everwrite.server.peers.replicated_store import ReplicatedStore
-from everwrite.server.replicator.expiry import Expiry
-from everwrite.server.replicator.region import Completeness
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.replicator.expiry import Expiry
+from everwrite.server.replication.replicator.region import Completeness
 from tests.reference.history import History, Pulled
 from tests.reference.model import Counter, newer_register
 from tests.reference.model_store import LOGICAL_BITS, TICK, ModelStore
@@ -288,11 +288,11 @@ begin_complete = Completeness.__init__
 QUORUM_CANARIES: dict[str, tuple[str, Callable[..., Any]]] = {
     "answers are not joined": ("tests.reference.replica.Replica.join_piece", join_nothing),
     "a node that lost its end counts": (
-        "everwrite.server.replicator.region.Completeness.__init__",
+        "everwrite.server.replication.replicator.region.Completeness.__init__",
         complete_once_for_all,
     ),
     "one other is enough to be complete": (
-        "everwrite.server.replicator.region.Completeness.needed",
+        "everwrite.server.replication.replicator.region.Completeness.needed",
         complete_after_one,
     ),
 }
@@ -319,7 +319,7 @@ def always_complete(fill: object, own: str, gone: object = ()) -> bool:
 
 @pytest.mark.soak
 def test_the_simulator_finds_a_fill_that_counts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("everwrite.server.replicator.fills._Fill.is_complete", always_complete)
+    monkeypatch.setattr("everwrite.server.replication.replicator.fills._Fill.is_complete", always_complete)
     with pytest.raises(SeedFailed, match=r"acknowledged (before|by a quorum)|must (show|answer)|unlike \[\d"):
         run_seeds("sharded", "engine", range(SHARDED_CANARY_SEED, SHARDED_CANARY_SEED + 150))
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from everwrite.crdt.digest import partition_of
-from everwrite.server.leases.ledger import Ledger
-from everwrite.server.leases.outcomes import Verdict
-from everwrite.server.leases.tenures import Tenures
-from everwrite.server.peers.membership import Link
-from everwrite.server.peers.sender import Sender
-from everwrite.server.placement.plan import Change
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.replication.leadership.ledger import Ledger
+from everwrite.server.replication.leadership.outcomes import Verdict
+from everwrite.server.replication.leadership.tenures import Tenures
+from everwrite.server.replication.protocol.membership import Link
+from everwrite.server.replication.protocol.sender import Sender
 from tests.reference.vocabulary import Request, Verb, covers
 from tests.simulation import lease_recovery
 from tests.simulation.disks import EngineDisk

@@ -18,11 +18,11 @@ import hiredis
 from everwrite.crdt.clock import merge
 from everwrite.crdt.digest import partition_of
 from everwrite.errors import StorageError
-from everwrite.server.leases.replica_sets import ReplicaSets
-from everwrite.server.peers.effects import Effect
-from everwrite.server.placement.region_paths import MESH
-from everwrite.server.reactor.frontend import Frontend
-from everwrite.server.redis.resp import encode
+from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.placement.region_paths import MESH
+from everwrite.server.replication.leadership.replica_sets import ReplicaSets
+from everwrite.server.replication.protocol.effects import Effect
+from everwrite.server.requests.reactor.frontend import Frontend
 from tests.reference.vocabulary import Dot, Request, Verb
 from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_judge import Command, Run

@@ -9,10 +9,10 @@ from typing import Any
 import everwrite
 from everwrite.crdt.digest import partition_of
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.placement.plan import Change
-from everwrite.server.placement.ring import Phase, Ring, RingNode, initial_ring
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.ring import Phase, Ring, RingNode, initial_ring
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.support.replication import Network, Node, RingMemory
 
 PARTITIONS = 16

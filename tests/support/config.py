@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from everwrite.api.database import Database
-from everwrite.server.cluster_config.config_agent import ConfigAgent
-from everwrite.server.conf.global_config import Roll, voter
-from everwrite.server.quorum.rpc import Outcome
+from everwrite.server.common.settings.global_config import Roll, voter
+from everwrite.server.control.config_sync.config_agent import ConfigAgent
+from everwrite.server.requests.quorum.rpc import Outcome
 
 PLACE = "us-east", "us-east-0"
 

@@ -8,17 +8,17 @@ from typing import Any, ClassVar
 
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError, Unavailable
-from everwrite.server.commands.windowed import run_windowed
-from everwrite.server.conf.consistency import Level
-from everwrite.server.conf.policies import Policies
-from everwrite.server.conflicts.unsafe_sharing import Sharing
-from everwrite.server.failover.health import State
-from everwrite.server.failover.plan import Action, Situation, plan
-from everwrite.server.homes.home_table import database_with
-from everwrite.server.inspection.cluster_status import Vitals
-from everwrite.server.sessions.causal_sessions import Result
-from everwrite.server.standby.messages import Order, Show
-from everwrite.server.web.adapter import HttpStatistics
+from everwrite.server.commands.handlers.windowed import run_windowed
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.policies import Policies
+from everwrite.server.control.database_moves.messages import Order, Show
+from everwrite.server.control.region_health.health import State
+from everwrite.server.control.region_health.plan import Action, Situation, plan
+from everwrite.server.requests.conflicts.unsafe_sharing import Sharing
+from everwrite.server.requests.homes.home_table import database_with
+from everwrite.server.requests.sessions.causal_sessions import Result
+from everwrite.server.services.inspection.cluster_status import Vitals
+from everwrite.server.services.web.adapter import HttpStatistics
 from tests.support.config import alone
 from tests.support.fake_ring import FakeRing
 from tests.support.serving import no_journal

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from everwrite.crdt.placement import PlacementRule
-from everwrite.server.leases.leadership import Leadership
-from everwrite.server.peers.effects import LeadersChanged
-from everwrite.server.placement.driver import Request
-from everwrite.server.placement.plan import Change
-from everwrite.server.placement.ring import Ring, RingNode, initial_ring
+from everwrite.server.common.placement.driver import Request
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
+from everwrite.server.replication.leadership.leadership import Leadership
+from everwrite.server.replication.protocol.effects import LeadersChanged
 
 
 @dataclass(frozen=True)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import trio
 
-from everwrite.server.failover.alert_delivery import Alerts
-from everwrite.server.failover.health_agent import DiskProbe, HealthAgent
-from everwrite.server.failover.listeners import Listeners
-from everwrite.server.quorum.rpc import Outcome
+from everwrite.server.control.region_health.alert_delivery import Alerts
+from everwrite.server.control.region_health.health_agent import DiskProbe, HealthAgent
+from everwrite.server.control.region_health.listeners import Listeners
+from everwrite.server.requests.quorum.rpc import Outcome
 
 __all__ = ["FakeEvidence", "agent"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import select
 from collections.abc import Callable, Mapping
 
-from everwrite.server.conf.consistency import Level
-from everwrite.server.reactor.frontend import TICK_MORE
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.requests.reactor.frontend import TICK_MORE
 from tests.support import eventually
 from tests.support.serving import Peer, Serving
 

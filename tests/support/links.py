@@ -6,10 +6,10 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from everwrite.server.peers.effects import ForwardAnswered, ForwardLost
-from everwrite.server.peers.messages import Forward
-from everwrite.server.quorum.node_choice import NodeChoice
-from everwrite.server.quorum.remote import Remote
+from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.remote import Remote
 
 
 class Links:

@@ -8,9 +8,9 @@ from typing import Any
 
 from everwrite.crdt.placement import PlacementRule
 from everwrite.replica.identity import PlacementState
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.placement.file import RingFile
-from everwrite.server.placement.ring import RingNode, initial_ring
+from everwrite.server.common.placement.file import RingFile
+from everwrite.server.common.placement.ring import RingNode, initial_ring
+from everwrite.server.replication.protocol.membership import RingSetup
 from tests.support.bootstrap import PARTITIONS, StoreNode
 from tests.support.replication import Network, Node
 

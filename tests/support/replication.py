@@ -10,8 +10,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from everwrite.errors import EverwriteError
-from everwrite.server.peers import codec
-from everwrite.server.peers.effects import (
+from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.region_paths import Topology
+from everwrite.server.replication.protocol import codec
+from everwrite.server.replication.protocol.effects import (
     Acknowledged,
     Answered,
     Close,
@@ -31,14 +33,12 @@ from everwrite.server.peers.effects import (
     SendFrame,
     SetTimer,
 )
-from everwrite.server.peers.membership import RingSetup
-from everwrite.server.peers.messages import Message
-from everwrite.server.peers.peer import PeerAddress
-from everwrite.server.peers.protocol import Identity
-from everwrite.server.peers.settings import ReplicationSettings
-from everwrite.server.placement.file import RingStorage
-from everwrite.server.placement.region_paths import Topology
-from everwrite.server.replicator.replication import Replicator
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.messages import Message
+from everwrite.server.replication.protocol.peer import PeerAddress
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.replication import Replicator
 from tests.support.fake_store import EPOCH_MS, FakeStore
 
 PACKET_BYTES = 1000

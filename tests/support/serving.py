@@ -16,34 +16,34 @@ import trio
 
 import everwrite
 from everwrite.api.database import Database
-from everwrite.server.conf.config import NodeConfig
-from everwrite.server.conf.consistency import Level
-from everwrite.server.conf.global_settings import Value, changed, check
-from everwrite.server.conf.policies import Policies
-from everwrite.server.conflicts.journal import Journal
-from everwrite.server.conflicts.resolvers import Resolvers
-from everwrite.server.connections.client import Client
-from everwrite.server.eviction.service import Eviction
-from everwrite.server.failover.endpoints import Place
-from everwrite.server.pubsub.router import Router
-from everwrite.server.pubsub.service import PubSub
-from everwrite.server.quorum.coordinator import Coordination
-from everwrite.server.quorum.local_quorum import LocalReplicas
-from everwrite.server.quorum.node_choice import NodeChoice
-from everwrite.server.quorum.region_calls import Reach
-from everwrite.server.quorum.remote import Remote
-from everwrite.server.quorum.serial import Serial
-from everwrite.server.reactor.frontend import Frontend
-from everwrite.server.reactor.loop import close_frontend, serve_frontend
-from everwrite.server.replicator.arrivals import Arrivals
-from everwrite.server.scatter.sweeps import Sweeps
-from everwrite.server.server_commands.access import Access
-from everwrite.server.server_commands.acl_commands import AclCommands
-from everwrite.server.server_commands.control import Control
-from everwrite.server.server_commands.eviction_hooks import add_eviction
-from everwrite.server.server_commands.pubsub_hooks import add_pubsub
-from everwrite.server.sessions.causal_sessions import Sessions
-from everwrite.server.sessions.watermarks import Watermarks
+from everwrite.server.common.settings.config import NodeConfig
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.global_settings import Value, changed, check
+from everwrite.server.common.settings.policies import Policies
+from everwrite.server.control.region_health.endpoints import Place
+from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.server.requests.conflicts.resolvers import Resolvers
+from everwrite.server.requests.connections.client import Client
+from everwrite.server.requests.eviction.service import Eviction
+from everwrite.server.requests.pubsub.router import Router
+from everwrite.server.requests.pubsub.service import PubSub
+from everwrite.server.requests.quorum.coordinator import Coordination
+from everwrite.server.requests.quorum.local_quorum import LocalReplicas
+from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.region_calls import Reach
+from everwrite.server.requests.quorum.remote import Remote
+from everwrite.server.requests.quorum.serial import Serial
+from everwrite.server.requests.reactor.frontend import Frontend
+from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.requests.scatter.sweeps import Sweeps
+from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.watermarks import Watermarks
+from everwrite.server.services.admin.access import Access
+from everwrite.server.services.admin.acl_commands import AclCommands
+from everwrite.server.services.admin.control import Control
+from everwrite.server.services.admin.eviction_hooks import add_eviction
+from everwrite.server.services.admin.pubsub_hooks import add_pubsub
 from tests.reference.resp_twin import split_reply
 from tests.support import POLL_SECONDS
 from tests.support.fake_ring import FakeRing

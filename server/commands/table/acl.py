@@ -1,8 +1,8 @@
 """Rows of the command table: access control."""
 
-from everwrite.server.commands.rows import Row
-from everwrite.server.commands.store_calls import StoreCall
-from everwrite.server.redis.arguments import OK, CommandError
+from everwrite.server.commands.handlers.rows import Row
+from everwrite.server.commands.handlers.store_calls import StoreCall
+from everwrite.server.commands.resp.arguments import OK, CommandError
 
 _ADMIN = "admin noscript loading stale"
 _OPEN = "noscript loading stale"

@@ -1,7 +1,7 @@
 """Rows of the command table: bitmap commands."""
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key, key_range
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 from everwrite.server.commands.table.strings import SIZE_LIMIT, WHOLE_STRING
 
 ROWS: tuple[Row, ...] = (

@@ -1,6 +1,6 @@
 """Rows of the command table: blocking commands."""
 
-from everwrite.server.commands.rows import Native, Row, key, key_count, key_range
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_count, key_range
 from everwrite.server.commands.table import lists, sorted_sets
 
 _RUN = Native("blocking_commands")

@@ -1,6 +1,6 @@
 """Rows of the command table: Redis Cluster. They need the setting `redis_cluster`."""
 
-from everwrite.server.commands.rows import Row
+from everwrite.server.commands.handlers.rows import Row
 
 _ASKS = "loading stale"
 _ADMIN = "admin stale"

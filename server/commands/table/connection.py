@@ -1,6 +1,6 @@
 """Rows of the command table: connection commands."""
 
-from everwrite.server.commands.rows import Native, Row
+from everwrite.server.commands.handlers.rows import Native, Row
 
 _OWN = "noscript loading stale"
 _ADMIN = f"admin {_OWN}"

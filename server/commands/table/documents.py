@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from everwrite.server.commands import json_commands as run
-from everwrite.server.commands.merges import INCREMENTS_ADD, REMOVES_SEEN
-from everwrite.server.commands.rows import Row, key, key_range
+from everwrite.server.commands.handlers import json_commands as run
+from everwrite.server.commands.handlers.merges import INCREMENTS_ADD, REMOVES_SEEN
+from everwrite.server.commands.handlers.rows import Row, key, key_range
 
 _PATHS: Final = "Writes to different paths survive; for one path the last writer wins, and the loser is journalled."
 _INSERTS: Final = "All inserted items survive, each between its neighbours."

@@ -1,7 +1,7 @@
 """Rows of the command table: the commands that only Everwrite has."""
 
-from everwrite.server.commands import loading, merges, rest_commands
-from everwrite.server.commands.rows import Native, Row, key, key_range
+from everwrite.server.commands.handlers import loading, merges, rest_commands
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 
 ROWS: tuple[Row, ...] = (
     Row("ew.type", 2, "readonly fast", "", "0.1.0", "Get the CRDT type of a key",

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key
 from everwrite.server.commands.table.strings import FLOAT_INCREMENTS
 
 _RUN: Final = Native("field_commands")

@@ -1,7 +1,7 @@
 """Rows of the command table: hash commands."""
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key
 from everwrite.server.commands.table.sets import SAMPLED, SCANNED
 
 ROWS: tuple[Row, ...] = (

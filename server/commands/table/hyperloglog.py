@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from everwrite.server.commands.rows import Native, Row, key, key_range
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 
 _UNION: Final = "The sketches of all regions unite."
 _OWN_TYPE: Final = "A sketch is not a string: TYPE says hyperloglog, and string commands answer WRONGTYPE."

@@ -1,7 +1,7 @@
 """Rows of the command table: commands on keys of any type."""
 
-from everwrite.server.commands import dumping, key_handlers, merges, sorting
-from everwrite.server.commands.rows import Native, Row, key, key_after, key_range
+from everwrite.server.commands.handlers import dumping, key_handlers, merges, sorting
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_after, key_range
 
 _KEYSPACE = Native("keyspace_commands")
 _MOVES = f"{merges.REPLACES} Concurrent writes to the source survive there."

@@ -1,7 +1,7 @@
 """Rows of the command table: list commands."""
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key, key_count
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_count
 
 PUSH = "All pushes survive, ordered by their timestamps."
 POP = "An item is popped once in a region; two regions may pop the same item."

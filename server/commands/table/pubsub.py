@@ -1,6 +1,6 @@
 """Rows of the command table: pub/sub and client tracking.
 
-The handlers here also run inside transactions and scripts. `everwrite.server.pubsub` answers the other commands.
+The handlers here also run inside transactions and scripts. `requests.pubsub` answers the other commands.
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import is_regional_id
-from everwrite.server.commands.rows import Row
-from everwrite.server.redis.arguments import CommandError, shown
+from everwrite.server.commands.handlers.rows import Row
+from everwrite.server.commands.resp.arguments import CommandError, shown
 
 if TYPE_CHECKING:
-    from everwrite.server.commands.store_calls import StoreCall
+    from everwrite.server.commands.handlers.store_calls import StoreCall
 
 # Matching a pattern takes up to the product of the two lengths. A channel has room for the longest key.
 CHANNEL_BYTES_MAX: Final = 66 << 10

@@ -2,12 +2,12 @@
 
 import importlib
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key_count
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key_count
 
 # The handlers are in a later layer, so both kinds are found by name.
-commands = importlib.import_module("everwrite.server.scripting.commands")
-RUN = Native("everwrite.server.scripting.interpreter")
+commands = importlib.import_module("everwrite.server.commands.scripting.commands")
+RUN = Native("everwrite.server.commands.scripting.interpreter")
 WRITES = "noscript stale skip_monitor may_replicate no_mandatory_keys routed atomic"
 READS = "readonly noscript stale skip_monitor no_mandatory_keys routed"
 WRITTEN_KEYS = (key_count(2, "RW access update"),)

@@ -1,6 +1,6 @@
 """Rows of the command table: Sentinel. Applications need its queries to connect, so they are not `@admin` here."""
 
-from everwrite.server.commands.rows import Row
+from everwrite.server.commands.handlers.rows import Row
 
 _ASKS = "noscript loading stale"
 _ADMIN = f"admin {_ASKS}"

@@ -1,6 +1,6 @@
 """Rows of the command table: server commands."""
 
-from everwrite.server.commands.rows import Row
+from everwrite.server.commands.handlers.rows import Row
 
 _ADMIN = "admin noscript loading stale"
 _NO_DUMP = "No RDB file is written; use `everwrite backup`."

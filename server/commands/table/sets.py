@@ -1,7 +1,7 @@
 """Rows of the command table: set commands."""
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key, key_count, key_range
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_count, key_range
 
 SAMPLED = (
     "Above 65,536 elements, consecutive draws come from a moving window of that many. "

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key, key_count
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_count
 from everwrite.server.commands.table.sets import SAMPLED, SCANNED
 
 NATIVE: Final = Native("sorted_set_commands")

@@ -1,6 +1,6 @@
 """Rows of the command table: stream commands."""
 
-from everwrite.server.commands.rows import Native, Row, key, keys_after
+from everwrite.server.commands.handlers.rows import Native, Row, key, keys_after
 
 _NATIVE = Native("stream_commands")
 _GROUPS = Native("stream_groups")

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key, key_count, key_range
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key, key_count, key_range
 
 FLOAT_INCREMENTS: Final = (
     "Increments from all regions add up. A result beyond the range of 64-bit integers is written as a plain value."

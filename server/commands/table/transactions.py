@@ -1,7 +1,7 @@
 """Rows of the command table: transaction commands. routing/transactions.pyx answers those without a handler."""
 
-from everwrite.server.commands import merges
-from everwrite.server.commands.rows import Native, Row, key_range
+from everwrite.server.commands.handlers import merges
+from everwrite.server.commands.handlers.rows import Native, Row, key_range
 
 _QUEUEING = "noscript loading stale fast allow_busy"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from everwrite.server.process.descriptors import raise_descriptor_limit
+from everwrite.server.common.process.descriptors import raise_descriptor_limit
 from tests.cluster.processes import READY_SECONDS, Node, Region, http_get
 from tests.support import eventually
 from tests.support.differential import decode

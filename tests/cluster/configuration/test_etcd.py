@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import trio
 
-from everwrite.server.cluster_config.etcd_client import EtcdClient
-from everwrite.server.cluster_config.etcd_view import View
-from everwrite.server.conf.node_config import Etcd as Settings
+from everwrite.server.common.settings.node_config import Etcd as Settings
+from everwrite.server.control.config_sync.etcd_client import EtcdClient
+from everwrite.server.control.config_sync.etcd_view import View
 from tests.cluster.configuration.test_configuration import post_to
 from tests.cluster.etcd import Etcd
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from everwrite.server.cmdline.cli import cli
+from everwrite.server.tools.cmdline.cli import cli
 from tests.cluster.processes import HOST, REGIONS, Lab, Region, everwrite, http_get, running_lab
 from tests.support import eventually
 

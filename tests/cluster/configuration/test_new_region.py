@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.server.conf import certs
+from everwrite.server.common.settings import certs
 from tests.cluster.processes import HOST, Node
 from tests.support import eventually
 

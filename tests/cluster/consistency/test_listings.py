@@ -13,8 +13,8 @@ import redis
 
 from everwrite.client.leaders import partition_of_key
 from everwrite.client.news import read_news
-from everwrite.server.leases.replica_sets import ReplicaSets
-from everwrite.server.placement.ring import PARTITIONS, RingNode, initial_ring
+from everwrite.server.common.placement.ring import PARTITIONS, RingNode, initial_ring
+from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.links import running_links
 from tests.cluster.processes import Node, Region, http_get, running_region

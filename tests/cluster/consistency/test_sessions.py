@@ -12,7 +12,7 @@ import pytest
 
 import everwrite
 from everwrite.errors import Outcome
-from everwrite.server.conf import certs
+from everwrite.server.common.settings import certs
 from tests.cluster.processes import HOST, Node
 from tests.support import eventually
 

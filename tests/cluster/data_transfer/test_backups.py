@@ -12,12 +12,12 @@ import pytest
 import redis
 
 from everwrite.errors import BackupError
-from everwrite.server.backup.destinations import Directory
-from everwrite.server.backup.repository import Repository
-from everwrite.server.conf import certs
+from everwrite.server.common.settings import certs
+from everwrite.server.services.backup.destinations import Directory
+from everwrite.server.services.backup.repository import Repository
 from tests.cluster.processes import HOST, Background, Node, everwrite, http_get, running_lab, running_region
 from tests.cluster.sharding.test_ring_changes import change
-from tests.server.backup.conftest import moment
+from tests.server.services.backup.conftest import moment
 from tests.support import eventually
 
 

@@ -7,9 +7,9 @@ import pytest
 import trustme
 
 from tests.cluster.processes import HOST, Background, Node, everwrite, running_region
-from tests.server.transfer.conftest import SOURCE_OPTIONS
-from tests.server.transfer.samples import fill, run
-from tests.server.transfer.workload import write
+from tests.server.tools.transfer.conftest import SOURCE_OPTIONS
+from tests.server.tools.transfer.samples import fill, run
+from tests.server.tools.transfer.workload import write
 from tests.support import eventually, free_port
 from tests.support.differential import READERS, decode, in_order, redis_server
 from tests.support.serving import Peer

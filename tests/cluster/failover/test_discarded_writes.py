@@ -12,7 +12,7 @@ from tests.cluster.data_transfer.test_backups import archiving, run, wait_archiv
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.links import running_links
 from tests.cluster.processes import HOST, Background, Region, http_get
-from tests.server.backup.conftest import moment
+from tests.server.services.backup.conftest import moment
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ import psutil
 import pytest
 import trustme
 
-from everwrite.server.conf.certs import client_context, init_authority, make_node, node_certs
+from everwrite.server.common.settings.certs import client_context, init_authority, make_node, node_certs
 from tests.cluster.processes import HOST, Node, everwrite, http_get, running_node
 from tests.support import free_port
 

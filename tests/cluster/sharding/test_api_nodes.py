@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from tests.cluster.processes import Node, Region, client, http_get
-from tests.server.web.conftest import Api, connected
+from tests.server.services.web.conftest import Api, connected
 from tests.support import eventually
 from tests.support.serving import Peer
 

@@ -12,7 +12,7 @@ import redis
 
 from tests.cluster.processes import Node, Region, client, running_region
 from tests.cluster.quorum_load import Client
-from tests.server.web.conftest import Api, connected
+from tests.server.services.web.conftest import Api, connected
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from dnslib import EDNS0, RCODE, DNSRecord, EDNSOption
 
 from tests.cluster.processes import HOST, Background, lacks, program
-from tests.server.dns.test_geography import PLACES, subnet_of, write
+from tests.server.common.dns.test_geography import PLACES, subnet_of, write
 from tests.support import eventually, free_port
 
 ZONE = "db.shop.example"

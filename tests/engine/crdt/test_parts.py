@@ -15,7 +15,7 @@ from everwrite.crdt.parts import PART_BYTES, as_body, split_state
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.digest_rebuild import rebuild
-from tests.server.replicator.test_replication_store import RealNode, regions
+from tests.server.replication.replicator.test_replication_store import RealNode, regions
 from tests.support.compiled import patch_compiled
 
 NOW_MS = 1_700_000_000_000

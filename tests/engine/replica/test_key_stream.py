@@ -8,7 +8,7 @@ import everwrite
 from everwrite import ClosedError, Database
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.key_stream import KeyStream
-from everwrite.server.routing.hot_cache import hash_of_key
+from everwrite.server.requests.routing.hot_cache import hash_of_key
 
 
 def open_store(store_id: int, durability: str = "os") -> Database:

@@ -17,7 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from everwrite.replica.digest_rebuild import rebuild
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.leaf_scan import scan_leaves
-from everwrite.server.placement.ring import bitmap_of
+from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.tools.doctor import salvage
 from tests.support.stores import open_store
 

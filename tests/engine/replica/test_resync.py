@@ -10,11 +10,11 @@ import everwrite
 from everwrite import Database, GapError, ProtocolError
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.peers.messages import Batch, Message, Relayed, Resync, ResyncEnd
-from everwrite.server.peers.protocol import Identity, Role, State
-from everwrite.server.peers.receiver import Receiver
-from everwrite.server.peers.session import Session
-from everwrite.server.peers.settings import ReplicationSettings
+from everwrite.server.replication.protocol.messages import Batch, Message, Relayed, Resync, ResyncEnd
+from everwrite.server.replication.protocol.protocol import Identity, Role, State
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.settings import ReplicationSettings
 
 
 def open_store(store_id: int) -> Database:

@@ -7,7 +7,7 @@ from typing import Any
 
 from everwrite.api.database import Database
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.causal_sessions import Sessions
 from tests.support.stores import exchange, open_store
 
 START_MS = 1_700_000_000_000

@@ -10,11 +10,11 @@ import everwrite
 from everwrite.api.database import Database
 from everwrite.crdt.tokens import merge, positions_in
 from everwrite.replica.read_repair import seen_by_writers, write_after
-from everwrite.server.peers.peer import PeerTable
-from everwrite.server.peers.protocol import Identity
-from everwrite.server.peers.reports import announce_origin
-from everwrite.server.placement.ring import RingNode, initial_ring
-from everwrite.server.sessions.causal_sessions import Sessions
+from everwrite.server.common.placement.ring import RingNode, initial_ring
+from everwrite.server.replication.protocol.peer import PeerTable
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.reports import announce_origin
+from everwrite.server.requests.sessions.causal_sessions import Sessions
 from tests.support.stores import open_store
 
 

@@ -11,7 +11,7 @@ import msgpack
 from everwrite.crdt.batch import decode_batch, encode_batch
 from everwrite.errors import ClockDriftError, EverwriteError, GapError, ProtocolError, TooLargeError
 from everwrite.fs.memory_files import MemoryFiles
-from everwrite.server.reactor.frontend import Frontend
+from everwrite.server.requests.reactor.frontend import Frontend
 from tests.fuzz.structures import mutate as mutate
 from tests.fuzz.structures import unpack
 from tests.support.serving import request

@@ -15,8 +15,8 @@ import trio
 import trio.testing
 
 from everwrite.errors import ProtocolError
-from everwrite.server.commands.command_table import TABLE, row_of
-from everwrite.server.redis.resp import RespParser
+from everwrite.server.commands.handlers.command_table import TABLE, row_of
+from everwrite.server.commands.resp.resp import RespParser
 from tests.support import ROOT
 from tests.support.serving import request, serving
 

@@ -5,8 +5,8 @@ from random import Random
 
 from dnslib import EDNS0, DNSRecord, EDNSOption
 
-from tests.server.dns.test_dns import COOKIE, NAME, SUBNETS
-from tests.server.dns.test_packets import HOSTS, asking, make_near_zone
+from tests.server.common.dns.test_dns import COOKIE, NAME, SUBNETS
+from tests.server.common.dns.test_packets import HOSTS, asking, make_near_zone
 
 ZONE = make_near_zone()
 # The server ignores longer datagrams.

@@ -5,13 +5,13 @@ import struct
 from contextlib import suppress
 from itertools import pairwise
 
-from everwrite.server.rdb import hyperloglog, payloads
-from everwrite.server.rdb.append_only import manifest_files, read_commands
-from everwrite.server.rdb.files import FileReader, FileWriter, check_file
-from everwrite.server.rdb.kernels import crc64
-from everwrite.server.rdb.types import commands_of
-from everwrite.server.rdb.values import Hash, RdbError, Stream
-from tests.server.transfer.samples import FILES
+from everwrite.server.commands.rdb import hyperloglog, payloads
+from everwrite.server.commands.rdb.append_only import manifest_files, read_commands
+from everwrite.server.commands.rdb.files import FileReader, FileWriter, check_file
+from everwrite.server.commands.rdb.kernels import crc64
+from everwrite.server.commands.rdb.types import commands_of
+from everwrite.server.commands.rdb.values import Hash, RdbError, Stream
+from tests.server.tools.transfer.samples import FILES
 
 WORDS = [b"REDIS0009", b"REDIS0015", b"VALKEY081", b"\x13keydb-subexpire-key", b"\x14keydb-subexpire-when", b"HYLL"]
 

@@ -1,7 +1,7 @@
 """The RESP request parser must agree with its reference model, however the input is split."""
 
 from tests.reference.resp_twin import parse_requests
-from tests.server.redis.test_resp import feed_all, multibulk
+from tests.server.commands.resp.test_resp import feed_all, multibulk
 
 WORDS = [b"\r\n", b"*1\r\n", b"$1\r\n", b"$-1", b"\\x41", b"1048576", b"67108864", b"9223372036854775807"]
 

@@ -1,0 +1,104 @@
+"""The command table: loads the rows of every family in `table/` into the native dispatcher."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from everwrite.server.commands.handlers import store_calls
+from everwrite.server.commands.handlers.rows import Native, Row
+from everwrite.server.commands.resp import dispatch
+
+__all__ = ["BY_NAME", "FAMILIES", "GROUP_OF", "SUBCOMMANDS", "TABLE", "key_positions", "keys_of", "row_of"]
+
+# The modules in `table/`, each with the group that COMMAND DOCS names.
+FAMILIES: Final = {
+    "strings": "string",
+    "keys": "generic",
+    "hashes": "hash",
+    "hash_fields": "hash",
+    "sets": "set",
+    "lists": "list",
+    "sorted_sets": "sorted-set",
+    "geo": "geo",
+    "bitmaps": "bitmap",
+    "hyperloglog": "hyperloglog",
+    "streams": "stream",
+    "documents": "json",
+    "transactions": "transactions",
+    "blocking": "blocking",
+    "scripting": "scripting",
+    "pubsub": "pubsub",
+    "connection": "connection",
+    "server": "server",
+    "acl": "acl",
+    "sentinel": "sentinel",
+    "cluster": "cluster",
+    "extensions": "everwrite",
+}
+# As in Redis, HELP has one of these categories if all other subcommands have it.
+_TOPICS: Final = frozenset({"@connection", "@keyspace", "@scripting", "@stream"})
+
+
+def _rows_of(family: str) -> Iterator[Row]:
+    """The rows of a family, and a HELP subcommand for each container that has none."""
+    rows: Sequence[Row] = importlib.import_module(f"everwrite.server.commands.table.{family}").ROWS
+    yield from rows
+    names = {row.name for row in rows}
+    for row in rows:
+        subcommands = [set(each.categories) for each in rows if each.name.startswith(f"{row.name}|")]
+        if subcommands and f"{row.name}|help" not in names:
+            topic = " ".join(sorted(_TOPICS.intersection(*subcommands)))
+            yield Row(f"{row.name}|help", 2, "loading stale", topic, row.since, "List the subcommands")
+
+
+def _handler_of(row: Row) -> object:
+    """The capsule of the C function that runs a row, or None."""
+    if row.run is None:
+        return None
+    module, function = row.run if isinstance(row.run, Native) else Native("store_calls", "run_python")
+    function = function or "run_" + row.name.replace("|", "_").replace("-", "_").replace(".", "_")
+    module = module if "." in module else f"everwrite.server.commands.handlers.{module}"
+    return importlib.import_module(module).__pyx_capi__[function]
+
+
+def _load() -> dict[Row, str]:
+    found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
+    # A family may add subcommands to a container of another.
+    groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
+    for row in groups:
+        index = dispatch.define(row, _handler_of(row))
+        if callable(row.run):
+            store_calls.HANDLERS[index] = row.run
+    return groups
+
+
+GROUP_OF: Final = _load()
+# Every row, at its index in the native table.
+TABLE: Final = tuple(GROUP_OF)
+BY_NAME: Final = {row.name: row for row in TABLE}
+SUBCOMMANDS: Final[dict[str, list[Row]]] = {}
+for _row in TABLE:
+    if "|" in _row.name:
+        SUBCOMMANDS.setdefault(_row.name.partition("|")[0], []).append(_row)
+
+
+def row_of(words: Sequence[bytes]) -> Row | None:
+    """The row of a command, given as its words; of a known subcommand, that one's. None if it is unknown."""
+    found = dispatch.locate(words)
+    return TABLE[found[0]] if found else None
+
+
+def key_positions(words: Sequence[bytes]) -> list[int]:
+    """The positions of the keys that a command names."""
+    found = dispatch.locate(words)
+    return found[1] if found else []
+
+
+def keys_of(words: Sequence[bytes]) -> list[bytes]:
+    """The keys that a command is routed by: those it names or, if it is keyed and names none, the empty key."""
+    found = dispatch.locate(words)
+    if found is None:
+        return []
+    return [words[position] for position in found[1]] or ([b""] if TABLE[found[0]].keyed else [])

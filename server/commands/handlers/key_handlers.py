@@ -1,0 +1,78 @@
+"""SWAPDB."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from everwrite.bindings import access
+from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.server.commands.resp.arguments import OK, CommandError, integer
+
+if TYPE_CHECKING:
+    from everwrite.server.commands.handlers.store_calls import StoreCall
+
+__all__ = ["swapdb"]
+
+SWAPPED_KEYS_MAX: Final = 10_000
+
+
+@contextmanager
+def _selected(call: StoreCall, database: int) -> Iterator[None]:
+    before, call.database = call.database, database
+    try:
+        yield
+    finally:
+        call.database = before
+
+
+def _run_in(call: StoreCall, number: int, *words: bytes | str | int) -> object:
+    with _selected(call, call.database_id(number)):
+        return call.run(*words)
+
+
+def _database_number(arg: bytes, which: str) -> int:
+    error = f"ERR invalid {which} DB index"
+    if not -(1 << 31) <= (number := integer(arg, error)) < 1 << 31:
+        raise CommandError(error)
+    return number
+
+
+def swapdb(call: StoreCall) -> object:
+    """SWAPDB index1 index2. The database is part of a stored key, so every key has to be moved."""
+    pair = first, second = _database_number(call.args[1], "first"), _database_number(call.args[2], "second")
+    if not all(0 <= number < DATABASES for number in pair):
+        raise CommandError("ERR DB index is out of range")
+    if first == second:
+        return OK
+    call.require_types()
+    counts = access.database_key_counts(call.store)
+    if call.sharded or counts[first] + counts[second] > SWAPPED_KEYS_MAX:
+        raise CommandError(
+            f"ERR SWAPDB moves every key in one atomic step, so it needs a region with one replica set and at most "
+            f"{SWAPPED_KEYS_MAX} keys in the two databases; nothing was done"
+        )
+    names: dict[int, set[bytes]] = {}
+    for number in pair:
+        with _selected(call, call.database_id(number)):
+            names[number] = set(call.run("keys", "*"))
+    prefixes = [database_prefix(call.database_id(number)) for number in pair]
+    written = [prefix + name for name in names[first] | names[second] for prefix in prefixes]
+    if written and call.host is not None and (home := call.host.sessions.home_of([b"del", *written])) is not None:
+        raise CommandError(f"CROSSSLOT SWAPDB would write keys whose home is {home}; nothing was done: run it there")
+    spare = b"\0ew.swap\0" + random.randbytes(16)
+    try:
+        for name in sorted(names[first] | names[second]):
+            # COPY and MOVE do nothing if the source is missing, or has expired since it was listed.
+            if name in names[second]:
+                _run_in(call, second, "copy", name, spare)
+                _run_in(call, second, "del", name)
+            _run_in(call, first, "move", name, second)
+            _run_in(call, second, "copy", spare, name, "db", first)
+            _run_in(call, second, "del", spare)
+    except CommandError:
+        call.abort()
+        raise
+    return OK

@@ -1,0 +1,51 @@
+"""Commands that list, count, flush, rename and copy the keys of a database."""
+
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.databases cimport DATABASES, database_number
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Call, Command
+from everwrite.util.coding cimport Slice
+
+cdef enum:
+    ALL_DATABASES = -1
+
+
+cdef inline const char* reserved_key_error() noexcept nogil:
+    return b"ERR the key begins with a prefix that is reserved for the databases 1 to 15"
+
+
+cdef inline uint64_t keys_in(Keyspace keys, int database) noexcept nogil:
+    """The number of keys in a database, or in ALL_DATABASES, with those that have expired but are not yet removed.
+
+    For an instance of a regional database it is an upper bound: the keys of all instances.
+    """
+    cdef uint64_t count = keys.live_keys
+    cdef int i
+    if database > 0:
+        return keys.reserved_keys[database_number(database)]
+    for i in range(DATABASES if database == 0 else 1):
+        count -= keys.reserved_keys[i]
+    return count
+
+
+# The number of the database that the arguments of COPY name; -1 if they name no valid one.
+cdef int copy_database(const Slice* args, size_t count) noexcept nogil
+
+cdef void run_dbsize(Store store, Call* call) noexcept nogil
+cdef void run_randomkey(Store store, Call* call) noexcept nogil
+cdef void run_scan(Store store, Call* call) noexcept nogil
+cdef void run_keys(Store store, Call* call) noexcept nogil
+cdef void run_flushdb(Store store, Call* call) noexcept nogil
+cdef void run_flushall(Store store, Call* call) noexcept nogil
+cdef void run_rename(Store store, Call* call) noexcept nogil
+cdef void run_renamenx(Store store, Call* call) noexcept nogil
+cdef void run_copy(Store store, Call* call) noexcept nogil
+cdef void run_move(Store store, Call* call) noexcept nogil
+cdef void run_ew_move(Store store, Call* call) noexcept nogil
+
+
+cdef inline bint is_sweep(const Command* command) noexcept nogil:
+    """Whether a command visits all keys of a database."""
+    return command != NULL and command.routed and command.run in (run_keys, run_flushdb, run_flushall)

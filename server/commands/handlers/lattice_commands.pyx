@@ -1,0 +1,323 @@
+"""Commands on siblings, bounded counters and types; see lattice_commands.pxd."""
+
+from libc.stdint cimport INT64_MIN, int64_t, uint64_t
+
+from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
+from everwrite.crdt.state cimport KIND_BOUNDED, KIND_MULTI, KIND_STRING, head_deadline, row_live, wide_t
+from everwrite.keys.generic cimport op_expire_at, op_type
+from everwrite.keys.keyspace cimport SetFlag
+from everwrite.keys.siblings cimport op_sibling_write, op_siblings
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
+from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
+from everwrite.server.commands.resp.resp cimport (
+    reply_array, reply_error, reply_integer, reply_null, reply_ok, reply_raw, reply_simple,
+)
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice
+from everwrite.util.decimals cimport parse_integer
+from everwrite.util.status cimport Status
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from everwrite.bindings.siblings import siblings
+from everwrite.crdt.kinds import KIND_NAMES
+from everwrite.errors import EverwriteError, TokenError
+from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.settings.token_keys import tokens_of
+from everwrite.server.replication.protocol.reports import origin_names
+
+
+class Want(NamedTuple):
+    """How many rights a store needs at once, 0: some for later; of a quota its limit, and when it ends (Unix ms)."""
+
+    needed: int
+    limit: int = 0
+    until_ms: int = 0
+
+
+# By store id: who is told when a store runs out of rights of a bounded counter, and who says what of a quota's limit a
+# store may give out.
+rights_wanted: dict[int, Callable[[bytes, Want], object]] = {}
+quota_shares: dict[int, Callable[[bytes, int], int]] = {}
+
+cdef enum:
+    KIND_NAMES_MAX = 16
+    # Of the amount that was taken last: with fewer rights than so many times as much, others are asked for some.
+    RIGHTS_AHEAD = 20
+    QUOTA_SECONDS_MAX = 366 * 86400
+
+_LATTICES = [name.encode() for name in KIND_NAMES]
+cdef const char* lattices[KIND_NAMES_MAX]
+for _lattice_kind, _lattice_name in enumerate(_LATTICES):
+    lattices[_lattice_kind] = _lattice_name
+
+
+cdef void run_siblings(Store store, Call* call) noexcept nogil:
+    cdef int count = op_siblings(store.keyspace, call.args[1])
+    if count < 0:
+        reply_status(call.reply, count)
+        return
+    note_lookup(call, count > 0)
+    if count == 0:
+        reply_null(call.reply)
+    else:
+        _reply_siblings(store, call)
+
+
+cdef void _reply_siblings(Store store, Call* call) noexcept with gil:
+    cdef bytes encoded
+    cdef Slice key = call.args[1]
+    try:
+        found = siblings(store, key.data[: key.size])
+        names = origin_names(store)
+        values = []
+        for each in found.values:
+            region, node = names.get(each.origin, (None, None))
+            values.append({
+                "value": each.value, "region": region, "node": node, "at_ms": each.timestamp >> 16,
+                "origin": f"{each.origin:016x}", "timestamp": str(each.timestamp),
+            })
+        encoded = encode(
+            {"context": tokens_of(store).encode(found.context), "values": values}, call.reply.protocol
+        )
+        reply_raw(call.reply, <const char*>encoded, len(encoded))
+    except EverwriteError:
+        reply_error(call.reply, b"ERR the values of the key can't be read")
+
+
+cdef int _load_context(Store store, Slice text, Vector* seen) noexcept with gil:
+    try:
+        vector_load(seen, tokens_of(store).decode(text.data[: text.size]))
+    except TokenError:
+        return Status.ERR_DECODE
+    except MemoryError:
+        return Status.ERR_MEMORY
+    return Status.OK
+
+
+cdef void run_resolve(Store store, Call* call) noexcept nogil:
+    cdef Vector seen
+    cdef Slice old
+    cdef bint found
+    cdef int status
+    vector_init(&seen)
+    status = _load_context(store, call.args[2], &seen)
+    if status == Status.ERR_DECODE:
+        reply_error(call.reply, b"ERR the context must be one that EW.SIBLINGS has answered; nothing was changed")
+    else:
+        if status == Status.OK:
+            status = op_sibling_write(
+                store.keyspace, call.args[1], call.args[3], SetFlag.SET_KEEPTTL, 0, &seen, &old, &found
+            )
+        if status == Status.ERR_GUARD:
+            reply_error(call.reply, b"BEHIND this node lacks some of what the context names; nothing was done: try "
+                        b"again, or ask another node")
+        elif status < 0:
+            reply_status(call.reply, status)
+        else:
+            reply_ok(call.reply)
+    vector_free(&seen)
+
+
+cdef void run_lattice(Store store, Call* call) noexcept nogil:
+    cdef int kind = op_type(store.keyspace, call.args[1])
+    cdef size_t i
+    if kind < 0:
+        reply_status(call.reply, kind)
+        return
+    if kind == KIND_STRING:
+        for i in range(store.keyspace.head.size):
+            if row_live(&store.keyspace.head.rows[i]):
+                reply_simple(call.reply, b"counter")
+                return
+        reply_simple(call.reply, b"register")
+    elif kind == KIND_MULTI:
+        reply_simple(call.reply, b"siblings")
+    else:
+        reply_simple(call.reply, lattices[kind])
+
+
+# ---- bounded counters ----
+
+
+cdef int64_t _rights(Store store) noexcept nogil:
+    """What this store may take from the counter that was read last."""
+    cdef wide_t held = 0
+    cdef wide_t rights
+    cdef size_t i
+    for i in range(store.bounded_counters.generation_count):
+        rights = store.bounded_counters.rights(i, store.keyspace.own_origin)
+        if rights > 0:
+            held = held + rights
+    return <int64_t>held if held < (<wide_t>1 << 62) else <int64_t>1 << 62
+
+
+cdef void _want_rights(Store store, Slice key, int64_t needed, int64_t limit, int64_t until_ms) noexcept with gil:
+    wanted = rights_wanted.get(store.store_id)
+    if wanted is not None:
+        wanted(key.data[: key.size], Want(needed, limit, until_ms))
+
+
+cdef int _take(Store store, Slice key, int64_t amount, int64_t limit, int64_t until_ms, int64_t* value) noexcept nogil:
+    """Take from a bounded counter, and have others asked for rights when this store runs out of them."""
+    cdef int status = store.bounded_counters.decrement(key, <uint64_t>amount, value)
+    cdef int64_t left
+    if status == Status.ERR_NO_RIGHTS:
+        _want_rights(store, key, amount, limit, until_ms)
+    elif status >= 0 and store.bounded_counters.read(key) > 0:
+        # Before they are used up, so that as a rule nobody is refused while others have some left.
+        left = _rights(store)
+        if left < RIGHTS_AHEAD * amount and left < value[0] - store.bounded_counters.minimum():
+            _want_rights(store, key, 0, limit, until_ms)
+    return status
+
+
+cdef void add_to_bounded(Store store, Call* call, int64_t amount) noexcept nogil:
+    cdef int64_t value = 0
+    cdef int status
+    if amount == INT64_MIN:
+        reply_error(call.reply, b"ERR decrement would overflow")
+        return
+    if amount >= 0:
+        status = Status.OK
+        if amount:
+            status = store.bounded_counters.increment(call.args[1], 0, <uint64_t>amount, &value)
+        else:
+            status = min(0, store.bounded_counters.read(call.args[1]))
+            value = store.bounded_counters.value()
+    else:
+        status = _take(store, call.args[1], -amount, 0, 0, &value)
+    if status < 0:
+        reply_status(call.reply, status)
+    else:
+        reply_integer(call.reply, value)
+
+
+cdef void run_bounded(Store store, Call* call) noexcept nogil:
+    """EW.BCOUNTER key [MIN minimum [ADD amount]]: value, minimum and this node's rights."""
+    cdef int64_t minimum = 0, amount = 0, value = 0
+    cdef int kind
+    cdef int status = Status.OK
+    if call.count != 2 and call.count != 4 and call.count != 6:
+        reply_syntax_error(call.reply)
+        return
+    if call.count >= 4 and not is_word(call.args[2], b"MIN") or call.count == 6 and not is_word(call.args[4], b"ADD"):
+        reply_syntax_error(call.reply)
+        return
+    if call.count >= 4 and not parse_integer(call.args[3], &minimum) or (
+        call.count == 6 and not (parse_integer(call.args[5], &amount) and amount >= 0)
+    ):
+        reply_not_integer(call.reply)
+        return
+    kind = op_type(store.keyspace, call.args[1])
+    if kind > 0 and kind != KIND_BOUNDED:
+        kind = Status.ERR_WRONG_TYPE
+    if kind < 0:
+        reply_status(call.reply, kind)
+        return
+    if call.count == 2 and kind == 0:
+        reply_null(call.reply)
+        return
+    if kind == 0 or amount:
+        # Only an increment creates it.
+        status = store.bounded_counters.increment(call.args[1], minimum, <uint64_t>(amount if amount else 1), &value)
+        if status >= 0 and amount == 0:
+            status = store.bounded_counters.decrement(call.args[1], 1, &value)
+    if status >= 0:
+        status = store.bounded_counters.read(call.args[1])
+    if status < 0:
+        reply_status(call.reply, status)
+        return
+    reply_array(call.reply, 3)
+    reply_integer(call.reply, store.bounded_counters.value())
+    reply_integer(call.reply, store.bounded_counters.minimum())
+    reply_integer(call.reply, _rights(store))
+
+
+# ---- quotas ----
+
+
+cdef bint _has_share(Store store) noexcept nogil:
+    """Whether this store, in any incarnation, has added to the counter that was read last."""
+    cdef size_t i
+    for i in range(store.bounded_counters.cell_count):
+        if (
+            store.bounded_counters.cells[i].origin == store.bounded_counters.cells[i].target
+            and store.bounded_counters.cells[i].origin >> 16 == store.keyspace.own_origin >> 16
+        ):
+            return True
+    return False
+
+
+cdef int64_t _share(Store store, Slice key, int64_t limit) noexcept with gil:
+    share = quota_shares.get(store.store_id)
+    return limit if share is None else share(key.data[: key.size], limit)
+
+
+cdef int _open_quota(Store store, Slice key, int64_t limit, int64_t until_ms) noexcept nogil:
+    """Add this store's share to a quota, unless it has."""
+    cdef int64_t value = 0, share, deadline
+    cdef int ended = Status.OK
+    cdef bint alone = not store.log.grouping
+    cdef int status = store.bounded_counters.read(key)
+    # A request that was under way for long is about a window that is over.
+    if status < 0 or (status > 0 and _has_share(store)) or until_ms <= store.clock.now_ms():
+        return min(status, 0)
+    deadline = head_deadline(&store.keyspace.head) if status > 0 else 0
+    share = _share(store, key, limit)
+    if share <= 0:
+        return Status.OK
+    if alone:
+        store.log.batch_begin()
+    status = store.bounded_counters.increment(key, 0, <uint64_t>share, &value)
+    if status >= 0 and until_ms > deadline:
+        # Never earlier: what others count would be over, and everybody would get another share.
+        status = op_expire_at(store.keyspace, key, until_ms)
+    if alone:
+        ended = store.log.batch_end()
+    return min(status, ended, 0)
+
+
+def open_quota(Store store not None, bytes key not None, int64_t limit, int64_t until_ms):
+    """Add this store's share to a quota that ends at `until_ms`, unless it has."""
+    cdef Slice name = bytes_slice(key)
+    cdef int status
+    with nogil:
+        store.lock()
+        status = _open_quota(store, name, limit, until_ms)
+        store.unlock()
+    store.committer.checked_commit(status)
+
+
+cdef void run_quota(Store store, Call* call) noexcept nogil:
+    """EW.QUOTA key limit seconds [amount]: whether it may be taken, what this node has left, and ms to the end."""
+    cdef int64_t limit = 0, seconds = 0, amount = 1, value = 0, now = store.clock.now_ms(), until_ms
+    cdef int status
+    if call.count > 5 or not parse_integer(call.args[2], &limit) or not parse_integer(call.args[3], &seconds) or (
+        call.count == 5 and not parse_integer(call.args[4], &amount)
+    ):
+        reply_not_integer(call.reply)
+        return
+    if limit < 1 or seconds < 1 or seconds > QUOTA_SECONDS_MAX or amount < 1:
+        reply_error(call.reply, b"ERR EW.QUOTA: limit, seconds (at most a year) and amount must be positive")
+        return
+    # Windows begin at the same moments everywhere.
+    until_ms = (now // (1000 * seconds) + 1) * 1000 * seconds
+    status = _open_quota(store, call.args[1], limit, until_ms)
+    if status >= 0:
+        status = store.bounded_counters.read(call.args[1])
+    if status > 0:
+        status = _take(store, call.args[1], amount, limit, until_ms, &value)
+    elif status == 0:
+        # Others have the whole limit, and this node hasn't heard of it.
+        _want_rights(store, call.args[1], amount, limit, until_ms)
+        status = Status.ERR_NO_RIGHTS
+    if status < 0 and status != Status.ERR_NO_RIGHTS:
+        reply_status(call.reply, status)
+        return
+    reply_array(call.reply, 3)
+    reply_integer(call.reply, status >= 0)
+    reply_integer(call.reply, _rights(store) if store.bounded_counters.read(call.args[1]) > 0 else 0)
+    reply_integer(call.reply, until_ms - now)

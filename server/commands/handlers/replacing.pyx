@@ -1,0 +1,49 @@
+"""Replacing a key whole; see replacing.pxd."""
+
+cimport cython
+from libc.stdint cimport uint64_t
+
+from everwrite.keys.replacements cimport op_end_replacement
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.store_calls cimport StoreCall
+from everwrite.server.commands.resp.dispatch cimport FEATURE_REPLACEMENTS, Call
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice
+from everwrite.util.status cimport Status
+
+__all__ = ["Replacing"]
+
+
+cdef int end_replacement(Store store, Call* call, Slice key, uint64_t after) noexcept nogil:
+    cdef int status = Status.OK
+    # Until every node can decode the record, concurrent replacements merge.
+    if call.features & FEATURE_REPLACEMENTS:
+        status = op_end_replacement(store.keyspace, key, after)
+    call.aborted |= status < 0
+    return status
+
+
+@cython.final
+cdef class Replacing:
+    """A context in which a Python handler writes the new content of the client's `key`.
+
+    Entering deletes the key. An exception aborts the call.
+    """
+
+    cdef StoreCall call
+    cdef bytes key
+    cdef uint64_t after
+
+    def __init__(self, StoreCall call not None, bytes key not None):
+        self.call, self.key = call, key
+
+    def __enter__(self):
+        self.after = self.call.store.keyspace.last_timestamp()
+        self.call.run("del", self.key)
+
+    def __exit__(self, kind, error, traceback):
+        if error is not None:
+            self.call.abort()
+            return
+        stored = self.call.stored(self.key)
+        self.call.store._check(end_replacement(self.call.store, self.call.live(), bytes_slice(stored), self.after))

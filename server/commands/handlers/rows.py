@@ -1,0 +1,161 @@
+"""The row type of the command table: what routing, COMMAND and the command reference know about a command."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from everwrite.server.commands.handlers.store_calls import StoreCall
+
+__all__ = ["KeySpec", "Native", "Row", "key", "key_after", "key_count", "key_range", "keys_after"]
+
+# Flags that COMMAND does not show, because Redis does not have them.
+OWN_FLAGS = frozenset({"atomic", "everywhere", "internal", "routed"})
+
+
+class KeySpec(NamedTuple):
+    """Where some of a command's keys are, as in Redis's key specifications.
+
+    The keys begin at argument `start` or, with a `keyword`, after its first occurrence from there on. If `counted`,
+    the argument at that place is the number of keys that follow. Otherwise `last` is the offset of the last key, or,
+    if negative, its position from the end; with a `limit`, the keys are that fraction of the remaining arguments.
+    """
+
+    flags: str
+    start: int
+    last: int = 0
+    step: int = 1
+    limit: int = 0
+    keyword: str = ""
+    counted: bool = False
+
+
+def key(index: int, flags: str) -> KeySpec:
+    """One key at a fixed position. `flags` are Redis's, such as "RO access" or "RW insert"."""
+    return KeySpec(flags, index)
+
+
+def key_range(first: int, last: int, step: int, flags: str) -> KeySpec:
+    """Every `step`-th argument from position `first` to position `last` (negative: from the end)."""
+    return KeySpec(flags, first, last - first if last >= 0 else last, step)
+
+
+def key_count(index: int, flags: str, step: int = 1) -> KeySpec:
+    """The keys that follow a `numkeys` argument at position `index`, as every `step`-th argument."""
+    return KeySpec(flags, index, step=step, counted=True)
+
+
+def key_after(keyword: str, start: int, flags: str) -> KeySpec:
+    """The key that follows `keyword`, which is searched from position `start`."""
+    return KeySpec(flags, start, keyword=keyword)
+
+
+def keys_after(keyword: str, start: int, flags: str, limit: int = 0) -> KeySpec:
+    """The arguments that follow `keyword`; with `limit=2`, their first half."""
+    return KeySpec(flags, start, -1, limit=limit, keyword=keyword)
+
+
+class Native(NamedTuple):
+    """A handler that a .pxd declares, in `everwrite.server.commands.handlers` unless `module` has dots.
+
+    `function` defaults to `run_<command>`.
+    """
+
+    module: str
+    function: str = ""
+
+
+class Row:
+    """One command, or a subcommand named "container|subcommand".
+
+    Args:
+        name: In lower case.
+        arity: The number of words, with the name; negative: at least so many.
+        flags: Redis's command flags, separated by blanks. Also `atomic`: the handler's changes are logged as one
+            group; `routed`: it may use keys that it does not name, and without keys it runs where the empty key
+            would; `everywhere`: its reply waits for all live members; `internal`: nodes send it to each other, and
+            restricted users may not.
+        categories: ACL categories; those that follow from the flags are added.
+        since: The version of Redis, or for an extension of Everwrite, that introduced it.
+        summary: One line.
+        keys: At most three key specifications.
+        run: The handler, which runs under the store's lock. None: `Control` answers at the client's node.
+        merge: What concurrent writes in different regions give. Required for writes.
+        differs: How the command deliberately differs from Redis.
+    """
+
+    __slots__ = ("arity", "categories", "differs", "flags", "keys", "merge", "name", "run", "since", "summary")
+
+    def __init__(
+        self,
+        name: str,
+        arity: int,
+        flags: str,
+        categories: str,
+        since: str,
+        summary: str,
+        *,
+        keys: tuple[KeySpec, ...] = (),
+        run: Native | Callable[[StoreCall], object] | None = None,
+        merge: str = "",
+        differs: str = "",
+    ) -> None:
+        self.name = name
+        self.arity = arity
+        self.flags = tuple(flags.split())
+        self.since = since
+        self.summary = summary
+        self.keys = keys
+        self.run = run
+        self.merge = merge
+        self.differs = differs
+        implied = {"readonly": "@read", "write": "@write", "admin": "@admin @dangerous", "blocking": "@blocking"}
+        if "@scripting" in categories:
+            del implied["readonly"]  # as in Redis, +@read must not let a user run scripts
+        derived = " ".join(implied[flag] for flag in self.flags if flag in implied)
+        speed = "@fast" if "fast" in self.flags else "@slow"
+        self.categories = tuple(dict.fromkeys(f"{categories} {derived} {speed}".split()))
+
+    def __repr__(self) -> str:
+        return f"<Row {self.name}>"
+
+    @property
+    def writes(self) -> bool:
+        """Whether it may change the store."""
+        return "write" in self.flags or ("may_replicate" in self.flags and self.keyed)
+
+    @property
+    def keyed(self) -> bool:
+        """Whether it is routed by its keys."""
+        return bool(self.keys) or "routed" in self.flags
+
+    @property
+    def is_leaf(self) -> bool:
+        """Whether it acts on keys itself, rather than by running the commands of a client."""
+        wraps = self.name in ("ew.once", "ew.group", "ew.batch", "ew.once_batch")
+        wraps |= bool({"@scripting", "@transaction"} & {*self.categories})
+        return self.run is not None and self.keyed and not wraps
+
+    @property
+    def atomic(self) -> bool:
+        """Whether the dispatcher wraps its handler in an atomic group."""
+        return "atomic" in self.flags or (self.writes and callable(self.run))
+
+    @property
+    def movable_keys(self) -> bool:
+        """Whether the positions of its keys depend on its arguments."""
+        return any(spec.keyword or spec.counted for spec in self.keys)
+
+    @property
+    def key_range(self) -> tuple[int, int, int]:
+        """The first and last position and the step of the keys at fixed positions, as COMMAND INFO has them."""
+        fixed = [spec for spec in self.keys if not (spec.keyword or spec.counted)]
+        if not fixed:
+            return 0, 0, 0
+        final = fixed[-1]
+        return fixed[0].start, final.last if final.last < 0 else final.start + final.last, final.step
+
+    def accepts(self, count: int) -> bool:
+        """Whether a command of `count` words fits the arity."""
+        return count == self.arity if self.arity > 0 else count >= -self.arity

@@ -1,0 +1,187 @@
+"""XDELEX and XACKDEL; see stream_deletion.pxd."""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.stream_format cimport STREAM_GROUP, StreamId, id_higher, id_less
+from everwrite.keys.consumer_groups cimport ConsumerGroup, group_load_stream, group_save, group_select, records_open
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.pending_entries cimport PendingWalk, pending_next, pending_open
+from everwrite.keys.streams cimport EntryWalk, entries_next, entries_open, op_stream_delete
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.stream_commands cimport id_argument, parse_stream_id
+from everwrite.server.commands.handlers.stream_delivery cimport stage_acknowledgement
+from everwrite.server.commands.handlers.stream_groups cimport refuse_with, run_with_group
+from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.resp.replies cimport is_word
+from everwrite.server.commands.resp.resp cimport reply_array, reply_integer
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.arguments cimport slice_bytes
+from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_slice, get_slice, put_slice, reader_left, reader_of
+from everwrite.util.decimals cimport parse_integer
+from everwrite.util.status cimport Status
+
+
+cdef enum References:
+    # What the groups' references to an entry mean for its deletion.
+    REFERENCES_UNSET = 0
+    REFERENCES_KEPT = 1         # KEEPREF
+    REFERENCES_DROPPED = 2      # DELREF
+    REFERENCES_PREVENT = 3      # ACKED
+
+
+cdef enum:
+    # The reply for each ID, except that ENTRY_MISSING is sent as -1.
+    ENTRY_MISSING = 0
+    ENTRY_DELETED = 1
+    ENTRY_REFERENCED = 2
+
+
+cdef struct Deletion:
+    int references
+    size_t first                # the position of the IDs among the arguments
+    int64_t count
+    bint deleted                # an entry so far
+
+
+cdef int _references_option(Slice word) noexcept nogil:
+    if is_word(word, b"KEEPREF"):
+        return REFERENCES_KEPT
+    if is_word(word, b"DELREF"):
+        return REFERENCES_DROPPED
+    return REFERENCES_PREVENT if is_word(word, b"ACKED") else REFERENCES_UNSET
+
+
+cdef bint _parse_deletion(Call* call, size_t at, Deletion* deletion) noexcept nogil:
+    """Read the options from args[at] on. False: the error was replied."""
+    deletion.references, deletion.first, deletion.deleted = REFERENCES_UNSET, 0, False
+    while at < call.count:
+        if deletion.references == REFERENCES_UNSET and _references_option(call.args[at]):
+            deletion.references = _references_option(call.args[at])
+            at += 1
+        elif not is_word(call.args[at], b"IDS") or at + 1 == call.count:
+            return refuse_with(call, b"ERR syntax error")
+        elif not parse_integer(call.args[at + 1], &deletion.count) or deletion.count < 1:
+            return refuse_with(call, b"ERR Number of IDs must be a positive integer")
+        elif <size_t>deletion.count > call.count - at - 2:
+            return refuse_with(call, b"ERR The `numids` parameter must match the number of arguments")
+        else:
+            deletion.first = at + 2
+            at += 2 + deletion.count
+    return deletion.first != 0 or refuse_with(call, b"ERR IDS option is required")
+
+
+cdef int _list_groups(Keyspace keys, ConsumerGroup* group, Buffer* names) noexcept nogil:
+    cdef Walk walk
+    cdef Slice name
+    cdef int status = records_open(keys, group, STREAM_GROUP, &walk)
+    while status == Status.OK:
+        status = walk_next(&walk, keys.lsm, &name)
+        if status <= 0:
+            break
+        status = Status.ERR_MEMORY if put_slice(names, name) else Status.OK
+    walk_free(&walk, keys.lsm)
+    return status
+
+
+cdef int _is_undelivered(Keyspace keys, ConsumerGroup* group, StreamId entry) noexcept nogil:
+    """Whether an entry is ahead of its writer's cursor, as one is that has arrived late from another region."""
+    cdef EntryWalk walk
+    cdef const StreamId* cursors = <const StreamId*>group.cursors.data
+    cdef bint ahead = False
+    cdef size_t i
+    cdef int status = entries_open(keys, &walk, entry, entry, 1, False) or 1
+    while status > 0 and not ahead:
+        status = entries_next(keys, &walk)
+        for i in range(group.summary.writer_count if status > 0 else 0):
+            if group.summary.writers[i].id == walk.writer:
+                ahead = id_less(id_higher(cursors[i], group.floor), entry)
+    walk_free(&walk.walk, keys.lsm)
+    return min(status, 0) or ahead
+
+
+cdef int _is_referenced(Keyspace keys, ConsumerGroup* group, StreamId entry) noexcept nogil:
+    """Whether the selected group has yet to deliver or to acknowledge an ID: 1, 0 or an error."""
+    cdef PendingWalk walk
+    if id_less(group.last, entry):
+        return 1
+    cdef int status = pending_open(keys, group, &walk, entry, entry, NULL, False) or pending_next(keys, group, &walk)
+    walk_free(&walk.walk, keys.lsm)
+    return status or _is_undelivered(keys, group, entry)
+
+
+cdef int _acknowledge_in(Keyspace keys, Call* call, ConsumerGroup* group, Slice name, StreamId entry) noexcept nogil:
+    """Acknowledge an ID in the named group: 1, 0 if it was not pending, or an error."""
+    cdef int64_t count = 0
+    cdef int status = min(group_load_stream(keys, group, call.args[1]), 0) or group_select(keys, group, name)
+    if status > 0:
+        status = stage_acknowledgement(keys, group, entry, &count) or group_save(keys, group)
+    return status or count > 0
+
+
+cdef int _delete_id(Keyspace keys, Call* call, ConsumerGroup* group, Deletion* deletion, StreamId entry) noexcept nogil:
+    """An ENTRY_ value, or an error. `call.scratch` has the names of the groups that matter."""
+    cdef Reader names = reader_of(buffer_slice(call.scratch))
+    cdef int64_t removed = 0
+    cdef int status = min(group_load_stream(keys, group, call.args[1]), 0) if call.scratch.size else Status.OK
+    while status == Status.OK and reader_left(&names):
+        if deletion.references == REFERENCES_DROPPED:
+            status = min(_acknowledge_in(keys, call, group, get_slice(&names), entry), 0)
+        else:
+            status = group_select(keys, group, get_slice(&names))
+            status = _is_referenced(keys, group, entry) if status > 0 else status
+    if status > 0:
+        return ENTRY_REFERENCED
+    status = status or op_stream_delete(keys, call.args[1], &entry, 1, &removed)
+    deletion.deleted |= removed > 0
+    return min(status, 0) or (ENTRY_DELETED if removed else ENTRY_MISSING)
+
+
+cdef void _announce_deletion(Call* call) noexcept with gil:
+    (<object>call.host).pubsub.notify("t", "xdel", slice_bytes(call.args[1]))
+
+
+cdef int _delete_ids(Keyspace keys, Call* call, ConsumerGroup* group, bint acknowledges) noexcept nogil:
+    cdef Deletion deletion
+    cdef StreamId entry
+    cdef int64_t i
+    cdef int status = group_load_stream(keys, group, call.args[1])
+    if status < 0 or not _parse_deletion(call, 3 if acknowledges else 2, &deletion):
+        return min(status, 0)
+    if status and acknowledges:
+        status = group_select(keys, group, call.args[2])
+    cdef bint found = status > 0
+    for i in range(deletion.count if found else 0):
+        if not id_argument(call.reply, call.args[deletion.first + i], 0, True, &entry):
+            return 0
+    if found and deletion.references > REFERENCES_KEPT:
+        status = _list_groups(keys, group, call.scratch)
+    reply_array(call.reply, deletion.count)
+    for i in range(deletion.count):
+        if status < 0:
+            return status
+        status = ENTRY_MISSING
+        if found and parse_stream_id(call.args[deletion.first + i], 0, True, &entry):
+            status = _acknowledge_in(keys, call, group, call.args[2], entry) if acknowledges else 1
+        if status > 0:
+            # For XACKDEL, an entry that was pending counts as deleted even if it was gone already.
+            status = _delete_id(keys, call, group, &deletion, entry) or acknowledges
+        reply_integer(call.reply, status or -1)
+    if status >= 0 and deletion.deleted and call.observe != NULL and call.host != NULL:
+        _announce_deletion(call)
+    return min(status, 0)
+
+
+cdef int _delete_named(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
+    return _delete_ids(keys, call, group, False)
+
+
+cdef int _delete_acknowledged(Keyspace keys, Call* call, ConsumerGroup* group) noexcept nogil:
+    return _delete_ids(keys, call, group, True)
+
+
+cdef void run_xdelex(Store store, Call* call) noexcept nogil:
+    run_with_group(store, call, _delete_named)
+
+
+cdef void run_xackdel(Store store, Call* call) noexcept nogil:
+    run_with_group(store, call, _delete_acknowledged)

@@ -1,0 +1,46 @@
+"""Numeric arguments and replies that handlers of several families share."""
+
+from libc.stdint cimport int64_t, uint8_t
+
+from everwrite.server.commands.resp.replies cimport reply_not_integer
+from everwrite.server.commands.resp.resp cimport (
+    DOUBLE_BYTES_MAX, Reply, read_double, reply_bulk, reply_error, reply_raw, write_double,
+)
+from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.decimals cimport parse_integer
+
+
+cdef inline bint parse_double(Slice text, double* value) noexcept nogil:
+    """Parse a float as Redis does: infinities are accepted, NaN is not."""
+    return read_double(text, value)
+
+
+cdef inline bint integer_argument(Reply* reply, Slice text, int64_t* value) noexcept nogil:
+    """Parse an integer. False: the error was replied."""
+    if parse_integer(text, value):
+        return True
+    reply_not_integer(reply)
+    return False
+
+
+cdef inline void reply_not_float(Reply* reply) noexcept nogil:
+    reply_error(reply, b"ERR value is not a valid float")
+
+
+cdef inline void reply_double(Reply* reply, double value) noexcept nogil:
+    """A double; a bulk string in RESP2."""
+    cdef uint8_t text[DOUBLE_BYTES_MAX]
+    cdef size_t size = write_double(text, value)
+    if reply.protocol == 3:
+        reply_raw(reply, b",", 1)
+        reply_raw(reply, text, size)
+        reply_raw(reply, b"\r\n", 2)
+    else:
+        reply_bulk(reply, slice_of(text, size))
+
+
+cdef inline void reply_null_array(Reply* reply) noexcept nogil:
+    if reply.protocol == 3:
+        reply_raw(reply, b"_\r\n", 3)
+    else:
+        reply_raw(reply, b"*-1\r\n", 5)

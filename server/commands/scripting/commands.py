@@ -1,0 +1,223 @@
+"""The handlers of SCRIPT and FUNCTION."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from everwrite.server.commands.rdb import payloads
+from everwrite.server.commands.rdb.values import RdbError
+from everwrite.server.commands.resp import glob
+from everwrite.server.commands.resp.arguments import OK, CommandError, shown, word
+from everwrite.server.commands.resp.resp import Raw, Simple, encode
+from everwrite.server.commands.scripting.catalog import Library
+from everwrite.server.commands.scripting.headers import parse_library
+from everwrite.server.commands.scripting.interpreter import interpreter_of
+from everwrite.server.commands.scripting.redis_library import FLAG_NAMES
+
+if TYPE_CHECKING:
+    from everwrite.server.commands.handlers.store_calls import StoreCall
+    from everwrite.server.commands.scripting.catalog import Function
+
+__all__ = [
+    "function_delete",
+    "function_dump",
+    "function_flush",
+    "function_list",
+    "function_load",
+    "function_restore",
+    "function_stats",
+    "script_debug",
+    "script_exists",
+    "script_flush",
+    "script_load",
+]
+
+# How long a cluster client may take from one primary to the next.
+REPEAT_MS: Final = 10_000
+RESTORED_BYTES_MAX: Final = 64 << 20
+
+
+def _syntax_error(call: StoreCall) -> CommandError:
+    container = word(call.args[0]).upper()
+    return CommandError(
+        f"ERR unknown subcommand or wrong number of arguments for '{shown(call.args[1])}'. Try {container} HELP."
+    )
+
+
+def _is_flush_mode(options: list[bytes]) -> bool:
+    return [option.lower() for option in options] in ([], [b"sync"], [b"async"])
+
+
+def script_debug(call: StoreCall) -> object:
+    """SCRIPT DEBUG YES | SYNC | NO."""
+    mode = word(call.args[2])
+    if mode in ("yes", "sync"):
+        raise CommandError("ERR the Lua debugger is not supported: a paused script would stop the node")
+    if mode != "no":
+        raise CommandError("ERR Use SCRIPT DEBUG YES/SYNC/NO")
+    return OK
+
+
+def script_load(call: StoreCall) -> object:
+    """SCRIPT LOAD script."""
+    interpreter = interpreter_of(call)
+    interpreter.check_script(call.args[2])
+    return interpreter.catalog.load_script(call.args[2])
+
+
+def script_exists(call: StoreCall) -> object:
+    """SCRIPT EXISTS sha [sha ...]."""
+    catalog = interpreter_of(call).catalog
+    return [int(catalog.script(sha.lower()) is not None) for sha in call.args[2:]]
+
+
+def script_flush(call: StoreCall) -> object:
+    """SCRIPT FLUSH [ASYNC | SYNC]."""
+    if not _is_flush_mode(call.args[2:]):
+        raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    interpreter_of(call).catalog.flush_scripts()
+    return OK
+
+
+def _may_repeat(call: StoreCall, name: bytes) -> bool:
+    """Whether the last change of a library may come again, as a cluster client sends it to every primary."""
+    several_primaries = call.sharded and call.store.placement.slots
+    return several_primaries and interpreter_of(call).catalog.changed_within(name, REPEAT_MS)
+
+
+def _is_repeated(call: StoreCall, code: bytes, libraries: dict[bytes, Library]) -> bool:
+    """Whether `code` was just stored through another primary."""
+    name = parse_library(code)[0]
+    return name in libraries and libraries[name].code == code and _may_repeat(call, name)
+
+
+def _compile(call: StoreCall, code: bytes, libraries: dict[bytes, Library], *, replace: bool) -> Library:
+    """Make a library of its code, and add it to `libraries`."""
+    name, source = parse_library(code)
+    if name in libraries and not replace:
+        raise CommandError(f"ERR Library '{shown(name)}' already exists")
+    library = Library(name, code, interpreter_of(call).functions_of(source))
+    if not library.functions:
+        raise CommandError("ERR No functions registered")
+    _add(library, libraries)
+    return library
+
+
+def _add(library: Library, libraries: dict[bytes, Library]) -> None:
+    """Add or replace a library, unless another one has one of its functions."""
+    others = (other for other in libraries.values() if other.name != library.name)
+    taken = {each.name.lower() for other in others for each in other.functions}
+    for function in library.functions:
+        if function.name.lower() in taken:
+            raise CommandError(f"ERR Function {shown(function.name)} already exists")
+        taken.add(function.name.lower())
+    libraries[library.name] = library
+
+
+def function_load(call: StoreCall) -> object:
+    """FUNCTION LOAD [REPLACE] code."""
+    *options, code = call.args[2:]
+    for option in options:
+        if option.lower() != b"replace":
+            raise CommandError(f"ERR Unknown option given: {shown(option)}")
+    catalog = interpreter_of(call).catalog
+    present = catalog.libraries()
+    library = _compile(call, code, present, replace=bool(options) or _is_repeated(call, code, present))
+    catalog.put_library(library)
+    return library.name
+
+
+def function_delete(call: StoreCall) -> object:
+    """FUNCTION DELETE library."""
+    catalog = interpreter_of(call).catalog
+    if call.args[2] not in catalog.libraries() and not _may_repeat(call, call.args[2]):
+        raise CommandError("ERR Library not found")
+    catalog.remove_library(call.args[2])
+    return OK
+
+
+def function_flush(call: StoreCall) -> object:
+    """FUNCTION FLUSH [ASYNC | SYNC]."""
+    if len(call.args) > 3:
+        raise _syntax_error(call)
+    if not _is_flush_mode(call.args[2:]):
+        raise CommandError("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")
+    catalog = interpreter_of(call).catalog
+    for name in catalog.libraries():
+        catalog.remove_library(name)
+    return OK
+
+
+def function_dump(call: StoreCall) -> object:
+    """FUNCTION DUMP."""
+    return payloads.dump_libraries(library.code for library in interpreter_of(call).catalog.libraries().values())
+
+
+def function_restore(call: StoreCall) -> object:
+    """FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]."""
+    if len(call.args) > 4:
+        raise _syntax_error(call)
+    policy = word(call.args[3]) if len(call.args) == 4 else "append"
+    if policy not in ("flush", "append", "replace"):
+        raise CommandError("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
+    try:
+        codes = payloads.load_libraries(call.args[2], RESTORED_BYTES_MAX)
+    except payloads.BadFooter:
+        raise CommandError("ERR DUMP payload version or checksum are wrong") from None
+    except RdbError as error:
+        raise CommandError(f"ERR {error}") from None
+    restored: dict[bytes, Library] = {}
+    for code in codes:
+        _compile(call, code, restored, replace=False)
+    catalog = interpreter_of(call).catalog
+    present = catalog.libraries()
+    new = {name for name, library in restored.items() if not _is_repeated(call, library.code, present)}
+    if policy == "append" and (both := present.keys() & new):
+        raise CommandError(f"ERR Library {shown(min(both))} already exists")
+    kept = {name: library for name, library in present.items() if policy != "flush" and name not in restored}
+    for library in restored.values():
+        _add(library, kept)
+    for name in present.keys() - kept.keys():
+        catalog.remove_library(name)
+    for library in restored.values():
+        catalog.put_library(library)
+    return OK
+
+
+def _describe(function: Function, protocol: int) -> dict[str, object]:
+    flags = encode([Simple(name) for bit, name in enumerate(FLAG_NAMES) if function.flags >> bit & 1])
+    # A set in RESP3, in a fixed order.
+    ordered = Raw(b"~" + flags[1:] if protocol == 3 else flags)
+    return {"name": function.name, "description": function.description, "flags": ordered}
+
+
+def function_list(call: StoreCall) -> object:
+    """FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]."""
+    pattern, with_code = None, False
+    options = iter(call.args[2:])
+    for option in options:
+        if option.lower() == b"withcode" and not with_code:
+            with_code = True
+        elif option.lower() == b"libraryname" and pattern is None:
+            pattern = next(options, None)
+            if pattern is None:
+                raise CommandError("ERR library name argument was not given")
+        else:
+            raise CommandError(f"ERR Unknown argument {shown(option)}")
+    return [
+        {
+            "library_name": library.name,
+            "engine": "LUA",
+            "functions": [_describe(function, call.protocol) for function in library.functions],
+            **({"library_code": library.code} if with_code else {}),
+        }
+        for library in interpreter_of(call).catalog.libraries().values()
+        if pattern is None or glob.matches(pattern.lower(), library.name.lower())
+    ]
+
+
+def function_stats(call: StoreCall) -> object:
+    """FUNCTION STATS."""
+    libraries = interpreter_of(call).catalog.libraries().values()
+    counts = {"libraries_count": len(libraries), "functions_count": sum(len(each.functions) for each in libraries)}
+    return {"running_script": None, "engines": {"LUA": counts}}

@@ -1,0 +1,29 @@
+from typing import Self, final
+
+from typing_extensions import disjoint_base
+
+from everwrite.replica.store import Store
+from everwrite.server.commands.handlers.store_calls import StoreCall
+from everwrite.server.commands.scripting.catalog import Catalog, Function
+
+@disjoint_base
+class BusyHandler: ...
+
+@final
+class Interpreter:
+    time_limit_ms: int
+    busy_threshold_ms: int
+    memory_limit_bytes: int
+    def __new__(cls, store: Store) -> Self: ...
+    @property
+    def catalog(self) -> Catalog: ...
+    @property
+    def busy(self) -> bool: ...
+    @property
+    def cached_scripts(self) -> int: ...
+    @property
+    def memory_bytes(self) -> int: ...
+    def check_script(self, body: bytes) -> None: ...
+    def functions_of(self, source: bytes) -> list[Function]: ...
+
+def interpreter_of(call: StoreCall) -> Interpreter: ...

@@ -1,0 +1,61 @@
+"""The `redis` library of scripts: calling commands, building replies, registering functions."""
+
+from cpython.ref cimport PyObject
+
+from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.resp.resp cimport Reply
+from everwrite.server.commands.scripting.lua cimport State
+from everwrite.util.coding cimport Buffer, Slice
+
+
+cdef enum:
+    # A script or function is a Lua array of these.
+    ENTRY_NAME = 1          # of a script, its SHA-1
+    ENTRY_FLAGS = 2         # a bit for each of FLAG_NAMES
+    ENTRY_DESCRIPTION = 3   # or false
+    ENTRY_FUNCTION = 4
+
+
+cdef enum:
+    FLAG_NO_WRITES = 1
+    FLAG_ALLOW_OOM = 2
+    # The script has no shebang, so EVAL_RO may run it without FLAG_NO_WRITES.
+    FLAG_LEGACY = 1 << 8
+
+
+cdef enum:
+    # In the registry while a library loads: its entries as an array, and by name.
+    SLOT_REGISTERED = 1
+
+
+cdef class KeyScope:
+    # Of the outermost command. A script has used a key whose local state may be stale, so its outcome is discarded.
+    cdef bint stale
+    # A script has exceeded the time limit, so later ones of the same transaction do not start.
+    cdef bint timed_out
+
+    # Whether the running command may use any key.
+    cdef bint is_open(self) noexcept nogil
+    # The error if it may not use this stored key, else NULL.
+    cdef const char* refusal(self, Slice key, bint writes) noexcept nogil
+
+
+cdef struct Session:
+    # What the library works with; the `owner` of the state's limits.
+    PyObject* store
+    PyObject* scope         # a KeyScope
+    bint active             # a script is running, rather than a library's top level
+    bint read_only
+    bint wrote              # it has run a write command
+    Call call               # encloses the script's commands
+    Reply reply             # of these, in the protocol that the script has chosen
+    Buffer output
+    Buffer arguments        # an array of Slice
+    Buffer key
+    Buffer refusal          # the error of ABORT_REFUSED
+
+
+# `version`: major, minor and patch in one byte each.
+cdef void push_redis_library(State* L, int version) noexcept nogil
+# End the script, whatever it catches, and roll it back.
+cdef int refuse_script(State* L, Slice error) noexcept nogil

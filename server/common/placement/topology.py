@@ -1,0 +1,148 @@
+"""Who follows whom, and which origins a link carries. Pure: no I/O, no clock.
+
+Where every node holds everything, an origin has to cross to another region once: there one node, the gateway, follows
+it and relays it to its neighbours. Which one is settled without a word between nodes, by rendezvous hashing
+(Thaler and Ravishankar, *Using name-based mappings to increase hit rates*, IEEE/ACM Trans. Netw. 6(1), 1998) over
+the nodes of the region that are alive: when one goes, only what it followed moves.
+
+Nodes may see different neighbours alive for a while. Two gateways of one origin are then one too many, which costs
+traffic: what arrives twice is ignored. None at all, or a relay that has nothing to relay, is what `Stalls` finds:
+a peer that lacks something and doesn't get it gets it from whoever sees that.
+
+Between regions an origin goes the ways of the topology (see region_paths.py): a hub speaks for those of others, too.
+
+Where each node holds some partitions only, none can stand in for another: its own log lacks changes of each other
+origin that a third one needs. So there each node follows every other one itself, and the gateway passes on what it
+receives, not what it has: see relays.py.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping, Set
+from functools import lru_cache
+from typing import NamedTuple
+
+from everwrite.server.common.placement.region_paths import Paths
+
+__all__ = ["Place", "Selection", "Stalls", "View", "gateway_of"]
+
+
+class Place(NamedTuple):
+    """Where a node is in the cluster."""
+
+    region: str
+    node: str
+
+
+class Selection(NamedTuple):
+    """What a link carries: the updates of these stores, and of users' keys those in these partitions (a bitmap; empty:
+    all). Of `relayed` instead while the peer passes them on."""
+
+    store_ids: frozenset[int]
+    partitions: bytes = b""
+    relayed: bytes = b""
+
+
+# Of the same few nodes whenever a link is arranged.
+@lru_cache(maxsize=4096)
+def gateway_of(followed: Place, alive: frozenset[str]) -> str:
+    """The one of the nodes `alive` of a region that follows a node of another region, or speaks for one of its own."""
+
+    return max(alive, key=lambda node: (_weight(node, followed), node))
+
+
+def _weight(node: str, followed: Place) -> bytes:
+    return hashlib.blake2b(f"{node}\0{followed.region}\0{followed.node}".encode(), digest_size=8).digest()
+
+
+class View(NamedTuple):
+    """What a node knows when it decides: itself, which nodes of its region are alive (itself among them), and which
+    node each store, by its id, belongs or belonged to. `whole`: the nodes of its region hold everything, each of them.
+    `paths`: the ways between regions; `brought`: the stores whose updates come to the region by way of another one, and
+    over this node's links.
+    """
+
+    own: Place
+    own_store: int
+    alive: frozenset[str]
+    places: Mapping[int, Place]
+    whole: bool = True
+    paths: Paths = Paths()
+    brought: frozenset[int] = frozenset()
+
+    def follows(self, peer: Place) -> bool:
+        """Whether this node receives the peer's log from the peer itself."""
+        return peer.region == self.own.region or not self.whole or self._stands_for(peer)
+
+    def carried(self, peer: Place, peer_store: int, stores: Iterable[int]) -> frozenset[int]:
+        """Those of `stores`, the ids of all stores that this one knows, whose updates the link to the peer carries.
+
+        Always the peer's own, which gives it back what it has lost, and this node's own, unless that goes by way of
+        another region. Across regions besides those of neighbours that are down, and those of other regions that go by
+        way of this one, each from the one node that speaks for them; within the region besides what this node follows
+        for its neighbours, what is left of neighbours that are down, which each may hold more of than the others, and
+        stores of which nobody has told whose they are. From a node that may not hold everything its own alone.
+        """
+        own, near = self.own, peer.region == self.own.region
+        carried = {self.own_store} if near or self.paths.passes(own.region, own.region, peer.region) else set()
+        if not self.whole:
+            return frozenset(carried)
+        carried.add(peer_store)
+        for store in stores:
+            place = self.places.get(store)
+            if place is None:
+                wanted = near
+            elif not near and not self.paths.passes(own.region, place.region, peer.region):
+                wanted = False
+            elif near and place.region != own.region and self.paths.way(place.region, own.region)[-2] != place.region:
+                # Which node of a hub passes it on is settled there.
+                wanted = store in self.brought
+            elif place.region != own.region:
+                wanted = self._stands_for(place)
+            elif place.node in self.alive:
+                wanted = place == own  # an earlier store of this very node
+            else:
+                wanted = near or self._stands_for(place)
+            if wanted:
+                carried.add(store)
+        return frozenset(carried)
+
+    def may_help(self, store: int) -> bool:
+        """Whether a link may carry a stalled store beyond its share. A sharded node has only its own log in full."""
+        return self.whole or store == self.own_store
+
+    def _stands_for(self, place: Place) -> bool:
+        """Whether it is this node that follows one of another region, or speaks for one of its own."""
+        return self.own.node in self.alive and gateway_of(place, self.alive) == self.own.node
+
+
+class Stalls:
+    """Of which origins one peer lacks something, and since when it has got nothing more of it.
+
+    An origin is stalled from the time that the peer's position has stood still for `after` seconds while this node
+    held more, until the peer has what this node held at that time: the usual way then has to fail anew.
+    """
+
+    def __init__(self, after: float) -> None:
+        self._after = after
+        # The position that stands still and since when; of what is stalled, the position to get to.
+        self._still: dict[int, tuple[int, float]] = {}
+        self._stalled: dict[int, int] = {}
+
+    def look(self, now: float, peer: Mapping[int, int], here: Mapping[int, int]) -> Set[int]:
+        """The origins that are stalled now, given the peer's applied vector and this node's."""
+        for origin, target in list(self._stalled.items()):
+            if peer.get(origin, 0) >= target:
+                del self._stalled[origin]
+        for origin, held in here.items():
+            position = peer.get(origin, 0)
+            if position >= held:
+                self._still.pop(origin, None)
+                continue
+            still = self._still.get(origin)
+            if still is None or still[0] != position:
+                self._still[origin] = position, now
+            elif now - still[1] >= self._after:
+                self._stalled.setdefault(origin, held)
+        return self._stalled.keys()

@@ -1,0 +1,247 @@
+"""The cluster directory: a cluster's secrets, and for each node a bundle of all files that it needs to start.
+
+Invariants (docs/internals/formats/cluster.md):
+- The certificate authority, the password and the token keys are generated once and never replaced.
+- The founders of a region never change. Each of them derives the first ring from its own configuration, so all
+  their bundles must list the same nodes. Every later node joins the ring instead.
+"""
+
+from __future__ import annotations
+
+import datetime
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from everwrite.errors import ConfigError
+from everwrite.server.common.placement.ring import RingNode, initial_ring
+from everwrite.server.common.settings import certs
+from everwrite.server.common.settings.cluster_file import Cluster, Member
+from everwrite.server.common.settings.node_config import Certs, NodeConfig, Peer
+from everwrite.server.common.settings.writer import to_toml
+from everwrite.server.common.util.addresses import split_address
+
+__all__ = ["FOUNDERS_FILE", "Bundle", "write_bundles"]
+
+FOUNDERS_FILE: Final = "founders.json"
+RENEW_BEFORE: Final = datetime.timedelta(days=90)
+
+_SHARED_FILES: Final = ("ca.pem", "password", "tokens.key")
+_NEVER_STARTED: Final = "If no node has ever started, delete {path} and run this again"
+_HEADER: Final = "# Written by `everwrite cluster init`. Change the cluster file, not this one.\n"
+_UNIT: Final = """\
+[Unit]
+Description=Everwrite node {node}
+Wants=network-online.target
+After=network-online.target time-sync.target
+
+[Service]
+Type=notify
+User=everwrite
+Environment=PATH=/opt/everwrite/bin:/usr/local/bin:/usr/bin:/bin
+ExecStart=/usr/bin/env everwrite serve --config /etc/everwrite/{node}.toml
+ExecReload=/bin/sh -c 'everwrite config show --config /etc/everwrite/{node}.toml >/dev/null && kill -HUP $$MAINPID'
+StateDirectory={service}
+StateDirectoryMode=0700
+Restart=always
+RestartSec=2
+# Status 2 is an invalid configuration, which a restart does not fix.
+RestartPreventExitStatus=2
+# A start replays the write-ahead log; a stop drains for up to 10 seconds.
+TimeoutStartSec=15min
+TimeoutStopSec=30
+LimitNOFILE=65536
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectHome=yes
+ProtectSystem=full
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+class Bundle(NamedTuple):
+    """One node's bundle. `joins`: the node adds itself to a running region. `status`: what was done to its files."""
+
+    region: str
+    node: str
+    address: str
+    path: Path
+    joins: bool
+    status: Literal["created", "updated", "unchanged"]
+
+
+class _Founders(msgspec.Struct, frozen=True):
+    """The content of `FOUNDERS_FILE`."""
+
+    version: Literal[1]
+    cluster: str
+    partitions: int
+    replication_factor: int
+    regions: dict[str, list[Peer]]
+
+
+def write_bundles(cluster: Cluster, directory: Path, *, new_region: str | None = None) -> list[Bundle]:
+    """Create or update the cluster directory, and return the bundles in the order of the cluster file.
+
+    `new_region` gets new founders, even if the directory remembers a region of that name.
+
+    Raises `ConfigError`. Nothing is written if the cluster file is invalid or contradicts the directory; after any
+    other interruption, a second call completes the work.
+    """
+    path = directory / FOUNDERS_FILE
+    recorded = _read_founders(path)
+    if recorded is not None and new_region is not None:
+        recorded.regions.pop(new_region, None)
+    founders = _founders(cluster, recorded, path)
+    configs = _configs(cluster, founders)
+    if recorded is None:
+        _create_secrets(directory, cluster.name)
+    shared = {name: _read(directory / name) for name in _SHARED_FILES}
+    _update(path, msgspec.json.format(msgspec.json.encode(founders)) + b"\n")
+    bundles = []
+    for member, (config, given) in zip(cluster.members, configs, strict=True):
+        bundle = directory / "nodes" / member.name
+        files = {
+            **shared,
+            f"{member.service}.service": _UNIT.format(node=member.name, service=member.service).encode(),
+            f"{member.name}.toml": (_HEADER + to_toml(config, only=given)).encode(),
+        }
+        existed = (bundle / f"{member.name}.toml").exists()
+        changes = [
+            _issue_certificate(directory, bundle, config, _hosts(cluster, member, config)),
+            *(_update(bundle / name, content) for name, content in files.items()),
+        ]
+        status: Literal["created", "updated", "unchanged"] = "unchanged"
+        if any(changes):
+            status = "updated" if existed else "created"
+        bundles.append(Bundle(member.region, member.name, member.address, bundle, config.join, status))
+    return bundles
+
+
+def _read_founders(path: Path) -> _Founders | None:
+    if not os.path.lexists(path):
+        return None
+    try:
+        return msgspec.json.decode(_read(path), type=_Founders)
+    except msgspec.DecodeError as error:
+        raise ConfigError(f"{path}: is damaged, or was written by a later release: {error}") from None
+
+
+def _founders(cluster: Cluster, recorded: _Founders | None, path: Path) -> _Founders:
+    """The recorded founders with their present addresses, and the nodes of each new region."""
+    first = cluster.members[0]
+    before = recorded or _Founders(
+        1, cluster.name, first.setting("partitions"), first.setting("replication_factor"), {}
+    )
+    if before.cluster != cluster.name:
+        raise ConfigError(f"{path.parent}: belongs to cluster {before.cluster}: choose another --directory")
+    if problems := [f"{cluster.source}: {change}" for change in _forbidden_changes(cluster, before)]:
+        raise ConfigError("\n".join([*problems, _NEVER_STARTED.format(path=path)]))
+    present = {(member.region, member.name): member.peer() for member in cluster.members}
+    regions = {
+        region: [present.get((region, str(peer.node)), peer) for peer in peers]
+        for region, peers in before.regions.items()
+        if any(member.region == region for member in cluster.members)
+    }
+    for member in cluster.members:
+        if member.region not in before.regions:
+            regions.setdefault(member.region, []).append(member.peer())
+    return msgspec.structs.replace(before, regions=regions)
+
+
+def _forbidden_changes(cluster: Cluster, before: _Founders) -> Iterator[str]:
+    for name in ("partitions", "replication_factor"):
+        if cluster.members[0].setting(name) != getattr(before, name):
+            yield f"{name} was {getattr(before, name)}, and cannot change once the cluster has started"
+    for member in cluster.members:
+        for founder in before.regions.get(member.region, ()):
+            present = msgspec.structs.replace(member.peer(), address=founder.address)
+            if founder.node == member.name and present != founder:
+                yield (
+                    f"{member.name} founded its region with weight {founder.weight:g}, rack {founder.rack!r} and roles "
+                    f"{'+'.join(founder.roles)}: keep these here, and change the ring with `everwrite ring apply`"
+                    + (
+                        ". With nodes_per_host, a host's default rack is its name"
+                        if present.rack == member.name
+                        else ""
+                    )
+                )
+
+
+def _configs(cluster: Cluster, founders: _Founders) -> list[tuple[NodeConfig, set[str]]]:
+    configs = []
+    problems: dict[str, None] = {}  # a shared setting is reported once, not for each node
+    for member in cluster.members:
+        first_ring = founders.regions[member.region]
+        joins = member.name not in (peer.node for peer in first_ring)
+        near = [each.peer() for each in cluster.members if each.region == member.region] if joins else first_ring
+        far = [
+            Peer(each.region, each.peer().address, each.name)
+            for each in cluster.members
+            if each.region != member.region
+        ]
+        peers = tuple(peer for peer in (*near, *far) if peer.node != member.name)
+        try:
+            config, given = cluster.config_of(member, peers, joins=joins)
+            nodes = [RingNode(str(peer.node), peer.address, peer.weight, peer.rack, peer.roles) for peer in near]
+            initial_ring(member.region, nodes, config.partitions, config.replication_factor)
+            configs.append((config, given))
+        except ConfigError as error:
+            problems |= dict.fromkeys(str(error).splitlines())
+        except ValueError as error:
+            problems[f"{cluster.source}: regions.{member.region}: {error}"] = None
+    if problems:
+        raise ConfigError("\n".join(problems))
+    return configs
+
+
+def _create_secrets(directory: Path, cluster: str) -> None:
+    """Generate those that are missing. An operator may have put a password there, or run `everwrite certs init`."""
+    if not os.path.lexists(directory / "ca.pem"):
+        certs.init_authority(directory, cluster=cluster)
+    elif (owner := certs.cluster_of(directory / "ca.pem")) != cluster:
+        raise ConfigError(f"{directory}: has the certificate authority of cluster {owner}: choose another --directory")
+    if not os.path.lexists(directory / "tokens.key"):
+        certs.add_token_key(directory)
+    if not os.path.lexists(directory / "password"):
+        _update(directory / "password", secrets.token_hex(32).encode() + b"\n")
+
+
+def _hosts(cluster: Cluster, member: Member, config: NodeConfig) -> list[str]:
+    advertised = [split_address(each)[0] for each in (config.client_address, config.redis_cluster_address) if each]
+    return list(dict.fromkeys([member.address, *advertised, *cluster.client_names, *certs.DEFAULT_HOSTS]))
+
+
+def _issue_certificate(directory: Path, bundle: Path, config: NodeConfig, hosts: list[str]) -> bool:
+    """Issue the node's certificate, unless the present one is good for `RENEW_BEFORE`. Returns whether it did."""
+    files = Certs(directory / "ca.pem", bundle / f"{config.node}.pem", bundle / f"{config.node}.key")
+    with suppress(ConfigError):
+        expires = certs.check_certs(msgspec.structs.replace(config, certs=files))
+        lasts = expires is not None and expires - datetime.datetime.now(datetime.UTC) > RENEW_BEFORE
+        if lasts and certs.has_hosts(files.cert, hosts):
+            return False
+    certs.make_node(directory, region=config.region, node=config.node, hosts=hosts, force=True, to=bundle)
+    return True
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{path}: can't be read: {error.strerror}; restore it from your copy") from error
+
+
+def _update(path: Path, content: bytes) -> bool:
+    """Replace a file unless it has this content. Returns whether it did."""
+    with suppress(OSError):
+        if path.read_bytes() == content:
+            return False
+    certs.write_files({path: content}, force=True)
+    return True

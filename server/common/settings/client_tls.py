@@ -1,0 +1,92 @@
+"""TLS contexts of the client ports, reloaded when their files change."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from everwrite.errors import ConfigError
+from everwrite.server.common.settings.certs import load_context
+from everwrite.server.common.settings.file_changes import Signature, signature_of
+from everwrite.server.common.settings.node_config import Tls
+
+__all__ = ["ClientTls"]
+
+logger = logging.getLogger("everwrite.server")
+
+HANDSHAKE_SECONDS: Final = 10.0
+REVIEW_SECONDS: Final = 1.0
+
+
+class ClientTls:
+    """The current contexts of the Redis and HTTP ports.
+
+    Args:
+        settings: The files.
+        close_handshakes: Closes the Redis connections whose handshake has taken more than so many seconds.
+
+    Raises:
+        ConfigError: A file is missing or invalid.
+    """
+
+    def __init__(self, settings: Tls, close_handshakes: Callable[[float], object]) -> None:
+        self._settings, self._close_handshakes = settings, close_handshakes
+        self.requires_certificate = settings.ca is not None and settings.client_certificates != "optional"
+        self._used = self._signature()
+        self._refused: Signature | None = None
+        self._logged: Signature | None = None
+        self._redis, self._http = self._load()
+
+    def redis_context(self) -> ssl.SSLContext:
+        """The context for a new Redis connection."""
+        return self._redis
+
+    def http_context(self) -> ssl.SSLContext:
+        """The context for a new HTTP connection. It admits probes without a certificate: `Guard` refuses the rest."""
+        return self._http
+
+    async def run(self) -> None:
+        """Reload changed files and close overdue handshakes, until cancelled."""
+        while True:
+            await trio.sleep(REVIEW_SECONDS)
+            self._close_handshakes(HANDSHAKE_SECONDS)
+            await self.reload()
+
+    async def reload(self) -> None:
+        """Use the files if they have changed and are valid. Open connections are not affected."""
+        signature = self._signature()
+        if signature == self._used:
+            return
+        try:
+            self._redis, self._http = await trio.to_thread.run_sync(self._load)
+        except ConfigError as error:
+            # The certificate and its key are replaced one after the other, so only a second failure is reported.
+            if signature == self._refused and signature != self._logged:
+                self._logged = signature
+                logger.error("tls: the old files stay in use: %s [event=tls_refused]", error)
+            self._refused = signature
+            return
+        self._used = signature
+        logger.info("tls: %s was reloaded [event=tls_reloaded]", self._settings.cert)
+
+    def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+        redis, http = self._context(), self._context()
+        if self.requires_certificate:
+            redis.verify_mode = ssl.CERT_REQUIRED
+        return redis, http
+
+    def _context(self) -> ssl.SSLContext:
+        settings = self._settings
+        context = load_context(ssl.PROTOCOL_TLS_SERVER, settings.cert, settings.key, settings.ca, table="tls")
+        context.verify_mode = ssl.CERT_NONE if settings.ca is None else ssl.CERT_OPTIONAL
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        # A client that writes and closes with a ticket unread resets the connection, which can discard its commands.
+        context.num_tickets = 0
+        return context
+
+    def _signature(self) -> Signature:
+        return signature_of(filter(None, (self._settings.cert, self._settings.key, self._settings.ca)))

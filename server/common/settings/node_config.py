@@ -1,0 +1,691 @@
+"""What can be set: the structs that a configuration is made of, with what each field allows and means."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+
+from everwrite.server.common.placement import ring
+from everwrite.server.common.placement.driver import MOVES_AT_ONCE
+from everwrite.server.common.util.addresses import NAME_ALLOWED, NAME_PATTERN, split_address
+from everwrite.util.resources import default_bytes, memory_capacity
+
+__all__ = ["Bucket", "Certs", "Dns", "Etcd", "Kafka", "NodeConfig", "Peer", "Tls", "cluster_port"]
+
+PREFIX_CHARACTERS_MAX = 512
+BUCKETS_MAX = 1024
+
+Name = Annotated[str, msgspec.Meta(pattern=NAME_PATTERN, extra={"allowed": NAME_ALLOWED})]
+ResolverName = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[A-Za-z_][A-Za-z0-9_.]*:[A-Za-z_][A-Za-z0-9_.]*$",
+        extra={"allowed": "a function, as module:function"},
+    ),
+]
+LevelName = Literal["ONE", "LOCAL_QUORUM", "ALL", "GLOBAL_QUORUM", "SERIAL"]
+Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+Weight = Annotated[
+    float,
+    msgspec.Meta(ge=ring.WEIGHT_MIN, le=ring.WEIGHT_MAX, description="This node's relative share of the partitions."),
+]
+Rack = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=rf"^({NAME_PATTERN[1:-2]})?\Z",
+        description="Failure domain; the replicas of a partition go to different racks.",
+        extra={"allowed": f"empty, or {NAME_ALLOWED}"},
+    ),
+]
+Roles = Annotated[
+    tuple[Literal["data", "api"], ...],
+    msgspec.Meta(
+        min_length=1,
+        description="With data, the node stores partitions; with only api, it forwards requests.",
+        extra={"allowed": "one or both of data and api"},
+    ),
+]
+
+
+class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A node to replicate with. `region/node` must be what its certificate says."""
+
+    region: Annotated[Name, msgspec.Meta(description="The peer's region.")]
+    address: Annotated[
+        str,
+        msgspec.Meta(description="The peer's replication address.", extra={"allowed": "HOST:PORT, or [IPv6]:PORT"}),
+    ]
+    node: Annotated[Name | None, msgspec.Meta(description="Its node id; without it any node of the region.")] = None
+    weight: Weight = 1.0
+    rack: Rack = ""
+    roles: Roles = ("data",)
+
+    @property
+    def host(self) -> str:
+        """The host part of `address`, without brackets."""
+        return split_address(self.address)[0]
+
+    @property
+    def port(self) -> int:
+        """The port of `address`."""
+        return split_address(self.address)[1]
+
+
+class Bucket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The keys that begin with a prefix, and how they are treated; the longest prefix of a key is its bucket's."""
+
+    prefix: Annotated[
+        str,
+        msgspec.Meta(
+            min_length=1,
+            max_length=PREFIX_CHARACTERS_MAX,
+            description="Key prefix of the bucket, as UTF-8.",
+            extra={"allowed": f"text of 1 to {PREFIX_CHARACTERS_MAX} characters"},
+        ),
+    ]
+    consistency: Annotated[
+        LevelName | None, msgspec.Meta(description="Default consistency level for keys with this prefix.")
+    ] = None
+    home: Annotated[Name | None, msgspec.Meta(description="Home region, which executes all their writes.")] = None
+    policy: Annotated[
+        Literal["lww", "siblings", "custom"] | None,
+        msgspec.Meta(description="Conflict policy for concurrent writes."),
+    ] = None
+    resolver: Annotated[
+        ResolverName | None, msgspec.Meta(description="Resolver of the policy custom, as module:function.")
+    ] = None
+
+
+class Certs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The files of mutual TLS between nodes, as `everwrite certs` makes them."""
+
+    ca: Annotated[
+        Path, msgspec.Meta(description="The certificate authority that all nodes of the cluster trust (PEM).")
+    ]
+    cert: Annotated[Path, msgspec.Meta(description="This node's certificate (PEM).")]
+    key: Annotated[Path, msgspec.Meta(description="The private key of the certificate (PEM).")]
+
+
+class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """TLS on the Redis and HTTP ports."""
+
+    cert: Annotated[
+        Path,
+        msgspec.Meta(description="Certificate chain of the Redis and HTTP ports (PEM), which then speak only TLS."),
+    ]
+    key: Annotated[Path, msgspec.Meta(description="The private key of that certificate (PEM).")]
+    ca: Annotated[Path | None, msgspec.Meta(description="The certificate authority of client certificates (PEM).")] = (
+        None
+    )
+    client_certificates: Annotated[
+        Literal["required", "optional"] | None,
+        msgspec.Meta(description="Whether clients must show a certificate; with `tls.ca` they must by default."),
+    ] = None
+
+
+class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The zone for which a node answers as a name server, in the words of `everwrite dns`."""
+
+    zone: Annotated[
+        str,
+        msgspec.Meta(
+            min_length=1,
+            description="Zone for which this node acts as a name server.",
+            extra={"allowed": "a name, as db.shop.example"},
+        ),
+    ]
+    regions: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            min_length=1,
+            description="Client addresses of each region.",
+            extra={"allowed": "a list of strings like REGION=ADDRESS,ADDRESS"},
+        ),
+    ]
+    near: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="Preferred regions for the clients of a network, country or continent.",
+            extra={"allowed": "a list of strings like NETWORK=REGION,REGION"},
+        ),
+    ] = ()
+    weights: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="Each region's share of clients; the default weight is 1.",
+            extra={"allowed": "a list of strings like REGION=NUMBER"},
+        ),
+    ] = ()
+    servers: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="The zone's name servers, with addresses for those inside the zone.",
+            extra={"allowed": "a list of strings like NAME or NAME=ADDRESS,ADDRESS"},
+        ),
+    ] = ()
+    geoip: Annotated[
+        Path | None,
+        msgspec.Meta(
+            description="GeoIP database in MaxMind's format, for choosing the nearest region.",
+            extra={"allowed": "a path"},
+        ),
+    ] = None
+    places: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="Latitude and longitude of each region.",
+            extra={"allowed": "a list of strings like REGION=53.3,-6.3"},
+        ),
+    ] = ()
+    by_latency: Annotated[
+        bool,
+        msgspec.Meta(description="Send clients of unknown location to the region with the lowest latency from here."),
+    ] = False
+    ttl: Annotated[int, msgspec.Meta(ge=0, le=86400, description="TTL of answers, in seconds.")] = 1
+    host: Annotated[
+        str,
+        msgspec.Meta(description="Address of the DNS listener.", extra={"allowed": "a host name or an IP address"}),
+    ] = "127.0.0.1"
+    port: Annotated[Port, msgspec.Meta(description="Port for DNS over UDP and TCP; 0 lets the system choose.")] = 5353
+
+
+class Etcd(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Where the configuration of all regions is decided, instead of among the nodes."""
+
+    endpoints: Annotated[
+        tuple[Annotated[str, msgspec.Meta(pattern=r"^https?://[^\s/?#@]+:[0-9]{1,5}/?\Z")], ...],
+        msgspec.Meta(
+            min_length=1,
+            description="Members of an etcd cluster that stores the cluster configuration. Must be the same on all "
+            "nodes.",
+            extra={"allowed": "a list of addresses like http://HOST:PORT"},
+        ),
+    ]
+    prefix: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=r"^/[!-~]*\Z",
+            max_length=200,
+            description="Prefix of the keys in etcd, before the cluster's name.",
+            extra={"allowed": "text that begins with /, without spaces"},
+        ),
+    ] = "/everwrite"
+    lease_seconds: Annotated[
+        int,
+        msgspec.Meta(ge=2, le=600, description="Lease time of the configuration leader."),
+    ] = 10
+    ca: Annotated[
+        Path | None,
+        msgspec.Meta(description="Certificate authority of etcd (PEM), instead of the system's."),
+    ] = None
+    cert: Annotated[Path | None, msgspec.Meta(description="Client certificate for etcd (PEM).")] = None
+    key: Annotated[Path | None, msgspec.Meta(description="The private key of that certificate (PEM).")] = None
+    user: Annotated[str, msgspec.Meta(description="User name for etcd.", extra={"allowed": "a name"})] = ""
+    password_file: Annotated[Path | None, msgspec.Meta(description="A file with the password of that user.")] = None
+
+
+class Kafka(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The Kafka cluster that carries replication between regions, instead of direct connections."""
+
+    brokers: Annotated[
+        str,
+        msgspec.Meta(
+            min_length=1,
+            description="Brokers of a Kafka cluster that carries replication to other regions.",
+            extra={"allowed": "HOST:PORT, or several with commas between them"},
+        ),
+    ]
+    regions: Annotated[
+        tuple[Name, ...],
+        msgspec.Meta(
+            description="The regions that are reached through Kafka; without any, all others.",
+            extra={"allowed": "a list of region names"},
+        ),
+    ] = ()
+    topic_prefix: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=r"^[A-Za-z0-9._-]{1,50}\Z",
+            description="Each node reads the topic PREFIX.CLUSTER.REGION.NODE. Must be the same on all nodes.",
+            extra={"allowed": "1 to 50 letters, digits, '.', '_' and '-'"},
+        ),
+    ] = "everwrite"
+    properties: Annotated[
+        Path | None, msgspec.Meta(description="File of librdkafka properties, such as those for SASL and TLS.")
+    ] = None
+
+
+class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All that `everwrite serve` needs to know. Every field has a default.
+
+    A struct made by hand isn't checked; `load` checks.
+    """
+
+    cluster: Annotated[Name, msgspec.Meta(description="Name of the cluster; nodes of other clusters are refused.")] = (
+        "everwrite"
+    )
+    region: Annotated[Name, msgspec.Meta(description="Region of this node.")] = "local"
+    node: Annotated[
+        Name, msgspec.Meta(description="Id of this node, unique in the cluster.", extra={"default": "<region>-0"})
+    ] = ""
+    data: Annotated[Path, msgspec.Meta(description="Data directory; created at the first start.")] = Path(
+        "everwrite-data"
+    )
+    durability: Annotated[
+        Literal["always", "interval", "os"],
+        msgspec.Meta(
+            description="When the log is synced: always, before each reply; interval, every second; os, when the "
+            "operating system decides, or after about 5 seconds."
+        ),
+    ] = "always"
+    consistency: Annotated[
+        LevelName,
+        msgspec.Meta(description="Default consistency level, for keys whose bucket sets none."),
+    ] = "LOCAL_QUORUM"
+    buckets: Annotated[
+        tuple[Bucket, ...],
+        msgspec.Meta(
+            max_length=BUCKETS_MAX,
+            description="Key prefixes with their own consistency level, home region or conflict policy.",
+            extra={
+                "allowed": f"a list of at most {BUCKETS_MAX} tables with prefix, and consistency, home, policy and "
+                "resolver, or some of these"
+            },
+        ),
+    ] = ()
+    resolvers: Annotated[
+        tuple[ResolverName, ...],
+        msgspec.Meta(
+            max_length=100,
+            description="Conflict resolvers that `everwrite bucket set` may use, besides those in `buckets`.",
+            extra={"allowed": "a list of at most 100 strings like shop.carts:merge"},
+        ),
+    ] = ()
+    resolver_timeout_ms: Annotated[
+        int, msgspec.Meta(ge=1, le=60_000, description="Time limit of a conflict resolver, per key.")
+    ] = 200
+    script_time_limit_ms: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0, le=60_000, description="How long a Lua script may run until it is rolled back; 0: no limit."
+        ),
+    ] = 0
+    busy_reply_threshold_ms: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=10**9,
+            description="How long a Lua script runs before other clients get `BUSY` and can kill it; 0: never.",
+        ),
+    ] = 5000
+    script_memory_bytes: Annotated[
+        int, msgspec.Meta(ge=1 << 20, le=1 << 32, description="How much memory a Lua script may allocate.")
+    ] = 64 << 20
+    conflicts_keep_bytes: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=1 << 40,
+            description="Size limit of the conflict journal; 0 disables it.",
+        ),
+    ] = 64 << 20
+    conflicts_keep_seconds: Annotated[
+        int, msgspec.Meta(ge=0, le=10**9, description="Age limit of the conflict journal; 0: no limit.")
+    ] = 7 * 86400
+    backup_max_age_seconds: Annotated[
+        int, msgspec.Meta(ge=0, le=10**9, description="Age from which the last backup is a problem; 0: never.")
+    ] = 2 * 86400
+    alert_command: Annotated[
+        str,
+        msgspec.Meta(
+            description="Command that gets each region health alert as JSON on its standard input.",
+            extra={"allowed": "a command, without a shell"},
+        ),
+    ] = ""
+    alert_webhook: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=r"^(https?://\S+)?$",
+            description="URL that gets each alert as the body of a POST.",
+            extra={"allowed": "an address that begins with http:// or https://"},
+        ),
+    ] = ""
+    request_timeout_ms: Annotated[
+        int, msgspec.Meta(ge=1, le=3_600_000, description="How long a request may wait for other replicas.")
+    ] = 2000
+    busy_timeout_ms: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=600_000,
+            description="How long a region waits for a node whose event loop is stalled, as by one long command, "
+            "before it treats the node as failed. 0: it does not wait.",
+        ),
+    ] = 30_000
+    host: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address of the Redis and HTTP listeners; `*` is all IPv4 and IPv6 addresses.",
+            extra={"allowed": "a host name or an IP address"},
+        ),
+    ] = "127.0.0.1"
+    insecure_bind: Annotated[
+        bool, msgspec.Meta(description="Permit a `host` that other machines reach without a password.")
+    ] = False
+    password_file: Annotated[
+        Path | None,
+        msgspec.Meta(description="File with the password of the user `default`, or several, one per line."),
+    ] = None
+    http_hosts: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="DNS names under which the HTTP port of a node without a password is reached.",
+            extra={"allowed": "a list of host names"},
+        ),
+    ] = ()
+    tls: Annotated[
+        Tls | None,
+        msgspec.Meta(description="TLS on the Redis and HTTP ports.", extra={"allowed": "a table with cert and key"}),
+    ] = None
+    redis_port: Annotated[Port, msgspec.Meta(description="Port for Redis clients; 0 lets the system choose.")] = 7379
+    redis_socket: Annotated[
+        Path | None,
+        msgspec.Meta(description="A Unix socket for Redis clients, without TLS. Its owner and group may connect."),
+    ] = None
+    http_port: Annotated[Port, msgspec.Meta(description="Port for HTTP; 0 lets the system choose.")] = 7380
+    agent_check: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address on which to answer HAProxy's agent check.",
+            extra={"allowed": "empty, HOST:PORT, or [IPv6]:PORT"},
+        ),
+    ] = ""
+    peer_host: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address of the listener for peers (mutual TLS); `*` is all IPv4 and IPv6 addresses.",
+            extra={"allowed": "a host name or an IP address"},
+        ),
+    ] = "127.0.0.1"
+    peer_port: Annotated[
+        Port, msgspec.Meta(description="Port for peers, opened when there are certificates; 0 lets the system choose.")
+    ] = 7381
+    peers: Annotated[
+        tuple[Peer, ...],
+        msgspec.Meta(
+            description="The nodes to replicate with.",
+            extra={"allowed": "a list of tables with region, address and, if wanted, node"},
+        ),
+    ] = ()
+    topology: Annotated[
+        str,
+        msgspec.Meta(
+            description="Replication paths between regions. Must be the same on all nodes.",
+            extra={"allowed": "mesh, hub: REGION, OTHER ... or hierarchical: REGION, OTHER ...; REGION, OTHER ..."},
+        ),
+    ] = "mesh"
+    certs: Annotated[
+        Certs | None,
+        msgspec.Meta(
+            description="Certificates; required with peers.", extra={"allowed": "a table with ca, cert and key"}
+        ),
+    ] = None
+    token_keys: Annotated[
+        Path | None,
+        msgspec.Meta(
+            description="File of keys that sign session tokens, the same on all nodes. Without it, tokens are "
+            "unsigned.",
+        ),
+    ] = None
+    dns: Annotated[Dns | None, msgspec.Meta(description="The zone for which this node answers as a name server.")] = (
+        None
+    )
+    etcd: Annotated[
+        Etcd | None,
+        msgspec.Meta(
+            description="The etcd cluster that stores the cluster configuration.",
+            extra={"allowed": "a table with endpoints"},
+        ),
+    ] = None
+    kafka: Annotated[
+        Kafka | None,
+        msgspec.Meta(
+            description="The Kafka cluster that carries replication between regions.",
+            extra={"allowed": "a table with brokers"},
+        ),
+    ] = None
+    peer_address: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address that this node advertises to other nodes.",
+            extra={"allowed": "HOST:PORT, or [IPv6]:PORT", "default": "<peer_host>:<peer_port>"},
+        ),
+    ] = ""
+    client_address: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address that this node advertises to Redis clients.",
+            extra={"allowed": "HOST:PORT, or [IPv6]:PORT", "default": "<host>:<redis_port>"},
+        ),
+    ] = ""
+    sentinel_master_name: Annotated[
+        str,
+        msgspec.Meta(
+            pattern=r"^[A-Za-z0-9._-]{1,63}\Z",
+            description="Master name for which Sentinel clients get the leader. Give all nodes the same.",
+            extra={"allowed": "1 to 63 letters, digits, '.', '_' and '-'"},
+        ),
+    ] = "mymaster"
+    sentinel_region_failover: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Send Sentinel clients to another region while theirs is drained or unhealthy. Give all nodes "
+            "the same."
+        ),
+    ] = False
+    follower_role: Annotated[
+        Literal["master", "replica"],
+        msgspec.Meta(description="Role that a follower reports in ROLE, HELLO and INFO. It accepts writes with both."),
+    ] = "master"
+    redis_cluster: Annotated[
+        bool, msgspec.Meta(description="Answer the commands of Redis Cluster clients. Give all nodes the same.")
+    ] = False
+    redis_cluster_port: Annotated[
+        Port,
+        msgspec.Meta(
+            description="With redis_cluster, the port that cluster clients are given, which answers MOVED. 0: "
+            "redis_port + 10000 if redis_port is below 10000, and else the system chooses."
+        ),
+    ] = 0
+    redis_cluster_address: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address that this node advertises for redis_cluster_port.",
+            extra={"allowed": "HOST:PORT, or [IPv6]:PORT", "default": "<host of client_address>:<redis_cluster_port>"},
+        ),
+    ] = ""
+    partitions: Annotated[
+        int,
+        msgspec.Meta(
+            ge=ring.PARTITIONS_MIN,
+            le=ring.PARTITIONS_MAX,
+            description="Number of partitions, a power of two. Cluster-wide, and cannot be changed.",
+        ),
+    ] = ring.PARTITIONS
+    replication_factor: Annotated[
+        int, msgspec.Meta(ge=1, le=ring.REPLICAS_MAX, description="Replicas of each partition in this region.")
+    ] = ring.REPLICATION_FACTOR
+    placement: Annotated[
+        Literal["auto", "slots", "hash-tags", "whole-key"],
+        msgspec.Meta(
+            description="How keys map to partitions. With auto, a new cluster uses slots if it has redis_cluster, "
+            "and else hash tags. A new node adopts the rule of the cluster that it joins."
+        ),
+    ] = "auto"
+    pinned_buckets: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="Key prefixes whose keys all share one replica set; part of the placement rule.",
+            extra={"allowed": "a list of at most 64 prefixes of 1 to 128 bytes"},
+        ),
+    ] = ()
+    pinned_databases: Annotated[
+        tuple[Annotated[int, msgspec.Meta(ge=0, le=15)], ...],
+        msgspec.Meta(
+            description="Redis databases whose keys all share one replica set; part of the placement rule.",
+            extra={"allowed": "a list of numbers from 0 to 15"},
+        ),
+    ] = ()
+    moves_at_once: Annotated[
+        int,
+        msgspec.Meta(
+            ge=1,
+            le=ring.MOVES_MAX,
+            description="Partitions that move concurrently in a rebalance. Must be the same in a region.",
+        ),
+    ] = MOVES_AT_ONCE
+    link_bytes_per_second: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=1 << 40,
+            description="Bandwidth limit to each node of another region, of which repairs use at most half; 0: no "
+            "limit.",
+        ),
+    ] = 0
+    anti_entropy_seconds: Annotated[
+        int,
+        msgspec.Meta(
+            ge=1,
+            le=10**7,
+            description="Average interval between anti-entropy runs with each other replica.",
+        ),
+    ] = 300
+    fill_bytes_per_second: Annotated[
+        int,
+        msgspec.Meta(
+            ge=1 << 16,
+            le=1 << 40,
+            description="Bandwidth limit for bootstrap and anti-entropy, sent plus received.",
+        ),
+    ] = 16 << 20
+    weight: Weight = 1.0
+    rack: Rack = ""
+    roles: Roles = ("data",)
+    join: Annotated[
+        bool,
+        msgspec.Meta(description="Start without partitions, until `everwrite ring apply --add` assigns some."),
+    ] = False
+    auto_join: Annotated[
+        bool, msgspec.Meta(description="With `join`: the node adds itself to the ring, once per data directory.")
+    ] = False
+    max_clock_drift_ms: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=3_600_000, description="Peers whose clocks are further ahead than this are refused."),
+    ] = 500
+    memtable_bytes: Annotated[
+        int,
+        msgspec.Meta(
+            ge=1 << 16,
+            le=1 << 34,
+            description="Size at which a memtable is flushed. The default is at most 1/16 of the cgroup's memory "
+            "limit.",
+            extra={"default": str(256 << 20)},
+        ),
+    ] = default_bytes(256 << 20, 16)
+    block_cache_bytes: Annotated[
+        int,
+        msgspec.Meta(
+            ge=1 << 20,
+            le=1 << 40,
+            description="Limit of the block cache, which grows as blocks are read. Memory is the machine's, or the "
+            "cgroup's limit.",
+            extra={"default": "1/8 of memory"},
+        ),
+    ] = max(1 << 20, min(1 << 40, memory_capacity() // 8))
+    cache_bytes: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=1 << 40,
+            description="Size of the read cache; 0 disables it, otherwise at least 256 KiB. The default is at most "
+            "1/16 of the cgroup's memory limit.",
+            extra={"default": str(64 << 20)},
+        ),
+    ] = default_bytes(64 << 20, 16)
+    cache_ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=86_400_000, description="Maximum age of a cached reply.")] = (
+        60_000
+    )
+    cache_unwell_factor: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=100, description="Multiplier of that age while the region is not healthy."),
+    ] = 5
+    idle_timeout_seconds: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=(1 << 31) - 1,
+            description="Redis clients that are idle for longer are closed, unless blocked or subscribed; 0: never.",
+        ),
+    ] = 0
+    client_timeout_ms: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=3_600_000,
+            description="Redis commands that have queued for longer are refused, unless `EW.DEADLINE` sets a time; 0:"
+            " no limit.",
+        ),
+    ] = 0
+    notify_keyspace_events: Annotated[
+        str,
+        msgspec.Meta(
+            description="Which keyspace events are published, until `CONFIG SET` changes it. Give all nodes the same.",
+            extra={"allowed": "letters out of KEAg$lshzxetdmn"},
+        ),
+    ] = ""
+    pubsub_buffer_bytes: Annotated[
+        int,
+        msgspec.Meta(ge=0, le=1 << 40, description="A subscriber with this much unsent output is closed; 0: no limit."),
+    ] = 32 << 20
+    pubsub_soft_buffer_bytes: Annotated[
+        int,
+        msgspec.Meta(
+            ge=0,
+            le=1 << 40,
+            description="A subscriber that stays above this for `pubsub_soft_buffer_seconds` is closed; 0: no limit.",
+        ),
+    ] = 8 << 20
+    pubsub_soft_buffer_seconds: Annotated[
+        int, msgspec.Meta(ge=0, le=10**9, description="How long a subscriber may stay above the soft limit.")
+    ] = 60
+    tracking_table_max_keys: Annotated[
+        int,
+        msgspec.Meta(ge=0, le=1 << 40, description="Keys that this node tracks for client-side caches; 0: no limit."),
+    ] = 1_000_000
+    admit_all: Annotated[
+        bool, msgspec.Meta(description="Disable the concurrency limit for HTTP, session and cross-region requests.")
+    ] = False
+    mapped_reads: Annotated[
+        bool,
+        msgspec.Meta(description="Read table files with mmap. A device error then kills the process."),
+    ] = False
+    log_keep_bytes: Annotated[
+        int, msgspec.Meta(ge=1 << 20, le=1 << 50, description="Size of the log that is retained for lagging peers.")
+    ] = 1 << 30
+    log_keep_seconds: Annotated[
+        int,
+        msgspec.Meta(ge=0, le=10**9, description="Age limit of the retained log; 0: no limit."),
+    ] = 0
+
+    def __post_init__(self) -> None:
+        if not self.node:
+            msgspec.structs.force_setattr(self, "node", f"{self.region}-0")
+
+
+def cluster_port(config: NodeConfig) -> int:
+    """The port for Redis Cluster clients; 0: the system chooses."""
+    # Redis's offset for its cluster bus, which firewalls may already allow. Higher ports could be ephemeral ones.
+    return config.redis_cluster_port or (config.redis_port + 10_000 if 0 < config.redis_port < 10_000 else 0)

@@ -1,0 +1,148 @@
+"""Runs native services from trio, and lets them wait for their next events without returning to it.
+
+A turn of trio's loop costs as much as several requests, and a replicated write needs four wake-ups. So after a service
+has had work, the loop waits for all services itself, until trio has a runnable task, I/O or a deadline.
+"""
+
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.server.common.util.poller cimport POLLIN, pollfd, ppoll, timespec
+from everwrite.util.threads cimport ew_monotonic_ns
+
+import trio
+
+__all__ = ["NativeLoop"]
+
+
+cdef enum:
+    SERVICES_MAX = 4
+    # How late a deadline may fire that a callback sets without waking a task.
+    STAY_NS = 50_000_000
+    # In a row, while there are requests.
+    STAYS_MAX = 4
+    # How long trio may be kept waiting while it cannot be told whether it has I/O.
+    DOUBT_NS = 2_000_000
+
+# How often a service that is paused is tried again.
+PAUSE_SECONDS = 0.005
+
+
+cdef class Service:
+    """Native work that a descriptor announces; see native_loop.pxd."""
+
+    cdef int serve(self) except -1:
+        return Served.SERVED_LITTLE
+
+
+@cython.final
+cdef class _Runnable:
+    """A trio instrument that counts the tasks that wait for their step, those of the current turn included."""
+
+    cdef Py_ssize_t count
+
+    def task_scheduled(self, _task):
+        self.count += 1
+
+    def before_task_step(self, _task):
+        self.count -= self.count > 0
+
+
+cdef int _trio_poller():
+    """The descriptor that is readable while trio has I/O to dispatch; -1 if this release of trio hides it elsewhere."""
+    try:
+        return trio.lowlevel.current_task()._runner.io_manager._epoll.fileno()
+    except AttributeError:
+        return -1
+
+
+@cython.final
+cdef class NativeLoop:
+    """The services of one node. `trio_poller` is -1 while none runs, and where the loop cannot wait by itself."""
+
+    cdef list _services
+    cdef _Runnable _runnable
+    cdef readonly int trio_poller
+
+    def __cinit__(self):
+        self._services, self._runnable, self.trio_poller = [], _Runnable(), -1
+
+    async def run(self, Service service not None):
+        """Serve until the service's descriptor is closed, or cancellation. Raises what the service raises."""
+        if len(self._services) == SERVICES_MAX:
+            raise ValueError(f"a loop runs at most {<int>SERVICES_MAX} services")
+        if not self._services:
+            self.trio_poller = _trio_poller()
+            self._runnable.count = 0
+            trio.lowlevel.add_instrument(self._runnable)
+        self._services.append(service)
+        try:
+            while service.descriptor >= 0:
+                try:
+                    await trio.lowlevel.wait_readable(service.descriptor)
+                except trio.ClosedResourceError:
+                    return
+                while service.descriptor >= 0 and not self._stay(service):
+                    service.paused = True
+                    await trio.sleep(PAUSE_SECONDS)
+        finally:
+            self._services.remove(service)
+            if not self._services:
+                self.trio_poller = -1
+                trio.lowlevel.remove_instrument(self._runnable)
+
+    cdef bint _stay(self, Service first) except -1:
+        """Serve `first`, and then all services for a while. Returns False if `first` could not be served."""
+        first.paused = False
+        cdef int served = first.serve()
+        cdef double seconds
+        for _ in range(STAYS_MAX if served == Served.SERVED_REQUESTS and self.trio_poller >= 0 else 0):
+            if self._runnable.count:
+                break
+            seconds = min(max(trio.lowlevel.current_statistics().seconds_to_next_deadline, 0.0), STAY_NS / 1e9)
+            if not self._serve_all(first, ew_monotonic_ns() + <int64_t>(seconds * 1e9)) or seconds < STAY_NS / 1e9:
+                break
+        return served != Served.SERVED_PAUSED
+
+    cdef bint _serve_all(self, Service first, int64_t until) except -1:
+        """Returns True if it has served requests, and only the time `until` has ended that."""
+        cdef pollfd watched[SERVICES_MAX + 1]
+        cdef timespec timeout
+        cdef Py_ssize_t i, count = len(self._services)
+        cdef int64_t now, doubt_ns = 0
+        cdef int ready, served
+        cdef bint armed, busy = False
+        cdef Service service
+        while self._runnable.count == 0:
+            for i in range(count):
+                service = self._services[i]
+                watched[i] = pollfd(-1 if service.paused else service.descriptor, POLLIN, 0)
+            watched[count] = pollfd(self.trio_poller, POLLIN, 0)
+            if (now := <int64_t>ew_monotonic_ns()) >= until:
+                return busy and doubt_ns == 0
+            timeout = timespec(0, until - now)
+            with nogil:
+                ready = ppoll(watched, count + 1, &timeout, NULL)
+            if ready <= 0:
+                return busy and ready == 0
+            # The other services' tasks wait in trio, so that their descriptors make its poller readable too.
+            armed = False
+            for i in range(count):
+                armed |= watched[i].revents != 0 and self._services[i] is not first
+            if not watched[count].revents:
+                doubt_ns = 0
+            elif not armed:
+                return False
+            elif doubt_ns == 0:
+                doubt_ns = ew_monotonic_ns()
+            for i in range(count):
+                served = (<Service>self._services[i]).serve() if watched[i].revents else Served.SERVED_LITTLE
+                if served == Served.SERVED_PAUSED:
+                    return False
+                busy |= served == Served.SERVED_REQUESTS
+                # Just after another service has been served, its descriptor is least likely to be the reason.
+                if watched[i].revents and self._services[i] is not first and 0 < doubt_ns < now - DOUBT_NS:
+                    timeout, doubt_ns = timespec(0, 0), 0
+                    if ppoll(&watched[count], 1, &timeout, NULL):
+                        return False
+        return False

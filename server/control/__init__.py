@@ -1,0 +1,1 @@
+"""The control plane: region health, cluster-wide configuration, ownership and traffic steering."""

@@ -1,0 +1,602 @@
+"""The configuration of all regions at one node: the shell of global_config.py.
+
+Takes wishes, has the region that leads carry them out, moves votes between nodes, finds in the log what others have
+chosen, and has whatever goes by a setting do so. What it has chosen among the nodes, etcd_agent.py has etcd decide.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from everwrite.errors import (
+    ConfigError,
+    EverwriteError,
+    ReadOnlyError,
+    StaleStoreError,
+    Unavailable,
+    VersionError,
+    WriteTimeout,
+)
+from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.settings.global_config import Council, Document, Letter, Roll, region_of, voter
+from everwrite.server.common.settings.global_settings import (
+    Settings,
+    Value,
+    check,
+    levels_in,
+    max_ages_in,
+    policies_in,
+    priorities_in,
+    switched_on,
+    topology_in,
+)
+from everwrite.server.common.settings.instance_settings import with_instances_of
+from everwrite.server.common.settings.policies import Policies, Policy
+from everwrite.server.common.settings.ring_settings import ordered, with_rings_of
+from everwrite.server.replication.protocol.request_kinds import CONFIG
+from everwrite.server.requests.quorum.rpc import InTurn, Outcome, Request, call_peers
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.control.region_health.health_agent import HealthAgent
+    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.requests.quorum.coordinator import Coordination
+from everwrite.server.common.util.cadence import next_beat
+from everwrite.util.quantities import plural
+
+__all__ = ["ConfigAgent", "Wish", "newest_in", "refused"]
+
+logger = logging.getLogger("everwrite.config")
+
+_ENTRIES: Final = b"config/"
+_VOTED: Final = b"voted/"
+LOOK_SECONDS: Final = 0.5
+# For a change to be chosen, and for a letter to get there.
+CHANGE_SECONDS: Final = 10.0
+FIRST_SECONDS: Final = 3.0
+LETTER_SECONDS: Final = 2.0
+TICK_SECONDS: Final = 0.05
+# Who can't reach the region that leads may yet have to hear that another one does.
+NEWS_SECONDS: Final = 1.0
+# How often who leads looks whether others are to vote, and after how long a document is written down that only letters
+# have brought: who had it chosen has done so, unless it died.
+VOTERS_SECONDS: Final = 5.0
+LOOKS_A_TURN: Final = 3
+UNWRITTEN_SECONDS: Final = 3.0
+
+
+class Wish(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2):
+    """What shall be: `changes` by path (None: taken out), in `settings` (None: in those that hold).
+
+    `version`: go back to the settings of that one. `leader`: have that region lead. `expected`: only if that is the
+    version that holds. `relayed`: by a node without data, which has no links with other regions. `forced`: nobody has
+    to agree that it leads.
+    """
+
+    changes: dict[str, Value | None] = {}
+    settings: dict[str, Value] | None = None
+    version: int | None = None
+    leader: str = ""
+    expected: int | None = None
+    relayed: bool = False
+    forced: bool = False
+
+
+class _Answer(msgspec.Struct, array_like=True, frozen=True):
+    """To a wish: the document that came of it, or an error of this name."""
+
+    document: Document
+    error: str = ""
+    text: str = ""
+
+
+_decoder: Final = msgspec.msgpack.Decoder(Letter | Wish)
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def newest_in(store: Database) -> Document:
+    """The newest document in a store's log."""
+    newest = Document()
+    for _, entry in store.system_items(_ENTRIES):
+        # What a later release has written can't be gone by.
+        with suppress(msgspec.MsgspecError):
+            newest = max(newest, msgspec.msgpack.decode(entry, type=Document), key=lambda each: each.order)
+    return newest
+
+
+class ConfigAgent:
+    """See the module.
+
+    `regions` gives the other regions with their nodes that can be reached, `neighbours` the nodes of this one with data
+    that can be, `roll` who may vote; `call` has a node do something. `written` is called after something was written.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        storage: RingStorage,
+        *,
+        place: tuple[str, str],
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        neighbours: Callable[[], Sequence[str]],
+        stores: Callable[[], bool],
+        roll: Callable[[], Roll],
+        call: Callable[[str, int, bytes, float], Any],
+        written: Callable[[], object],
+    ) -> None:
+        # What is told of settings that hold now, when they are others.
+        self.followers: list[Callable[[Settings], object]] = []
+        # Awaited with the old and the new settings: before a change, which they may refuse by raising, and after it.
+        self.before_change: list[Callable[[Settings, Settings], Awaitable[None]]] = []
+        self.after_change: list[Callable[[Settings, Settings], Awaitable[None]]] = []
+        # The handlers that this node may run.
+        self.resolvers: Callable[[], Sequence[str]] = lambda: ()
+        # The rings that are known, by region, and the regions that were expelled.
+        self.rings: Callable[[], tuple[Mapping[str, Ring], Collection[str]]] = lambda: ({}, ())
+        self._store = store
+        self._region, self._node = place
+        self._regions = regions
+        self._neighbours = neighbours
+        self._stores = stores
+        self._roll = roll
+        self._call = call
+        self._written = written
+        self._nursery: trio.Nursery | None = None
+        self._changed = trio.Event()
+        self._turn = trio.Lock()
+        self._unwritten_since: float | None = None
+        self._me = voter(*place, store.store_id)
+        self._storage = storage
+        self._council = Council(
+            self._me, storage.load(), self._save, self._send, self._adopted, roll, random.Random(), store.origin
+        )
+        if self._council.saves is None:
+            self._council.saves = self._logged_votes()
+        self._check_votes()
+        self._council.learn(newest_in(store))
+
+    @property
+    def document(self) -> Document:
+        """What this node goes by."""
+        return self._council.document
+
+    def learn(self, document: Document) -> None:
+        """Adopt a document that another node goes by, if it is newer."""
+        self._council.learn(document)
+
+    def statistics(self) -> dict[str, int]:
+        """Which version holds, and whether this node reaches who decides on the next one."""
+        return {"configuration": self.document.version, "configuration_changeable": self._changeable()}
+
+    def problem(self) -> str:
+        """Why no change can succeed even when all nodes are up, with the remedy; empty if one can."""
+        lost = self._lost_quorum(self._former_voters())
+        if not lost and (leader := self.document.leader) in self.rings()[1]:
+            return f"its leader {leader} was expelled; run `everwrite config lead {self._region}`"
+        return lost
+
+    def policies(self) -> dict[bytes, Policy]:
+        """The policies of buckets that are set here, by prefix."""
+        return policies_in(self.document.settings)
+
+    def followed_by(
+        self, policies: Policies, coordination: Coordination, health: HealthAgent, membership: Membership
+    ) -> None:
+        """Have these parts of a node go by the settings, now and whenever these change."""
+
+        def follow(settings: Settings) -> None:
+            policies.handlers = switched_on(settings, "resolvers")
+            policies.refresh()
+            coordination.set_buckets(levels_in(settings))
+            coordination.set_max_ages(max_ages_in(settings))
+            coordination.shedding.set_priorities(priorities_in(settings))
+            health.alerts.on = switched_on(settings, "alerts")
+            membership.topology = topology_in(settings)
+
+        self.resolvers = lambda: policies.resolvers
+        self.rings = lambda: (membership.rings(), membership.left_out)
+        health.shedding = coordination.shedding
+        health.unwell = lambda unwell: coordination.keep_answers(unwell=unwell)
+        self.followers.append(follow)
+        follow(self.document.settings)
+
+    # -- what holds -------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow what is chosen, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._keep_voters)
+            while True:
+                self._look()
+                await next_beat(LOOK_SECONDS)
+
+    def _look(self) -> None:
+        self._check_votes()
+        logged, now = newest_in(self._store), trio.current_time()
+        self._council.learn(logged)
+        if logged.order >= self.document.order:
+            self._unwritten_since = None
+        elif self._unwritten_since is None:
+            self._unwritten_since = now
+        elif now - self._unwritten_since >= UNWRITTEN_SECONDS:
+            self._write()
+
+    def _save(self, votes: bytes) -> None:
+        """Keep votes before they are given. An entry in the log lets others show that a folder was set back since."""
+        self._check_votes()
+        # In this order: the log never tells of votes that the file of a folder in good order doesn't have.
+        self._storage.save(votes)
+        # One for each incarnation: what one that was set back writes mustn't hide what it has forgotten.
+        number = (self._council.saves or {})[self._store.origin]
+        self._store.system_set(_VOTED + b"%016x" % self._store.origin, _encode(number))
+        self._written()
+
+    def _check_votes(self) -> None:
+        """Raise `StaleStoreError` when the log tells of later votes with this store than its folder has."""
+        saves = self._council.saves or {}
+        for origin, number in self._logged_votes().items():
+            if number > (known := saves.get(origin, 0)):
+                raise StaleStoreError(
+                    f"as {origin:016x} this node has saved configuration votes {plural(number, 'time')}, "
+                    f"and its file config-votes knows of {known}: the data directory is an older copy of itself; keep "
+                    "it, and start with an empty one"
+                )
+
+    def _logged_votes(self) -> dict[int, int]:
+        """How often each incarnation of this store has saved votes, as far as the log tells."""
+        prefix = _VOTED + b"%012x" % self._store.store_id
+        # Earlier releases have written one entry for all incarnations, without a number.
+        return {
+            int(name.removeprefix(_VOTED), 16): msgspec.msgpack.decode(entry, type=int)
+            for name, entry in self._store.system_items(prefix)
+            if name != prefix
+        }
+
+    def _adopted(self, document: Document, chosen: bool) -> None:
+        if chosen:
+            self._write()
+        logger.info(
+            "configuration %d is current, and %s is the leader [event=configured epoch=%d term=%d]",
+            document.version, document.leader, document.epoch, document.term,
+        )  # fmt: skip
+        self._changed.set()
+        self._changed = trio.Event()
+        self._tell()
+
+    def _write(self) -> None:
+        # On a full disk others may write it, or this node does later.
+        with suppress(ReadOnlyError):
+            self._store.system_set(_ENTRIES + b"%012x" % self._store.store_id, _encode(self.document))
+            self._store.commit()
+            self._written()
+
+    def _tell(self) -> None:
+        for follower in self.followers:
+            try:
+                follower(self.document.settings)
+            except Exception:
+                # Of a later release's settings one may be what this one can't take.
+                logger.exception("a component of the node cannot apply configuration %d", self.document.version)
+
+    # -- wishes -----------------------------------------------------------------------------------
+
+    async def change(self, wish: Wish) -> Document:
+        """Have the region that leads do what is wished; the document that holds then.
+
+        Raises `ConfigError` for what can't be, `VersionError` when another version holds than was expected, and
+        `Unavailable` (nothing was done); and `WriteTimeout`, when the outcome is unknown.
+        """
+        begun = trio.current_time()
+        deadline = begun + CHANGE_SECONDS
+        while True:
+            answer = await self._ask(wish, deadline)
+            if answer is not None and answer.error != "moved":
+                break
+            now = trio.current_time()
+            if answer is None and now >= begun + NEWS_SECONDS:
+                raise refused(
+                    f"{self.document.leader}, the leader, can't be reached; nothing was done: try again, or "
+                    "choose another leader with `everwrite config lead REGION`"
+                )
+            if now >= deadline:
+                raise refused("leadership is moving; nothing was done: try again")
+            if answer is not None:
+                self._council.learn(answer.document)
+            await trio.sleep(TICK_SECONDS)
+        self._council.learn(answer.document)
+        if answer.error:
+            raise _raised(answer)
+        return answer.document
+
+    async def _ask(self, wish: Wish, deadline: float) -> _Answer | None:
+        """What a node says that can carry out a wish: this one, or one of the region that leads; None: there is none
+        that can be asked."""
+        leader = self.document.leader
+        if self._stores() and (leader in ("", self._region) or wish.leader):
+            return await self._answer(wish, deadline)
+        here = not self._stores()
+        nodes = self._neighbours() if here else self._regions().get(leader, ())
+        request = Request(
+            self._call, CONFIG, _encode(replace(wish, relayed=here)), msgspec.msgpack.Decoder(_Answer).decode
+        )
+        replies = await call_peers(request, InTurn(lambda: nodes, idempotent=False), deadline)
+        if replies.first is not None:
+            return replies.first
+        if replies.maybe_executed:
+            raise WriteTimeout(
+                f"{[*replies.failures][-1]} did not answer the change request: `everwrite config history` "
+                "shows whether it was made (received 0, required 1)",
+                received=0, required=1,
+            )  # fmt: skip
+        if here:
+            raise refused("no node with data can be reached in this region; nothing was done")
+        return None
+
+    async def _answer(self, wish: Wish, deadline: float) -> _Answer:
+        try:
+            if wish.relayed:
+                return _Answer(await self.change(replace(wish, relayed=False)))
+            done = await self._carry_out(wish, deadline)
+        except EverwriteError as error:
+            return _Answer(self.document, type(error).__name__, str(error))
+        return _Answer(self.document, "" if done else "moved")
+
+    async def _carry_out(self, wish: Wish, deadline: float) -> bool:
+        """Do what is wished as the region that leads, or have another one lead; False: another one does by now."""
+        async with self._turn:
+            if wish.forced:
+                await self._force(wish.leader)
+                return True
+            await self._prepare(deadline)
+            while True:
+                before = self.document
+                if trio.current_time() >= deadline:
+                    raise refused("concurrent changes kept conflicting; nothing was done: try again")
+                if wish.expected is not None and wish.expected != before.version:
+                    raise VersionError(
+                        f"version {before.version} is current, not {wish.expected}; nothing was changed: review the "
+                        "changes with `everwrite config diff`, and try again"
+                    )
+                if wish.leader:
+                    if wish.leader not in (known := self._candidates()):
+                        raise ConfigError(
+                            f"{wish.leader} can't lead: the regions that can are {', '.join(sorted(known))}"
+                        )
+                    if before.leader == wish.leader:
+                        return True
+                    after = before.led_by(wish.leader)
+                elif before.leader != self._region:
+                    return False
+                else:
+                    settings = self._wished(wish, before)
+                    if settings == before.settings:
+                        return True
+                    for hook in self.before_change:
+                        await hook(before.settings, settings)
+                    if self.document != before:
+                        continue
+                    after = before.with_settings(settings, self._store.now_ms(), f"{self._region}/{self._node}")
+                await self._settle(after, deadline)
+                if not wish.leader and after.history[-1] in self.document.history:
+                    for hook in self.after_change:
+                        await hook(before.settings, after.settings)
+                    return True
+
+    def _wished(self, wish: Wish, before: Document) -> dict[str, Value]:
+        """The settings that shall hold. Raises ConfigError."""
+        settings: Settings = before.settings if wish.settings is None else wish.settings
+        if wish.version is not None:
+            found = next((each for each in before.history if each.version == wish.version), None)
+            if found is None:
+                kept = f"{before.history[0].version} to {before.version}" if before.history else "none yet"
+                raise ConfigError(f"there is no version {wish.version}: the retained versions are {kept}")
+            # Who takes back a setting doesn't want a node back that was replaced since.
+            settings = with_rings_of(found.settings, before.settings)
+        settings = ordered(with_instances_of(settings, before.settings), wish.changes, before.settings, *self.rings())
+        regions = {self._region, *self._regions()}
+        check(settings, before.settings, regions=regions, resolvers=self.resolvers())
+        return settings
+
+    # -- how it is decided ------------------------------------------------------------------------
+
+    def _changeable(self) -> bool:
+        return self._council.could_settle(self._reached(), self._former_voters())
+
+    def _former_voters(self) -> list[str]:
+        """The voters whose node has another store now, or has left its ring."""
+        roll = self._roll()
+        known = {region_of(name) for name in roll.everybody}
+        return [
+            name
+            for name in self.document.voters
+            if name not in roll.everybody and region_of(name) in known and name.rpartition("/")[0] not in roll.unknown
+        ]
+
+    def _lost_quorum(self, lost: Collection[str]) -> str:
+        """The explanation and remedy if no majority is left without these voters, else an empty text."""
+        if not lost or self._council.could_settle({region_of(name) for name in self.document.voters}, lost):
+            return ""
+        leader = self.document.leader if self.document.leader in self._reached() else self._region
+        return (
+            f"too few of its voters are left, since {', '.join(name.split('/')[1] for name in lost)} lost their votes "
+            f"in a restore, replacement or removal; once all nodes are up, run `everwrite config lead {leader} --force`"
+        )
+
+    async def _prepare(self, deadline: float) -> None:
+        """See that there is a document that another one can follow."""
+        self._stay_alone()
+        if not self.document.epoch:
+            await self._found(deadline)
+
+    def _candidates(self) -> Collection[str]:
+        """The regions that may lead."""
+        # What etcd has decided names no voters: everybody is one then.
+        return {region_of(name) for name in self.document.voters or self._roll().everybody}
+
+    async def _force(self, leader: str) -> None:
+        """Have a region lead, whatever stands against it. Raises ConfigError."""
+        self._impose(leader)
+
+    def _impose(self, leader: str) -> None:
+        """Have a region lead, and those vote that can be reached, without asking anybody. Raises ConfigError."""
+        before, roll, reached = self.document, self._roll(), self._reached()
+        voters = [
+            name
+            for name in roll.everybody
+            if region_of(name) in reached and name.rpartition("/")[2] not in roll.expelled
+        ]
+        if leader not in (known := {region_of(name) for name in voters}):
+            raise ConfigError(f"{leader} can't lead: the regions that can be reached are {', '.join(sorted(known))}")
+        if before.epoch:
+            self._council.impose(before.imposed(leader, voters))
+        else:
+            self._council.impose(Document.first(self._store.now_ms(), self._store.store_id, leader, voters))
+
+    def _stay_alone(self) -> None:
+        """Have a node vote that is the only one, and has forgotten its votes: its folder was moved, or restored."""
+        roll, alone = self._roll(), (self._me,)
+        forgotten = self.document.epoch and self._me not in self.document.voters
+        if forgotten and roll.everybody == alone and not (roll.unknown or self._regions()):
+            self._impose(self._region)
+
+    def _missing(self) -> set[str]:
+        """Who can't be asked for a first document: regions, and nodes."""
+        roll, regions = self._roll(), self._regions()
+        missing = {region for region, nodes in regions.items() if not nodes} | {*roll.unknown}
+        return missing | {self._region, *regions} - {region_of(name) for name in (*roll.everybody, *roll.unknown)}
+
+    async def _found(self, deadline: float) -> None:
+        """Have everybody agree on a first document."""
+        patience = min(deadline, trio.current_time() + FIRST_SECONDS)
+        while (missing := self._missing()) and trio.current_time() < patience:  # noqa: ASYNC110 - nothing tells of it
+            await trio.sleep(TICK_SECONDS)
+        everybody = self._roll().everybody
+        if missing:
+            raise refused(
+                f"all nodes have to agree on the first configuration, and {', '.join(sorted(missing))} can't be "
+                "reached; nothing was done: try again when it is back, or expel it"
+            )
+        first = Document.first(self._store.now_ms(), self._store.store_id, self._region, everybody)
+        try:
+            await self._settle(first, deadline)
+        except WriteTimeout:
+            raise refused(
+                f"all nodes have to agree on the first configuration, and not all of {', '.join(everybody)} have "
+                "answered; nothing was set: try again when they are back"
+            ) from None
+
+    async def _settle(self, after: Document, deadline: float) -> None:
+        """Have a document chosen, or another one in its place."""
+        if not self._council.could_settle(self._reached()):
+            away = sorted({region_of(name) for name in self.document.voters} - self._reached())
+            raise refused(
+                f"a majority of the regions has to agree, and {', '.join(away)} can't be reached; nothing was done"
+            )
+        # A node that has only left its ring may still vote.
+        nodes = {name.rpartition("/")[0] for name in self._roll().everybody}
+        if lost := self._lost_quorum([name for name in self._former_voters() if name.rpartition("/")[0] in nodes]):
+            raise refused(f"the configuration was not changed: {lost}")
+        self._council.propose(trio.current_time(), after)
+        try:
+            while self.document.epoch < after.epoch:
+                if trio.current_time() >= deadline or not self._council.could_settle(self._reached()):
+                    cause = f"; {problem}" if (problem := self.problem()) else ""
+                    raise WriteTimeout(
+                        "too few nodes have agreed in time: `everwrite config history` will show whether the change "
+                        f"was made{cause} (received 0, required 1)",
+                        received=0, required=1,
+                    )  # fmt: skip
+                with trio.move_on_after(TICK_SECONDS):
+                    await self._changed.wait()
+                self._council.tick(trio.current_time())
+        finally:
+            self._council.withdraw()
+
+    def _reached(self) -> set[str]:
+        """The regions that can be, this one among them."""
+        return {self._region, *(region for region, nodes in self._regions().items() if nodes)}
+
+    async def _keep_voters(self) -> None:
+        """Make a first document once everybody is there, and while this region leads, have those vote who stay."""
+        seen: set[str] = set()
+        looks = 0
+        while True:
+            await trio.sleep(VOTERS_SECONDS)
+            document, everybody, looks = self.document, sorted(self._roll().everybody), looks + 1
+            # The first by name, unless it can't for a while: it may have no links with all regions.
+            in_turn = self._me in everybody and looks > LOOKS_A_TURN * everybody.index(self._me)
+            if not document.epoch and self._stores() and in_turn:
+                # Else a majority couldn't change anything when the first need for that is that somebody is gone.
+                with suppress(EverwriteError):
+                    async with self._turn:
+                        if not self.document.epoch:
+                            await self._found(trio.current_time() + FIRST_SECONDS)
+            first = min([self._node, *self._neighbours()]) == self._node
+            if not (document.epoch and document.leader == self._region and self._stores() and first):
+                continue
+            roll = self._roll()
+            kept = {*document.voters} - {*self._former_voters()}
+            wanted = {*roll.everybody, *(name for name in kept if name.rpartition("/")[2] not in roll.expelled)}
+            if wanted != {*document.voters} and wanted == seen:
+                with suppress(EverwriteError):
+                    async with self._turn:
+                        if self.document == document:
+                            await self._settle(document.chosen_by(wanted), trio.current_time() + CHANGE_SECONDS)
+            seen = wanted
+
+    # -- between nodes ----------------------------------------------------------------------------
+
+    def _send(self, letter: Letter) -> None:
+        if self._nursery is not None:
+            self._nursery.start_soon(self._deliver, letter)
+
+    async def _deliver(self, letter: Letter) -> None:
+        """Get a letter to its node, by way of another one of its region where there is no link."""
+        region, _, node = letter.to.rpartition("/")[0].partition("/")
+        ways = [node]
+        if region != self._region:
+            linked = self._regions().get(region, ())
+            ways = [name for name in linked if name == f"{region}/{node}"] or list(linked)
+        for way in ways:
+            outcome: Outcome = await self._call(way, CONFIG, _encode(letter), LETTER_SECONDS)
+            if outcome.data is not None:
+                break
+
+    async def serve(self, payload: bytes, seconds: float) -> bytes:
+        """Take a letter, or a wish that is for this region to carry out."""
+        asked = _decoder.decode(payload)
+        if isinstance(asked, Wish):
+            return _encode(await self._answer(asked, trio.current_time() + seconds))
+        region, node, _ = asked.to.split("/")
+        if (region, node) == (self._region, self._node):
+            self._council.receive(trio.current_time(), asked)
+        elif region == self._region and region_of(asked.sender) != region:
+            await self._deliver(asked)
+        return b"\x01"
+
+
+def refused(why: str) -> Unavailable:
+    """The error of a change of which nothing was done."""
+    return Unavailable(f"{why} (required 1, alive 0)", required=1, alive=0)
+
+
+def _raised(answer: _Answer) -> EverwriteError:
+    """The error that a node has answered with."""
+    if answer.error == "VersionError":
+        return VersionError(answer.text)
+    if answer.error == "Unavailable":
+        return Unavailable(answer.text, required=1, alive=0)
+    if answer.error == "ConfigError":
+        return ConfigError(answer.text)
+    # Or a disk has failed that node, and others may have accepted the change.
+    return WriteTimeout(answer.text, received=0, required=1)

@@ -1,0 +1,249 @@
+"""Takes an operator's orders about instances to a node that can carry them out."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.errors import ConfigError, EverwriteError
+from everwrite.server.common.settings.global_settings import regional_in
+from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
+from everwrite.server.control.config_sync.config_agent import refused
+from everwrite.server.control.database_moves.messages import (
+    REQUESTS,
+    Ahead,
+    Current,
+    Discard,
+    Job,
+    LateKey,
+    ListLate,
+    Order,
+    Outcome,
+    Show,
+    ShowLate,
+    Transfer,
+)
+from everwrite.server.replication.protocol.request_kinds import INSTANCES
+from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers
+from everwrite.util.json_bytes import shown_bytes
+
+if TYPE_CHECKING:
+    from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.control.database_moves.key_jobs import KeyJobs
+    from everwrite.server.control.database_moves.seals import Seals
+    from everwrite.server.control.database_moves.startup import Startup
+    from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.requests.quorum.remote import Remote
+
+__all__ = ["Standby"]
+
+# An order that takes longer goes on in the background, and is given again to get its result.
+ANSWER_SECONDS: Final = 10.0
+RELAY_SECONDS: Final = 20.0
+# How long such a result waits to be fetched.
+KEEP_SECONDS: Final = 5.0
+
+_OUTCOME: Final = msgspec.msgpack.Decoder(Outcome)
+
+
+@dataclass
+class _Task:
+    done: trio.Event = field(default_factory=trio.Event)
+    outcome: Outcome = field(default_factory=Outcome)
+
+
+class Standby:
+    """Serves the requests of the kind INSTANCES.
+
+    `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. `neighbours()` gives
+    the reachable data nodes of this region, and `stores()` whether this node is one. `home(number)` gives the home of a
+    database, if it has one.
+    """
+
+    def __init__(
+        self,
+        configuration: ConfigAgent,
+        remote: Remote,
+        transfers: Transfers,
+        jobs: KeyJobs,
+        seals: Seals,
+        startup: Startup,
+        *,
+        region: str,
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        expelled: Callable[[], Collection[str]],
+        neighbours: Callable[[], Sequence[str]],
+        stores: Callable[[], bool],
+        home: Callable[[int], str | None],
+    ) -> None:
+        self.region, self.startup, self._home = region, startup, home
+        self._configuration, self._remote = configuration, remote
+        self._transfers, self._jobs, self._seals = transfers, jobs, seals
+        self._regions, self._expelled, self._neighbours, self._stores = regions, expelled, neighbours, stores
+        self._tasks: dict[Order, _Task] = {}
+        self._send, self._receive = trio.open_memory_channel[tuple[Order, _Task]](float("inf"))
+        remote.servers[INSTANCES] = self._serve
+
+    async def run(self) -> None:
+        """Carry out orders until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.startup.run)
+            async for order, task in self._receive:
+                nursery.start_soon(self._run_task, order, task)
+
+    async def order(self, order: Order) -> bytes | None:
+        """The result of an order in JSON; None if it is still running, so that it has to be given again.
+
+        Raises `ConfigError` if it is refused, and `Unavailable` if it has failed.
+        """
+        outcome = await self._outcome(order)
+        if outcome.error:
+            raise ConfigError(outcome.error) if outcome.invalid else refused(outcome.error)
+        return outcome.result
+
+    def problems(self) -> list[str]:
+        """What an operator still has to do after takeovers and sealed moves."""
+        instances = instances_in(self._configuration.document.settings)
+        return [text for each in instances if (text := each.problem())] + [
+            f"{each} has sealed keys of its former home {seal.writer}: see `everwrite database unreplicated "
+            f"{each.number}`, then run `everwrite database discard {each.number}`"
+            for each in instances
+            if each.is_global
+            for seal in self._seals.of(each)
+        ]
+
+    async def _serve(self, payload: bytes, _seconds: float) -> bytes:
+        request = REQUESTS.decode(payload)
+        if isinstance(request, Current):
+            return msgspec.msgpack.encode(self.startup.answer(request))
+        if isinstance(request, Ahead):
+            return msgspec.msgpack.encode(await self._jobs.early.answer(request))
+        if isinstance(request, Job):
+            return msgspec.msgpack.encode(await self._jobs.run_here(request))
+        return msgspec.msgpack.encode(await self._outcome(request))
+
+    async def _outcome(self, order: Order) -> Outcome:
+        if not self._stores():
+            return await self._relay(order, self.region, self._neighbours())
+        if isinstance(order, Transfer) and order.to in self._regions():
+            return await self._relay(order, order.to, self._regions()[order.to])
+        if (task := self._tasks.get(order)) is None:
+            task = self._tasks[order] = _Task()
+            self._send.send_nowait((order, task))
+        with trio.move_on_after(ANSWER_SECONDS):
+            await task.done.wait()
+            self._forget(order, task)
+        return task.outcome
+
+    async def _relay(self, order: Order, region: str, nodes: Sequence[str]) -> Outcome:
+        request = Request(self._remote.ask, INSTANCES, msgspec.msgpack.encode(order), _OUTCOME.decode, RELAY_SECONDS)
+        # In a fixed order, so that an order that is given again finds its task.
+        first = (await call_peers(request, InTurn(lambda: sorted(nodes), idempotent=False))).first
+        return first or Outcome(error=f"no data node of {region} answers: see `everwrite status`")
+
+    async def _run_task(self, order: Order, task: _Task) -> None:
+        try:
+            task.outcome = Outcome(json.dumps(await self._carry_out(order)).encode())
+        except EverwriteError as error:
+            task.outcome = Outcome(None, str(error).partition(" (required ")[0], isinstance(error, ConfigError))
+        task.done.set()
+        await trio.sleep(KEEP_SECONDS)
+        self._forget(order, task)
+
+    def _forget(self, order: Order, task: _Task) -> None:
+        if self._tasks.get(order) is task:
+            del self._tasks[order]
+
+    async def _carry_out(self, order: Order) -> object:
+        known = sorted({self.region, *self._regions(), *self._expelled()})
+        settings = self._configuration.document.settings
+        if isinstance(order, Show):
+            listed = [(number, region) for number in regional_in(settings) for region in known]
+            listed += [(each.number, each.region) for each in instances_in(settings) if each.is_global]
+            return [self._shown(*each) for each in sorted(listed)]
+        self._check(order, known)
+        if isinstance(order, ShowLate):
+            return await self._late_page(order)
+        if isinstance(order, Discard):
+            keys = await self._transfers.discard(order)
+        elif order.to not in (self.region, order.region):
+            raise ConfigError(f"{order.to} was expelled")
+        else:
+            keys = await self._transfers.transfer(order)
+        return {**self._shown(order.number, order.region), "keys": keys}
+
+    def _check(self, order: Transfer | Discard | ShowLate, known: Sequence[str]) -> None:
+        is_regional = order.number in regional_in(self._configuration.document.settings)
+        if order.region == ALL_REGIONS and not isinstance(order, Transfer):
+            if is_regional and not self._seals.of(self._instance(order.number, ALL_REGIONS)):
+                raise ConfigError(f"database {order.number} is regional: name the region that was taken over")
+            return
+        if not is_regional:
+            advice = "see `everwrite database list`" if isinstance(order, Transfer) else "leave out the region"
+            raise ConfigError(f"database {order.number} is not regional: {advice}")
+        for region in (order.region, *([order.to] if isinstance(order, Transfer) else [])):
+            if region not in known:
+                raise ConfigError(f"there is no region {region}: the regions are {', '.join(known)}")
+
+    def _instance(self, number: int, region: str) -> Instance:
+        return instance_in(self._configuration.document.settings, number, region)
+
+    def _shown(self, number: int, region: str) -> dict[str, Any]:
+        instance = self._instance(number, region)
+        return {
+            "database": number,
+            "region": None if instance.is_global else region,
+            "served_by": self._home(number) if instance.is_global else instance.writer,
+            "served_as": instance.alias or number,
+            "generation": instance.generation,
+            "moving": instance.moving,
+            "sealed": [
+                {"generation": seal.generation, "written_by": seal.writer, "at_ms": seal.at_ms}
+                for seal in self._seals.of(instance)
+            ],
+        }
+
+    async def _late_page(self, order: ShowLate) -> dict[str, Any]:
+        seals = self._seals.of(self._instance(order.number, order.region))
+        away = {seal.writer for seal in seals if seal.writer != self.region and not self._regions().get(seal.writer)}
+        page: dict[str, Any] = {"writes": [], "cursor": None, "unreachable": sorted(away)}
+        remaining = sorted(
+            (prefix, seal) for seal in seals if (prefix := database_prefix(seal.id)) >= order.start[: len(prefix)]
+        )
+        if not remaining:
+            return page
+        (prefix, seal), *later = remaining
+        done = await self._jobs.run_everywhere(ListLate(seal.id, seal.positions, order.start))
+        end = min((each.start for each in done if each.start is not None), default=later[0][0] if later else None)
+        late = sorted((key for each in done for key in each.late if end is None or key.key < end), key=_key)
+        page["writes"] = [
+            {
+                "generation": seal.generation,
+                "key": shown_bytes(each.key[len(prefix) :], whole=True),
+                "type": _TYPES.get(each.kind, each.kind),
+                "elements": [_shown_element(each.kind, *element) for element in each.elements],
+            }
+            for each in late
+        ]
+        return page | {"cursor": end and base64.urlsafe_b64encode(end).decode()}
+
+
+_TYPES: Final = {"sequence": "list", "map": "hash", "sorted set": "zset"}
+
+
+def _key(late: LateKey) -> bytes:
+    return late.key
+
+
+def _shown_element(kind: str, name: bytes, value: bytes) -> dict[str, object]:
+    # The name of a list's item is its position, and a set's member has no value.
+    parts = {} if kind in ("string", "sequence") else {"name": name}
+    parts |= {} if kind == "set" else {"value": value}
+    return {label: shown_bytes(part, whole=True) for label, part in parts.items()}

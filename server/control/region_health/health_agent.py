@@ -1,0 +1,526 @@
+"""The health of this node and of all regions: the shell of health.py.
+
+Looks at this node's own disk, replicas and links, tells others and hears them, and has people told when a region is no
+longer what it was.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import msgspec
+import trio
+
+from everwrite.errors import EverwriteError
+from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.control.region_health.alert_delivery import Alerts
+from everwrite.server.control.region_health.alerting import Telling
+from everwrite.server.control.region_health.endpoints import Place, RoundTrips
+from everwrite.server.control.region_health.failed_regions import Failure, counting
+from everwrite.server.control.region_health.health import (
+    BEHIND_SECONDS,
+    EVENTS_MAX,
+    FIRST_SECONDS,
+    LATE_SECONDS,
+    LOOK_SECONDS,
+    PAUSE_SECONDS,
+    Finding,
+    Health,
+    Report,
+    Signal,
+    State,
+    Transition,
+)
+from everwrite.server.control.region_health.listeners import AddressBook, Roster
+from everwrite.server.replication.leadership.slow_disk import SlowDisk
+from everwrite.server.replication.protocol.failure_detector import SILENT_SECONDS
+from everwrite.server.replication.protocol.request_kinds import HEALTH
+from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.util.quantities import plural
+from everwrite.util.resources import out_of_descriptors
+
+if TYPE_CHECKING:
+    from everwrite.server.control.region_health.manual_failover import Failing
+    from everwrite.server.requests.reactor.shedding import Shedding
+
+__all__ = ["DiskProbe", "Evidence", "HealthAgent"]
+
+logger = logging.getLogger("everwrite.health")
+
+ANSWER_SECONDS: Final = 1.0
+# All others ask twice a second. Who asks within so long of another gets the same answer: among a hundred nodes making
+# each its own would take much of the loop.
+SAME_SECONDS: Final = 0.1
+PROBE_SECONDS: Final = 1.0
+# What an operator has declared longer ago is no news.
+NEWS_SECONDS: Final = 15.0
+# A disk whose syncs take longer as a rule is slow. All that a node does may have to wait for two of them: where these
+# take too long others can't tell it from a dead one, and would find it down and back all the time.
+SLOW_SECONDS: Final = 0.5
+STALLING_SECONDS: Final = SILENT_SECONDS / 2
+# One that has been at it for longer hangs.
+HANGING_SECONDS: Final = 5.0
+# So many syncs are gone by. After one that hung all of them have to be better, or a disk that hangs now and then would
+# be down and back all the time.
+SYNCS: Final = 5
+PROBE_BYTES: Final = 4096
+CODES: Final = {State.HEALTHY: 0, State.DEGRADED: 1, State.RECOVERING: 2, State.UNHEALTHY: 3}
+
+
+class Evidence(Protocol):
+    """What a node has to say of itself."""
+
+    def replicas(self) -> tuple[int, int, int]:
+        """How many nodes with data its region has, how many of them are alive, and how many a quorum needs."""
+        ...
+
+    def reasons(self) -> Sequence[str]:
+        """What else is wrong with it, in words."""
+        ...
+
+    def lag_seconds(self) -> float:
+        """How far its copy of what others have written is behind, of those whose logs it receives."""
+        ...
+
+    def behind(self) -> dict[str, tuple[float, int]]:
+        """By how many seconds and changes it is behind each other region, as far as it knows."""
+        ...
+
+    def lacks(self) -> tuple[str, ...]:
+        """The regions of which it is yet to get what others had when it met them; it sees to that."""
+        ...
+
+    def comparing(self, *, awaited: bool, level: bool) -> bool:
+        """Whether it is yet to compare what it holds with the others; it sees to that. See `catch_up.Agreement`."""
+        ...
+
+    def away(self) -> tuple[str, ...]:
+        """The nodes of its region that it isn't connected with."""
+        ...
+
+    def traffic(self) -> Mapping[tuple[str, str], float]:
+        """When bytes last arrived from each connected peer, by region and node."""
+        ...
+
+    def commit(self) -> None:
+        """Make durable what was written, on any thread. Raises EverwriteError."""
+        ...
+
+    @property
+    def stores(self) -> bool:
+        """Whether it holds data."""
+        ...
+
+
+class DiskProbe:
+    """How long the disk below a folder takes to make a few bytes durable, and the store what was written to it.
+
+    The store may hang alone, for one file or lock: then a node would go on answering all but those who write.
+    """
+
+    def __init__(self, folder: Path, commit: Callable[[], object]) -> None:
+        self._path = folder / "health-probe"
+        self._commit = commit
+        self._took: deque[float] = deque(maxlen=SYNCS)
+        # The system call alone: waits for the store's lock say that the node is busy, not that its disk is slow.
+        self._fsyncs: deque[float] = deque(maxlen=SYNCS)
+        self._since: float | None = None
+        self._committing = False
+        self._looked = time.monotonic()  # by the event loop
+        self._error = ""
+
+    async def run(self) -> None:
+        """Try it now and then, until cancelled."""
+        stopped = threading.Event()
+        try:
+            # A sync that hangs must not keep the node from ending.
+            await trio.to_thread.run_sync(
+                self._repeat, stopped, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+            )
+        finally:
+            stopped.set()
+
+    def _repeat(self, stopped: threading.Event) -> None:
+        # The thread keeps its own time: returning to the event loop after each probe would cost more than the probe.
+        while not stopped.is_set():
+            self._try()
+            stopped.wait(PROBE_SECONDS)
+
+    def _try(self) -> None:
+        longest = 0.0
+        for sync in (self._write, self._commit):
+            self._since, self._committing = time.monotonic(), sync is self._commit
+            # Of its failures the store tells itself.
+            with suppress(EverwriteError):
+                sync()
+            # A long command stalls the event loop with the store's lock held, which says nothing about the disk.
+            ended = min(time.monotonic(), self._looked + PAUSE_SECONDS if self._committing else math.inf)
+            longest = max(longest, ended - self._since)
+        self._took.append(longest)
+        self._since, self._committing = None, False
+
+    def _write(self) -> None:
+        try:
+            with self._path.open("wb", buffering=0) as file:
+                file.write(os.urandom(PROBE_BYTES))
+                began = time.monotonic()
+                os.fsync(file.fileno())
+                self._fsyncs.append(time.monotonic() - began)
+            self._error = ""
+        except OSError as error:
+            # A shortage of descriptors says nothing about the disk.
+            if not out_of_descriptors(error):
+                self._error = error.strerror or str(error)
+
+    def fsync_seconds(self) -> float | None:
+        """The median latency of the last fsyncs; None before the first."""
+        return median(list(self._fsyncs)) if self._fsyncs else None
+
+    def finding(self) -> tuple[Finding, str]:
+        """How the disk is, and why it isn't well. A pause between calls counts as a stall of the event loop."""
+        now = time.monotonic()
+        if now - self._looked > PAUSE_SECONDS and self._committing:
+            self._since = now
+        self._looked, since, took = now, self._since, list(self._took)
+        busy = 0.0 if since is None else now - since
+        if busy > HANGING_SECONDS:
+            return Finding.DOWN, f"the disk hangs: a sync has taken {busy:.0f} s so far"
+        if self._error:
+            return Finding.PARTIAL, f"the disk rejects writes: {self._error}"
+        longest = max(took, default=0.0)
+        if longest > HANGING_SECONDS:
+            return Finding.DOWN, f"the disk stalls intermittently: a sync took {longest:.0f} s"
+        if longest <= SLOW_SECONDS and busy <= SLOW_SECONDS:
+            return Finding.WELL, ""
+        took += [busy] if busy > SLOW_SECONDS else []
+        usual = median(took) if len(took) > 2 else 0.0
+        if usual > SLOW_SECONDS:
+            finding = Finding.DOWN if usual > STALLING_SECONDS else Finding.PARTIAL
+            return finding, f"the disk is slow: a sync takes {usual:.1f} s"
+        return Finding.WELL, ""
+
+
+class HealthAgent:
+    """See the module.
+
+    `regions`: the nodes that can be asked, by region, those of this one besides; `call` asks one, as `Remote.call`.
+    """
+
+    def __init__(
+        self,
+        *,
+        cluster: str,
+        region: str,
+        node: str,
+        data: Path,
+        evidence: Evidence,
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        call: Callable[[str, int, bytes, float, Callable[[Outcome], object]], object],
+        alerts: Alerts,
+    ) -> None:
+        self._cluster, self._region, self._node = cluster, region, node
+        self._evidence = evidence
+        self._regions = regions
+        self._call = call
+        self.alerts = alerts
+        self._round_trips = RoundTrips()
+        self._disk = DiskProbe(data, evidence.commit)
+        self.slow_disk = SlowDisk()
+        # What operators do, and have declared, and who is told of a region that has become unhealthy.
+        self.failing: Failing
+        self.declared: Callable[[], Mapping[str, Failure]] = dict
+        # The regions that are drained, each with the one that writes for it.
+        self.drained: Callable[[], Mapping[str, str]] = dict
+        # What refuses requests of low priority, sooner while the region is degraded.
+        self.shedding: Shedding | None = None
+        # What is told whether the region is unwell.
+        self.unwell: Callable[[bool], object] = lambda _unwell: None
+        self.ended: Callable[[str], object] = lambda _region: None
+        self.bootstrapping: Callable[[float], bool] = lambda _now: False
+        # Gives `Report.rosters`; its argument says whether to include the other regions.
+        self.rosters: Callable[[bool], dict[str, Roster]] = lambda _elsewhere: {}
+        self.health = Health(region, node, trio.current_time())
+        self.addresses = AddressBook(region, node)
+        self.share = 1.0  # what part of its clients its operator lets the node have, until it is started again
+        self.found = Finding.WELL, tuple[str, ...]()  # how this node was when it looked last, and why
+        self.events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
+        self.changes: Counter[tuple[str, str]] = Counter()
+        self._began = trio.current_time()
+        self._met = False  # whether this node has seen a quorum of its region since its start
+        self._late = set[str]()  # the regions that it is far behind
+        self._down_at: dict[str, float] = {}  # when it last found each down
+        self._lacks: tuple[str, ...] = ()  # see `Report`
+        self._comparing = False
+        self.telling = Telling(cluster, (region, node), self.health, alerts)
+        self._nursery: trio.Nursery | None = None
+        # What others were told last, and when; by whether they hold data.
+        self._answers: dict[bool, tuple[float, bytes]] = {}
+        self._served: tuple[float, Report | None] = -math.inf, None  # the last report made for them since `look`
+
+    async def run(self) -> None:
+        """Tell and hear, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._disk.run)
+            while True:
+                self.look()
+                await next_beat(LOOK_SECONDS)
+
+    def look(self) -> None:
+        """Note how all are now, and ask others how they are."""
+        now, regions = trio.current_time(), self._regions()
+        for (region, node), at in self._evidence.traffic().items():
+            self.health.traffic(now, region, node, at)
+        before = self._lacks, self._comparing
+        self._lacks = self._evidence.lacks()
+        level = not self._lacks and self._evidence.lag_seconds() <= BEHIND_SECONDS
+        self._comparing = self._evidence.comparing(awaited=self.health.is_awaited(now), level=level)
+        # A node whose beat came first has had the same report made.
+        (made, report), self._served = self._served, (-math.inf, None)
+        if report is None or now - made >= SAME_SECONDS or before != (self._lacks, self._comparing):
+            made, report = now, self._report(now)
+        self.found = report.finding, report.reasons
+        if report.stores and self.slow_disk.update(now, report.fsync_seconds, self._evidence.replicas()[0]):
+            logger.warning("declining leadership: an fsync takes %.2f s [event=slow_disk]", report.fsync_seconds)
+        self.health.heard(now, report)
+        known = {self._region, *regions}
+        failed = counting(self.declared(), known)
+        changes = self.health.look(now, known, {name: failure.why for name, failure in failed.items()})
+        for change in changes:
+            self._changed(now, change)
+        self._answers.clear()
+        if not changes and report.recovering == self.health.recovering():
+            # The other nodes ask on the same beat.
+            self._answers[True] = made, msgspec.msgpack.encode(report)
+        state = self.health.states().get(self._region, State.HEALTHY)
+        if self.shedding is not None:
+            self.shedding.hurried = state is State.DEGRADED
+        self.unwell(state is not State.HEALTHY)
+        if self._nursery is not None and self._evidence.stores:
+            self.telling.look(now, self._nursery)
+        announcement = self.addresses.announcement(stores=self._evidence.stores)
+        for region, nodes in regions.items():
+            for node in nodes:
+                if self._nursery is not None and node != self._node:
+                    self._ask(region, node, announcement)
+
+    def _elsewhere(self, now: float) -> dict[str, dict[str, str]]:
+        others = [region for region in self.health.regions() if region != self._region]
+        return {region: self.health.addresses(now, region) for region in others}
+
+    def _report(self, now: float, *, elsewhere: bool = False) -> Report:
+        finding, reason = self._disk.finding()
+        reasons = [reason] if reason else []
+        replicas, alive, quorum = self._evidence.replicas()
+        self._met |= alive >= quorum
+        if not self._met and now - self._began < FIRST_SECONDS:
+            pass  # it has just started, and is yet to be connected
+        elif alive < quorum:
+            finding = Finding.DOWN
+            reasons.append(f"the region has {alive} of {plural(replicas, 'node')} alive, and a quorum needs {quorum}")
+        elif alive < replicas:
+            reasons.append(f"the region has {replicas - alive} of {plural(replicas, 'node')} down")
+        reasons += self._evidence.reasons()
+        behind = self._evidence.behind()
+        if self._evidence.stores:
+            reasons += self._far(now, behind)
+        return Report(
+            self._region, self._node, self._evidence.stores,
+            max(finding, Finding.PARTIAL if reasons else Finding.WELL), tuple(reasons), self._evidence.lag_seconds(),
+            self.health.sees(now), self.health.verdicts(now), self.addresses.own, behind,
+            self._evidence.away(), self._elsewhere(now) if elsewhere else {}, self._lacks,
+            self.health.returning(now), self.health.recovering(), self._comparing, self.bootstrapping(now),
+            self._disk.fsync_seconds(), self.rosters(elsewhere),
+        )  # fmt: skip
+
+    def _far(self, now: float, behind: Mapping[str, tuple[float, int]]) -> list[str]:
+        """What is wrong between this node and other regions, in words."""
+        reasons = []
+        if unheard := self.health.unheard(now):
+            names = " and ".join(unheard)
+            reasons.append(f"it cannot reach {names}, and may be partitioned itself")
+        # A link that is cut condemns neither end, and a hub may bring the changes all the same.
+        sees = self.health.sees(now)
+        self._down_at |= {region: now for region, found in sees.items() if found is Finding.DOWN}
+        # Everybody is behind a region that has just come back.
+        up = {region for region in sees if now - self._down_at.get(region, -math.inf) > LATE_SECONDS}
+        for region in behind.keys() | self._late:
+            seconds, changes = behind.get(region, (0.0, 0))
+            if region not in up or seconds <= (LATE_SECONDS / 2 if region in self._late else LATE_SECONDS):
+                self._late.discard(region)
+            else:
+                self._late.add(region)
+                known = f", {plural(changes, 'change')} or more" if changes else ""
+                reasons.append(f"writes made in {region} in the last {seconds:.0f} s{known}, may be missing")
+        return reasons
+
+    def _ask(self, region: str, node: str, announcement: bytes) -> None:
+        answered = partial(self._answered, region, node, trio.current_time())
+        self._call(node, HEALTH, announcement, ANSWER_SECONDS, answered)
+
+    def _answered(self, region: str, node: str, asked_at: float, outcome: Outcome) -> None:
+        """Take a node's report. One that names another node is ignored."""
+        if outcome.data is None:
+            return
+        now = trio.current_time()
+        self._round_trips.add(region, now - asked_at)
+        try:
+            report = msgspec.msgpack.decode(outcome.data, type=Report)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            logger.warning("%s sent a malformed health report: %s [event=bad_report]", node, error)
+            return
+        if (report.region, report.node) == (region, node.rpartition("/")[2]):
+            self.health.heard(now, report)
+            self.addresses.note((region, report.node), report.listeners)
+            if region == self._region and report.stores:
+                self.slow_disk.heard(now, report.node, report.fsync_seconds)
+
+    def serve(self, payload: bytes) -> bytes:
+        """Tell another node how this one is; it says where it takes clients itself."""
+        stores = True
+        try:
+            stores = self.addresses.heard(payload)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            logger.warning("a node's client address is malformed: %s [event=bad_report]", error)
+        now = trio.current_time()
+        made, answer = self._answers.get(stores, (-math.inf, b""))
+        if now - made >= SAME_SECONDS:
+            report = self._report(now, elsewhere=not stores)
+            if stores:
+                self._served = now, report
+            answer = msgspec.msgpack.encode(report)
+            self._answers[stores] = now, answer
+        return answer
+
+    def disk_failures(self) -> list[str]:
+        """Why the disk keeps the node from serving; empty when it does not."""
+        finding, reason = self._disk.finding()
+        return [reason] if finding is Finding.DOWN else []
+
+    def round_trip(self, region: str) -> float | None:
+        """Seconds to a region and back, 0 to this node's own; None: it has never answered."""
+        return 0.0 if region == self._region else self._round_trips.seconds(region)
+
+    def places(self) -> list[Place]:
+        """The nodes that clients can ask, by region and name, as far as they are known."""
+        now, states = trio.current_time(), self.health.states()
+        return [
+            Place(
+                region,
+                node,
+                address,
+                states[region].value if region in states else "unknown",
+                self._round_trips.seconds(region) if region != self._region else None,
+            )
+            for region in self.health.regions()
+            for node, address in sorted(self.health.addresses(now, region).items())
+        ]
+
+    # -- people ------------------------------------------------------------------------------------
+
+    def _changed(self, now: float, change: Transition) -> None:
+        event: dict[str, Any] = {
+            "at_ms": int(time.time() * 1000), "region": change.region, "before": change.before.value,
+            "after": change.after.value, "signal": change.signal.value, "reasons": list(change.reasons),
+        }  # fmt: skip
+        if change.after is State.UNHEALTHY:
+            # What was written there in this time may not have left it: it comes when the region does.
+            event["lag_seconds"] = self.health.silent_seconds(now, change.region)
+            event["lag"] = [
+                {"node": node, "seconds": round(seconds, 3), "changes": changes}
+                for node, (seconds, changes) in self.health.lags(now, change.region).items()
+            ]
+        self.events.append(event)
+        self.changes[change.region, change.after.value] += 1
+        level = logging.INFO if change.after is State.HEALTHY else logging.WARNING
+        logger.log(
+            level, "region %s is %s, and was %s: %s; %s [event=region_%s]", change.region, change.after.value,
+            change.before.value, change.signal.value, "; ".join(change.reasons) or "nothing is wrong",
+            change.after.value,
+        )  # fmt: skip
+        if change.after is not State.RECOVERING:
+            self.telling.changed(event)
+        failure = self.declared().get(change.region) if change.signal is Signal.BY_HAND else None
+        if failure is not None and event["at_ms"] - failure.at_ms > NEWS_SECONDS * 1000:
+            return  # declared long ago: it is news for this node alone, which has just started
+        if change.after is State.UNHEALTHY:
+            self.ended(change.region)
+
+    def note(self, region: str, signal: str, reasons: Sequence[str], **more: Any) -> None:
+        """Keep an event of a region that changes nothing about how it counts."""
+        state = self.health.states().get(region, State.HEALTHY).value
+        self.events.append(
+            {
+                "at_ms": int(time.time() * 1000), "region": region, "before": state, "after": state, "signal": signal,
+                "reasons": list(reasons), **more,
+            }
+        )  # fmt: skip
+
+    def codes(self) -> dict[str, int]:
+        """How each region counts, as a number: 0 is healthy, and more is worse."""
+        return {region: CODES[state] for region, state in self.health.states().items()}
+
+    def set_share(self, share: float) -> bool:
+        """Let HAProxy give the node this part of its clients. False: it isn't told how the node is."""
+        own = self.addresses.own
+        if own is None or not own.agent_check:
+            return False
+        self.share = share
+        logger.info("the node's load balancer weight is %.0f%% [event=share]", share * 100)
+        return True
+
+    def listeners(self) -> list[dict[str, str]]:
+        """What /v1/listeners shows."""
+        return self.addresses.shown()
+
+    @property
+    def missed_writes(self) -> Mapping[str, int]:
+        """By region, how many writes had not left one when it ended, and came once it was back."""
+        return self.failing.missed.counts
+
+    def status(self) -> dict[str, Any]:
+        """What /v1/health shows."""
+        now = trio.current_time()
+        states, declared, drained = self.health.states(), self.declared(), self.drained()
+        unheard = self.health.unheard(now)
+        regions = [
+            {
+                "region": region,
+                "state": states[region].value if region in states else "unknown",
+                "seconds": round(now - self.health.since(region), 1),
+                "reasons": list(self.health.reasons(now, region)),
+                "declared": _shown(declared.get(region)),
+                "drained_to": drained.get(region),
+                "unheard": region in unheard,
+                "phi": self.health.phi(now, region),
+                "nodes": [
+                    {
+                        "node": each.node,
+                        "finding": each.finding.name.lower(),
+                        "reasons": list(each.reasons),
+                        "lag_seconds": round(each.lag_seconds, 3),
+                        "lacks": list(each.lacks),
+                        "address": each.listeners.clients if each.listeners else "",
+                    }
+                    for each in self.health.fresh(now, region)
+                ],
+            }
+            for region in self.health.regions()
+        ]
+        return {"region": self._region, "node": self._node, "regions": regions, "events": list(self.events)}
+
+
+def _shown(failure: Failure | None) -> dict[str, Any] | None:
+    """Who has declared a region failed, when and why."""
+    return None if failure is None else {"by": failure.by, "at_ms": failure.at_ms, "reason": failure.reason}

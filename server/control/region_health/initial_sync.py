@@ -1,0 +1,203 @@
+"""Tracks whether a new store has received the data that the cluster had before it. Until then its node is not ready.
+
+A node that joins a region is done when the ring has given it its partitions. Any other new store is done when it has
+applied what each other region had at first contact. The file `bootstrap` keeps that across restarts
+(docs/internals/formats/ring.md). The logs of a region that has rebalanced skip the partitions that their authors have
+handed off, so a new store also waits for a survey, which fetches these.
+
+A region that was never reached is not waited for: the first region of a cluster has to serve before the others exist.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, Protocol
+
+import msgspec
+
+from everwrite.crdt.clock import merge
+from everwrite.errors import StorageError
+from everwrite.server.common.placement.file import RingStorage
+from everwrite.server.common.placement.plan import left_to_move
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.control.region_health.catch_up import STUCK_SECONDS
+from everwrite.server.control.region_health.health import Health
+from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.protocol import State
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import has_run
+
+__all__ = ["InitialSync"]
+
+logger = logging.getLogger("everwrite.health")
+
+# First contact with an empty region leaves a node one round trip behind, which must not take it out of service.
+GRACE_SECONDS: Final = 1.0
+# A survey needs every data node of the cluster. One that is down must not keep a new node out of service.
+SURVEY_PATIENCE_SECONDS: Final = 120.0
+
+
+class Surveyor(Protocol):
+    """Reconciles a node with all replicas of its partitions; see `replicator.survey`."""
+
+    def request_survey(self) -> None: ...
+    def survey_left(self) -> int | None: ...
+
+
+class _Progress(msgspec.Struct, frozen=True):
+    """The file's content. `regions`: for each region that was reached, whether its data has arrived."""
+
+    done: bool = False
+    regions: dict[str, bool] = {}
+
+
+class InitialSync:
+    """The bootstrap state of one node. Create it before replication starts, which makes a new store a used one.
+
+    `joins`: the node was started with `join = true`. Raises what `storage` raises.
+    """
+
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        membership: Membership,
+        health: Health,
+        storage: RingStorage,
+        surveyor: Surveyor,
+        *,
+        joins: bool,
+    ) -> None:
+        self._store = store
+        self._membership = membership
+        self._health = health
+        self._storage = storage
+        self._surveyor = surveyor
+        self._joins = joins
+        if has_run(store):
+            saved = storage.load()
+            self._progress = _Progress(done=True) if saved is None else msgspec.msgpack.decode(saved, type=_Progress)
+        else:
+            self._progress = _Progress()
+            storage.save(msgspec.msgpack.encode(self._progress))
+        # By region: the applied vector of each of its nodes at first contact.
+        self._targets: dict[str, dict[int, Mapping[int, int]]] = {}
+        # By region: the missing positions, and since when nobody has been bringing them.
+        self._stalls: dict[str, tuple[dict[int, int], float]] = {}
+        # By region: the partitions that its survey has left, and since when.
+        self._surveys: dict[str, tuple[int | None, float]] = {}
+        self._behind_since: float | None = None
+        self._was_ready = False
+        self._gains: tuple[Ring | None, bool] = None, False
+
+    def reasons(self, now: float) -> list[str]:
+        """Why the node is still bootstrapping at `now` (monotonic seconds); empty when it is not."""
+        own = self._membership.identity.region
+        if not self._membership.stores:
+            return [f"region {own} is bootstrapping"] if self._health.is_bootstrapping(own) else []
+        if self._progress.done or self._membership.ring is None:
+            return []
+        if self._joins:
+            if self._gains_partitions(self._membership.ring):
+                return ["the node is bootstrapping: it is receiving its partitions"]
+            self._save(_Progress(done=True))
+            return []
+        return self._follow_regions(now)
+
+    def is_copying(self, now: float) -> bool:
+        """Whether the node lacks its ring, or has lacked another region's data long enough to steer clients away."""
+        if self._membership.ring is None:
+            return True
+        self.reasons(now)
+        return self._behind_since is not None and now - self._behind_since >= GRACE_SECONDS
+
+    def _gains_partitions(self, ring: Ring) -> bool:
+        if ring is not self._gains[0]:
+            node = self._membership.identity.node
+            self._gains = ring, any(node in move.gains for move in left_to_move(ring))
+        return self._gains[1]
+
+    def _follow_regions(self, now: float) -> list[str]:
+        membership = self._membership
+        ignored = {membership.identity.region, *membership.left_out}
+        far = [peer for peer in membership.peers if peer.region not in ignored]
+        for peer in far:
+            if peer.origin is not None:
+                self._targets.setdefault(peer.region, {}).setdefault(peer.origin, dict(peer.acked))
+        regions = {
+            region: self._progress.regions.get(region, False)
+            or (self._has_arrived(now, region) and self._is_surveyed(now, region))
+            for region in sorted({*self._progress.regions, *self._targets} - ignored)
+        }
+        behind = [region for region, arrived in regions.items() if not arrived]
+        dialled = {p.region for p in far if p.last_error is None and (not p.idle or p.redial_at is not None)}
+        unanswered = [] if self._was_ready else sorted(dialled - regions.keys())
+        if behind:
+            self._behind_since = now if self._behind_since is None else self._behind_since
+            self._save(_Progress(regions=regions))
+            if self._was_ready and now - self._behind_since < GRACE_SECONDS:
+                return []
+            return [f"the node is bootstrapping: it is copying the data of {', '.join(behind)}"]
+        self._behind_since = None
+        if unanswered:
+            return [f"the node is bootstrapping: it is connecting to {', '.join(unanswered)}"]
+        self._was_ready = True
+        # A region that has taken writes is in service: a newcomer must not be able to take it out.
+        in_service = self._store.user_changes > 0 and not self._is_catching_up(now)
+        done = in_service or (bool(regions) and {peer.region for peer in far} <= regions.keys())
+        self._save(_Progress(done, regions))
+        return []
+
+    def _has_arrived(self, now: float, region: str) -> bool:
+        if region not in self._targets:
+            return False  # reached before a restart, and not since
+        applied = self._store.applied
+        missing = {
+            origin: applied.get(origin, 0)
+            for origin, timestamp in merge(*self._targets[region].values()).items()
+            if applied.get(origin, 0) < timestamp and origin != self._store.origin
+        }
+        if not missing:
+            return True
+        # Updates of a dead origin arrive by anti-entropy (`Arrears`), which does not advance the applied vector.
+        before, since = self._stalls.get(region, ({}, now))
+        if missing != before or not self._health.fresh(now, region) or self._is_catching_up(now):
+            since = now
+        self._stalls[region] = missing, since
+        return now - since >= STUCK_SECONDS
+
+    def _is_surveyed(self, now: float, region: str) -> bool:
+        """Whether the data is here that the region's logs no longer carry. Starts the survey that fetches it."""
+        ring = self._membership.ring_of(region)
+        if ring is None or ring.epoch == 1 or not ring.sharded:
+            return True
+        if region not in self._surveys:
+            self._surveyor.request_survey()
+            self._surveys[region] = None, now
+        left = self._surveyor.survey_left()
+        if left != self._surveys[region][0]:
+            self._surveys[region] = left, now
+        if left is not None and now - self._surveys[region][1] >= SURVEY_PATIENCE_SECONDS:
+            logger.warning(
+                "the node may lack older keys of region %s until all data nodes are reachable and no ring is changing "
+                "[event=survey_stalled]", region,
+            )  # fmt: skip
+            return True
+        return left is None
+
+    def _is_catching_up(self, now: float) -> bool:
+        """Whether a node of this region, such as its gateway, is still fetching data."""
+        links = [peer.receiver for peer in self._membership.peers if peer.receiver is not None]
+        reports = self._health.fresh(now, self._membership.identity.region)
+        return any(link.session.state is State.RESYNCING for link in links) or any(each.lacks for each in reports)
+
+    def _save(self, progress: _Progress) -> None:
+        if progress == self._progress:
+            return
+        self._progress = progress
+        # On a full disk the older state stays, which at worst repeats the wait after a restart.
+        with suppress(StorageError):
+            self._storage.save(msgspec.msgpack.encode(progress))
+        if progress.done:
+            logger.info("the node has finished bootstrapping [event=bootstrapped]")

@@ -1,0 +1,121 @@
+"""Where the nodes take clients: what each tells the others of it, so that a load balancer can be told all from one.
+
+The ring has only the addresses for other nodes. So a node says where it takes clients when others ask for its health. A
+node without data is asked by nobody: it says so when it asks itself. Of nodes with data what comes with a question
+doesn't count, for it may be from a process that still runs where the node was before; the link to a node leads to where
+it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from everwrite.server.common.util.addresses import ANY_HOST
+
+__all__ = ["AddressBook", "Listeners", "Roster", "listeners_of"]
+
+# Far more than a cluster has; others must not be able to fill the memory with names.
+NODES_MAX: Final = 10_000
+
+
+class Listeners(msgspec.Struct, array_like=True, frozen=True):
+    """Each `HOST:PORT`; without the host it is where other nodes reach this one, and empty: there is none.
+
+    `clients` is where Redis clients are told to go, which may be in front of the node; empty: not known. `cluster`
+    is the same for the cluster port; without a host it has that of the node's other clients.
+    """
+
+    redis: str = ""
+    http: str = ""
+    agent_check: str = ""
+    clients: str = ""
+    cluster: str = ""
+
+
+class Roster(msgspec.Struct, array_like=True, frozen=True):
+    """A region as Sentinel clients are told of it: its leader (empty: none), and its data nodes.
+
+    `nodes` has the host, the Redis port and the liveness of each. A node that does not know its host leaves it empty.
+    """
+
+    leader: str
+    nodes: dict[str, tuple[str, int, bool]]
+
+
+class _Announcement(msgspec.Struct, array_like=True, frozen=True):
+    region: str
+    node: str
+    listeners: Listeners
+    stores: bool = True
+
+
+def listeners_of(
+    host: str, ports: Mapping[str, int], agent_check: str, clients: str = "", cluster: str = ""
+) -> Listeners:
+    """Those of a node that listens on `host`, with these `ports` by name, and with this setting `agent_check`."""
+    place = "" if host in ANY_HOST else f"[{host}]" if ":" in host else host
+    agent_host, _, agent_port = agent_check.rpartition(":")
+    agent_place = "" if agent_host.strip("[]") in ANY_HOST else agent_host
+    return Listeners(
+        f"{place}:{ports['redis']}",
+        f"{place}:{ports['http']}",
+        f"{agent_place}:{agent_port}" if agent_check else "",
+        clients,
+        cluster,
+    )
+
+
+def _shown(listeners: Listeners) -> dict[str, str]:
+    return {name: value for name, value in msgspec.structs.asdict(listeners).items() if value or name != "cluster"}
+
+
+class AddressBook:
+    """What a node knows of all nodes' listeners, its own among them."""
+
+    def __init__(self, region: str, node: str) -> None:
+        self._own = region, node
+        self._known: dict[tuple[str, str], Listeners] = {}
+
+    @property
+    def own(self) -> Listeners | None:
+        """This node's; None until it listens."""
+        return self._known.get(self._own)
+
+    @own.setter
+    def own(self, listeners: Listeners) -> None:
+        self._known[self._own] = listeners
+
+    def of(self, region: str, node: str) -> Listeners | None:
+        """A node's listeners, as it last announced them; None if it has not."""
+        return self._known.get((region, node))
+
+    def announcement(self, *, stores: bool = True) -> bytes:
+        """What a node that asks another one says of itself; `stores`: whether it holds data."""
+        return b"" if self.own is None else msgspec.msgpack.encode(_Announcement(*self._own, self.own, stores))
+
+    def heard(self, announcement: bytes) -> bool:
+        """Take that of a node that asks, if nobody asks it; whether it holds data. Raises `msgspec.DecodeError`.
+
+        Nodes of earlier versions say nothing.
+        """
+        if not announcement:
+            return True
+        told = msgspec.msgpack.decode(announcement, type=_Announcement)
+        if not told.stores:
+            self.note((told.region, told.node), told.listeners)
+        return told.stores
+
+    def note(self, place: tuple[str, str], listeners: Listeners | None) -> None:
+        """A node, by region and name, has said where it listens."""
+        if listeners is not None and place != self._own and (place in self._known or len(self._known) < NODES_MAX):
+            self._known[place] = listeners
+
+    def shown(self) -> list[dict[str, str]]:
+        """What /v1/listeners shows."""
+        return [
+            {"region": region, "node": node, **_shown(listeners)}
+            for (region, node), listeners in sorted(self._known.items())
+        ]

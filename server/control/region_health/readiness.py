@@ -1,0 +1,86 @@
+"""Readiness: whether clients should be sent to this node, and if not, why.
+
+`/readyz`, `/v1/status`, the HAProxy agent check and the anycast announcer all use this one list of reasons.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from everwrite.errors import Unavailable
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.settings.consistency import Level
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.requests.quorum.coordinator import Coordination
+
+__all__ = ["Readiness", "ReplicaCheck"]
+
+Check = Callable[[], Iterable[str]]
+
+
+class Readiness:
+    """A list of checks. Each returns its reasons why the node cannot serve, and must not block."""
+
+    def __init__(self, *checks: Check) -> None:
+        self._checks = list(checks)
+
+    def add(self, check: Check) -> None:
+        """Add a check; its reasons are listed after those of the earlier ones."""
+        self._checks.append(check)
+
+    def reasons(self) -> list[str]:
+        """The reasons of all checks; empty when the node is ready."""
+        return [reason for check in self._checks for reason in check()]
+
+
+class ReplicaCheck:
+    """Checks that the node can read every partition at `level`, its default consistency level."""
+
+    def __init__(self, coordination: Coordination, membership: Membership, level: Level) -> None:
+        self._coordination = coordination
+        self._membership = membership
+        self._level = level
+        self._counted: Ring | None = None
+        self._read_sets = Counter[frozenset[str]]()
+
+    def __call__(self) -> Iterator[str]:
+        """The reasons why it cannot."""
+        ring, region = self._membership.ring, self._coordination.region
+        if ring is None:
+            yield "the node has not received the ring of its region yet"
+            if lost := self._membership.lost:
+                yield (
+                    f"its data was placed by ring {lost.epoch}, but the ring file is missing: start a node "
+                    "of the region that has it, or run `everwrite ring recover`"
+                )
+            return
+        if region.recovering:
+            yield "the node is catching up with its region"
+        alive = {name for name, living in zip(region.members, region.alive, strict=True) if living}
+        level = self._level.within_region
+        short = {
+            replicas: count
+            for replicas, count in self._partitions_by_read_set(ring).items()
+            if len(replicas & alive) < level.required(len(replicas))
+        }
+        if short:
+            absent = ", ".join(sorted(frozenset[str]().union(*short) - alive))
+            yield (
+                f"{sum(short.values())} of {ring.partitions} partitions have too few replicas for {level.name} "
+                f"(down or catching up: {absent})"
+            )
+        if self._level.of_regions and self._coordination.across is not None:
+            try:
+                self._coordination.across.admit()
+            except Unavailable:
+                yield f"too few regions are reachable for {self._level.name}"
+
+    def _partitions_by_read_set(self, ring: Ring) -> Counter[frozenset[str]]:
+        if ring is not self._counted:
+            self._counted = ring
+            self._read_sets = Counter(frozenset(ring.read_set(partition)) for partition in range(ring.partitions))
+        return self._read_sets

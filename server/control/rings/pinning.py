@@ -1,0 +1,98 @@
+"""Pins databases and buckets while the cluster runs: the shell of `protocol/online_pins.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import trio
+
+from everwrite.errors import Unavailable
+from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.replication.protocol.online_pins import with_pins
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.replication.replicator.transport import Transport
+
+__all__ = ["Pinning"]
+
+STEP_SECONDS: Final = 1.0
+CONFIRM_SECONDS: Final = 5.0
+_TOPIC: Final = "prepare_pins"
+
+
+class Surveyor(Protocol):
+    """See `inspection.inspector.Inspector`."""
+
+    topics: dict[str, Any]
+
+    async def gather(self, topic: str, kind: Any) -> tuple[dict[str, Any], list[str]]: ...
+
+
+class Pinning:
+    """Orders pins, and has this node follow the orders of all nodes."""
+
+    def __init__(self, replicator: Replicator, transport: Transport, surveyor: Surveyor) -> None:
+        assert replicator.pins is not None, "a node has a database"
+        self._replicator, self._pins, self._transport, self._surveyor = replicator, replicator.pins, transport, surveyor
+        self._progress = trio.Event()
+        self.watches_log = False
+        surveyor.topics[_TOPIC] = self._prepare
+        transport.watch_log(self)
+
+    async def run(self) -> None:
+        """Follow orders until cancelled."""
+        while True:
+            await next_beat(STEP_SECONDS)
+            if effects := self._replicator.follow_pins(trio.current_time()):
+                self._transport.perform(effects)
+            self.log_grew()  # a ring change can also end a wait
+
+    def log_grew(self) -> None:
+        """Wake the callers of `pin`: confirmations arrive in the logs."""
+        self._progress.set()
+        self._progress, self.watches_log = trio.Event(), False
+
+    async def pin(self, pins: Collection[bytes]) -> list[str]:
+        """Add `pins` to the rule of every node. Returns the nodes that have not confirmed within `CONFIRM_SECONDS`.
+
+        It may be repeated. Raises `ValueError` if the cluster cannot take these pins, and `Unavailable` if a node does
+        not answer; nothing has changed then.
+        """
+        if not self._replicator.membership.stores:
+            raise ValueError("this node stores no keys, so no other node follows its log: ask a data node")
+        rule = self._replicator.membership.placement
+        if new := set(pins) - set(rule.pins) - self._pins.ordered():
+            if not rule.bits:
+                raise ValueError("the whole-key rule has no pins: stop the cluster and run `everwrite ring migrate`")
+            with_pins(rule, {*rule.pins, *self._pins.ordered(), *new})
+            await self._survey()
+            self._pins.order(new)
+            self._transport.local_write()
+        with trio.move_on_after(CONFIRM_SECONDS):
+            while self._pins.awaited():
+                self.watches_log = True
+                await self._progress.wait()
+        return self._pins.awaited()
+
+    async def _survey(self) -> None:
+        if obstacle := self._prepare():
+            raise ValueError(obstacle)
+        answers, missing = await self._surveyor.gather(_TOPIC, str)
+        if obstacle := next((each for each in answers.values() if each), ""):
+            raise ValueError(obstacle)
+        if missing:
+            raise Unavailable(
+                f"nothing was pinned: every node must take part, but {', '.join(missing)} did not answer, or runs an "
+                f"older release (required {len(answers) + len(missing)}, alive {len(answers)})",
+                required=len(answers) + len(missing), alive=len(answers),
+            )  # fmt: skip
+
+    def _prepare(self) -> str:
+        """Why this node cannot take an order; empty if it can."""
+        obstacle, tenures = self._pins.prepare(trio.current_time()), self._replicator.tenures
+        if obstacle is None and tenures is not None and (seconds := tenures.seconds_until_undivided()):
+            region = self._replicator.identity.region
+            return f"region {region} has had several leaders at once in the last ten minutes: try again in {seconds} s"
+        return obstacle or ""

@@ -1,0 +1,261 @@
+"""A node's ring, repairs and regions, as HTTP looks at them and asks for something."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import everwrite
+from everwrite.crdt.placement import PlacementRule
+from everwrite.server.common.placement import driver
+from everwrite.server.common.placement.file import RingFile
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.placement.view import State
+from everwrite.server.common.settings.config import NodeConfig
+from everwrite.server.common.settings.global_config import Roll, voter
+from everwrite.server.control.config_sync.config_agent import ConfigAgent
+from everwrite.server.control.config_sync.etcd_agent import EtcdAgent
+from everwrite.server.control.config_sync.etcd_client import EtcdClient
+from everwrite.server.control.region_health.drains import Drains
+from everwrite.server.control.region_health.failed_regions import end_failure
+from everwrite.server.control.rings.convergence import Convergence
+from everwrite.server.replication.leadership.leadership import Leadership
+from everwrite.server.replication.protocol.expulsions import expel, expelled_stores, stores_of
+from everwrite.server.replication.protocol.features import Feature
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.request_kinds import CONFIG
+from everwrite.server.replication.replicator.replication import Replicator
+from everwrite.server.replication.replicator.transport import Transport
+from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.quorum.remote import Remote
+
+__all__ = ["LocalComparing", "LocalRegions", "LocalRepairs", "LocalRing"]
+
+
+class LocalRing:
+    """What `ring_changes.RingHost` asks for, of a running node."""
+
+    def __init__(self, store: everwrite.Database, replicator: Replicator, transport: Transport) -> None:
+        self._store = store
+        self._replicator = replicator
+        self._transport = transport
+
+    @property
+    def ring(self) -> Ring | None:
+        """The ring that the node goes by."""
+        return self._replicator.membership.ring
+
+    @property
+    def placement(self) -> PlacementRule:
+        """The rule that maps keys to partitions."""
+        return self._store.placement
+
+    def states(self) -> tuple[Mapping[str, State], Collection[str]]:
+        """What each node of the region has said of itself, and which are alive."""
+        membership = self._replicator.membership
+        return membership.states, membership.heard()
+
+    def leadership(self) -> Leadership:
+        """The region's leaders, as far as this node knows them."""
+        leases, ring = self._replicator.leases, self.ring
+        own = self._replicator.identity
+        stores = {
+            peer.node: peer.origin >> 16
+            for peer in self._replicator.peers
+            if peer.region == own.region and peer.node is not None and peer.origin is not None
+        }
+        stores[own.node] = self._store.store_id
+        return Leadership(own.node, 0 if ring is None else ring.partitions, leases.shown, leases.statistics(), stores)
+
+    def announced_address(self, node: str) -> str | None:
+        """Where a node of the region last said that it listens, which may be newer than its address in the ring."""
+        own, peers = self._replicator.identity, self._replicator.peers
+        if node == own.node:
+            return peers.own_address or None
+        return next((peer.announced for peer in peers if (peer.region, peer.node) == (own.region, node)), None)
+
+    def without_groups(self, nodes: Iterable[str]) -> list[str]:
+        """Those of the region's `nodes` that may run a release without replica groups."""
+        return self._replicator.features.lacking(Feature.REPLICA_GROUPS, self._replicator.identity.region, nodes)
+
+    def fills(self) -> list[dict[str, Any]]:
+        """What this node is filling, and what for it waits."""
+        return self._replicator.filling.fills()
+
+    def partition_bytes(self) -> int | None:
+        """About what one partition takes on disk, as keys are spread by their hashes; None: this node holds none."""
+        held = len(self._replicator.membership.filled)
+        if not held:
+            return None
+        figures = self._store.statistics()
+        return sum(figures[name] for name in ("memtable_bytes", "frozen_bytes", "table_bytes")) // held
+
+    def change(self, change: Change) -> driver.Request:
+        """Have a change made."""
+        return self._transport.change_ring(change)
+
+    def forget(self, request: driver.Request) -> None:
+        """Nobody waits for a change any more."""
+        self._replicator.membership.forget(request)
+
+
+class LocalRepairs:
+    """What `repair_routes.RepairHost` asks for, of a running node."""
+
+    def __init__(self, replicator: Replicator, transport: Transport) -> None:
+        self._replicator = replicator
+        self._transport = transport
+
+    def start(self, *, dry_run: bool, thorough: bool) -> bool:
+        """Begin one; False when one is under way."""
+        return self._transport.repair(dry_run=dry_run, thorough=thorough)
+
+    def status(self) -> dict[str, Any]:
+        """What the last one has found."""
+        return self._replicator.filling.repairs.status()
+
+
+class LocalComparing:
+    """What `convergence.Comparing` asks for, of a running node."""
+
+    def __init__(self, replicator: Replicator, transport: Transport) -> None:
+        self.begin = transport.prove
+        self.result = replicator.filling.proofs.result
+
+
+class LocalRegions:
+    """What `region_routes.RegionsHost` asks for, of a running node."""
+
+    def __init__(
+        self,
+        store: everwrite.Database,
+        replicator: Replicator,
+        transport: Transport,
+        convergence: Convergence,
+        homes: Homes,
+        drains: Drains,
+    ) -> None:
+        self.drain = drains.start
+        self.draining = drains.status
+        self._drained = homes.drained
+        self._homes = homes.by_name
+        self.prove = convergence.start
+        self.proof = convergence.status
+        self._store = store
+        self._replicator = replicator
+        self._transport = transport
+
+    def shown(self) -> list[dict[str, Any]]:
+        """Every region with its nodes: `store` (12 hexadecimal digits, None: unknown) and `state`.
+
+        `drained_to`: the region that writes for it, if any; `homes`: the prefixes and databases that are written there.
+        """
+        expelled, stores = expelled_stores(self._store), self._stores()
+        own = self._replicator.identity
+        linked = [peer for peer in self._replicator.peers if peer.receiver is not None or peer.sender is not None]
+        there = {(peer.region, peer.node) for peer in linked} | {own[1:]}
+        rings = self._replicator.membership.rings()
+        named = {(region, node) for region, ring in rings.items() for node in ring.nodes}
+        regions: dict[str, list[dict[str, Any]]] = {}
+        # A ring says who is in its region now. Only an expelled region has none, and is shown by its stores.
+        for place in sorted(named | {place for place in stores if place[0] not in rings}):
+            store = stores.get(place)
+            state = "expelled" if store in expelled else "connected" if place in there else "away"
+            node = {"node": place[1], "store": None if store is None else f"{store:012x}", "state": state}
+            regions.setdefault(place[0], []).append(node)
+        drained, homes = self._drained(), self._homes()
+        return [
+            {
+                "region": region,
+                "drained_to": drained.get(region),
+                "homes": [name for name, home in homes.items() if home == region],
+                "nodes": nodes,
+            }
+            for region, nodes in regions.items()
+        ]
+
+    def expel(self, region: str, *, force: bool, dry_run: bool = False) -> str | None:
+        """Expel a region, or with `dry_run` only check. Returns the reason for a refusal, or None."""
+        stores = stores_of(self._store, region, self._replicator.peers)
+        if region == self._replicator.identity.region:
+            return f"this node is of region {region} itself: ask one of another region"
+        if not stores:
+            return f"no store of a region {region} is known here: there is nothing to expel"
+        forwards, rings = self._replicator.forwards, self._replicator.membership.rings()
+        reachable = forwards.reachable(rings)
+        if reachable.get(region) and not force:
+            return f"region {region} is connected: stop its nodes first, or use force"
+        away = [name for name, nodes in reachable.items() if not nodes and name != region]
+        if away and not force:
+            return (
+                f"{', '.join(away)} can't be reached either, and must be informed before another region is expelled: "
+                "wait until it is back, or use force"
+            )
+        if dry_run:
+            return None
+        expel(self._store, region, stores)
+        end_failure(self._store, region)  # who comes under its name another time is another one
+        self._transport.local_write()
+        return None
+
+    def configuration(
+        self,
+        config: NodeConfig,
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        neighbours: Callable[[], Sequence[str]],
+        remote: Remote,
+    ) -> ConfigAgent:
+        """This node's part in the configuration of all regions. `regions` and `neighbours`: the nodes of others and of
+        its own that can be reached."""
+        identity = self._replicator.identity
+        make: Callable[..., ConfigAgent] = ConfigAgent
+        if config.etcd is not None:
+            prefix = f"{config.etcd.prefix.rstrip('/')}/{config.cluster}/"
+            make = partial(
+                EtcdAgent,
+                etcd=EtcdClient(config.etcd),
+                prefix=prefix,
+                lease_seconds=config.etcd.lease_seconds,
+                left_out=lambda: self._replicator.membership.left_out,
+            )
+        agent = make(
+            self._store,
+            RingFile(config.data, "config-votes"),
+            place=(identity.region, identity.node),
+            regions=lambda: {
+                region: nodes
+                for region, nodes in regions().items()
+                if region not in self._replicator.membership.left_out
+            },
+            neighbours=neighbours,
+            stores=lambda: self._replicator.membership.stores,
+            roll=self.roll,
+            call=remote.ask,
+            written=self._transport.local_write,
+        )
+        remote.servers[CONFIG] = agent.serve
+        return agent
+
+    def roll(self) -> Roll:
+        """Who may vote for the configuration of all regions: the nodes that store keys, of which the store is known."""
+        own = self._replicator.identity
+        stores = {**self._stores(), (own.region, own.node): self._store.store_id}
+        places = [
+            (region, node) for region, ring in self._replicator.membership.rings().items() for node in ring.data_nodes()
+        ]
+        return Roll(
+            tuple(sorted(voter(*place, stores[place]) for place in places if place in stores)),
+            frozenset(f"{store_id:012x}" for store_id in expelled_stores(self._store)),
+            tuple(sorted("/".join(place) for place in places if place not in stores)),
+        )
+
+    def _stores(self) -> dict[tuple[str, str], int]:
+        """The newest store of each node, by region and name."""
+        applied, names = self._store.applied, origin_names(self._store)
+        found = {names[origin]: origin >> 16 for origin in sorted(names, key=lambda origin: applied.get(origin, 0))}
+        for peer in self._replicator.peers:
+            if peer.origin is not None and peer.node is not None:
+                found[peer.region, peer.node] = peer.origin >> 16
+        return found

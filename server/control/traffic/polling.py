@@ -1,0 +1,53 @@
+"""Polling the HTTP status routes of nodes, for name servers and anycast."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import trio
+
+from everwrite.server.common.util.http_client import Node, get_json
+
+__all__ = ["ANSWER_SECONDS", "WEIGHTS", "ask"]
+
+ANSWER_SECONDS: Final = 1.0
+WEIGHTS: Final = "/v1/weights"
+# A node throttles failed logins. After one, poll it rarely and wait for the answer, so that attempts do not queue up.
+REFUSED_SECONDS: Final = 5.0
+
+_refusing: set[Node] = set()
+
+
+async def ask(place: Node, *paths: str) -> list[Any]:
+    """The JSON documents at these paths of a node, also those with an error status.
+
+    Raises OSError when the node doesn't answer, PermissionError when it refuses the login or the request, and
+    ValueError when a response isn't JSON.
+    """
+    documents: dict[str, Any] = {}
+    seconds = ANSWER_SECONDS
+    if place in _refusing:
+        seconds = REFUSED_SECONDS
+        await trio.sleep(REFUSED_SECONDS)
+
+    async def fetch(path: str) -> None:
+        # The connection and the request may each take `seconds`.
+        status, documents[path] = await get_json(place, path, 2 * seconds, idle_seconds=seconds)
+        if status == 404 and path == WEIGHTS:
+            # Release 0.1.0 lacks this route, and needs no login for the configuration.
+            status, documents[path] = await get_json(place, "/v1/config", 2 * seconds, idle_seconds=seconds)
+        if status == 401:
+            _refusing.add(place)
+            raise PermissionError("the user or password is missing or wrong")
+        if status == 403:
+            raise PermissionError("permission denied: the user needs the right +info")
+
+    try:
+        # Concurrently, so that a slow node's delays don't add up.
+        async with trio.open_nursery() as nursery:
+            for path in paths:
+                nursery.start_soon(fetch, path)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    _refusing.discard(place)
+    return [documents[path] for path in paths]

@@ -1,0 +1,1 @@
+"""How a change reaches other nodes: the peer protocol, leader election and the replicator."""

@@ -1,0 +1,178 @@
+"""Holds back key states until the writes in them are committed. Sans-I/O.
+
+A state that has left a node cannot be rolled back. The store notes the uncommitted writes in each state that it
+encodes, and a message waits for all that were noted while it was being made.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from everwrite.errors import EverwriteError
+from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.server.replication.leadership.ledger import Writes
+from everwrite.server.replication.protocol.committed_states import Substitute
+from everwrite.server.replication.protocol.effects import Effect, SendFrame
+from everwrite.server.replication.protocol.membership import Link
+
+__all__ = ["HOLD_SECONDS", "POLL_SECONDS", "Awaited", "CommitGate"]
+
+# A link whose frames wait for longer is closed, and older states are not sent any more.
+HOLD_SECONDS: Final = 30.0
+# The least and the most time between two requests for commit positions.
+POLL_SECONDS: Final = (0.002, 0.1)
+
+
+@dataclass(slots=True)
+class Awaited:
+    """Writes as (origin, timestamp, partitions), and the store's number of rollbacks when they were read."""
+
+    writes: list[tuple[int, int, int]]
+    rollbacks: int
+
+
+@dataclass(slots=True)
+class _Held:
+    since: float
+    link: Link
+    series: int | None
+    awaited: Awaited
+    frames: list[bytes]
+    substitute: Substitute | None
+    superseded: bool = False
+
+
+class CommitGate:
+    """`refresh(now)` updates this node's own commit positions, and `ask(now, origins)` requests those of others.
+
+    `wake(at)` has `release` called by then. `close(now, link)` ends a link whose frames cannot be sent.
+    """
+
+    def __init__(
+        self,
+        writes: OrderedWrites,
+        emit: Callable[[Effect], None],
+        *,
+        refresh: Callable[[float], None],
+        ask: Callable[[float, set[int]], None],
+        wake: Callable[[float], None],
+        close: Callable[[float, Link], None],
+    ) -> None:
+        self.uncommitted: list[Writes] = []
+        self.due_at = math.inf
+        self.refresh = refresh
+        self._writes, self._emit, self._ask, self._wake, self._close = writes, emit, ask, wake, close
+        self._exported: deque[tuple[float, Awaited]] = deque()
+        self._held: list[_Held] = []
+
+    def collect(self, now: float) -> None:
+        """Date the writes that the store has noted. This must precede a rollback."""
+        if noted := self._writes.take_exported():
+            writes = [(origin, timestamp, 1 << partition) for origin, timestamp, partition in noted]
+            self._exported.append((now, Awaited(writes, self._writes.rollbacks)))
+        while self._exported and (self._exported[0][0] < now - HOLD_SECONDS or self.outcome(self._exported[0][1])):
+            self._exported.popleft()
+
+    def exported(self, now: float, since: float) -> Awaited:
+        """The uncommitted writes in the states that were encoded from the time `since` on."""
+        self.collect(now)
+        found = Awaited([], self._writes.rollbacks)
+        for at, each in reversed(self._exported):
+            if at < since:
+                break
+            if not self.outcome(each):
+                found.writes += each.writes
+                found.rollbacks = min(found.rollbacks, each.rollbacks)
+        return found
+
+    def upto(self, positions: Mapping[int, int], partitions: int) -> Awaited:
+        """The writes to `partitions` up to these positions."""
+        return Awaited([(origin, at, partitions) for origin, at in positions.items()], self._writes.rollbacks)
+
+    def outcome(self, awaited: Awaited) -> bool | None:
+        """True if the writes are committed, False if some may have been rolled back, None if that is still open."""
+        if awaited.writes and awaited.rollbacks != self._writes.rollbacks:
+            return False
+        awaited.writes = [
+            (origin, at, mask)
+            for origin, at, mask in awaited.writes
+            if any(each.origin == origin and each.after < at and each.partitions & mask for each in self.uncommitted)
+        ]
+        return None if awaited.writes else True
+
+    def pursue(self, now: float, awaited: Awaited) -> bool | None:
+        """As `outcome`, but it also asks for the commit positions that are missing."""
+        if (outcome := self.outcome(awaited)) is None:
+            self.refresh(now)
+            if (outcome := self.outcome(awaited)) is None:
+                self._ask(now, {origin for origin, _, _ in awaited.writes})
+        return outcome
+
+    def holds(
+        self,
+        now: float,
+        link: Link,
+        frames: list[bytes],
+        series: int | None = None,
+        substitute: Substitute | None = None,
+    ) -> bool:
+        """Take over frames that were just made, unless they can be sent now. Those of a `series` are urgent.
+
+        They need a `substitute` if the commit may depend on the peer, which acknowledges nothing until it has them.
+        """
+        awaited = self.exported(now, now)
+        if self.pursue(now, awaited) and not any(each.link is link and each.series == series for each in self._held):
+            return False
+        self._held.append(_Held(now, link, series, awaited, frames, substitute))
+        self.due_at = min(self.due_at, now + POLL_SECONDS[0])
+        self._wake(self.due_at)
+        return True
+
+    def release(self, now: float) -> None:
+        """Send the frames that need not wait any longer."""
+        due, waiting, failed = self.due_at <= now, [], []
+        blocked: set[tuple[Link, int | None]] = set()
+        substituting = False
+        for held in self._held:
+            outcome = self.pursue(now, held.awaited) if due else self.outcome(held.awaited)
+            frames = None
+            if (held.link, held.series) in blocked or outcome is False:
+                pass
+            elif held.substitute and (held.superseded or (outcome is None and held.substitute.due_at <= now)):
+                frames, substituting = self._substitute(now, held, held.substitute), True
+            elif outcome:
+                frames = held.frames
+            if frames is not None:
+                for frame in frames:
+                    self._emit(SendFrame(held.link.session.connection, frame, held.series is not None, held.series))
+                continue
+            blocked.add((held.link, held.series))
+            waiting.append(held)
+            if (outcome is False or held.since + HOLD_SECONDS <= now) and held.link not in failed:
+                failed.append(held.link)
+        self._held = waiting
+        for link in failed:
+            self._close(now, link)
+        if not self._held:
+            self.due_at = math.inf
+        elif due:
+            wait = 0.0 if substituting else (now - self._held[-1].since) / 2
+            self.due_at = now + min(max(wait, POLL_SECONDS[0]), POLL_SECONDS[1])
+
+    def _substitute(self, now: float, held: _Held, substitute: Substitute) -> list[bytes] | None:
+        try:
+            frames = substitute.make(now)
+        except EverwriteError:
+            held.since = -math.inf  # ends the link
+            return None
+        for each in self._held if substitute.of_resync else ():
+            each.superseded |= each.link is held.link and each.substitute is not None and each.substitute.of_resync
+        return frames
+
+    def link_lost(self, link: Link) -> None:
+        """Drop the frames of a link that has ended."""
+        self._held = [each for each in self._held if each.link is not link]

@@ -1,0 +1,50 @@
+"""A node's view of its region's leaders, for operators and clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from everwrite.server.replication.protocol.effects import LeadersChanged
+
+__all__ = ["Leadership"]
+
+
+@dataclass(frozen=True, slots=True)
+class Leadership:
+    """What `node` knows of the leaders of `partitions` partitions.
+
+    `counters` are those of `Leases.statistics`. `stores`: the store ids of the region's nodes, this one included.
+    """
+
+    node: str
+    partitions: int = 0
+    shown: LeadersChanged = field(default_factory=LeadersChanged)
+    counters: Mapping[str, int] = field(default_factory=dict)
+    stores: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def active(self) -> bool:
+        """Whether the region uses leases. If not, it has no leaders and needs none."""
+        return self.shown.leased
+
+    @property
+    def leaders(self) -> dict[str, int]:
+        """The partitions of each known leader, as bit masks; this node included."""
+        own = {self.node: self.shown.leading} if self.shown.leading else {}
+        return dict(self.shown.leaders) | own
+
+    @property
+    def sole_leader(self) -> str | None:
+        """The node that leads all partitions, if one does."""
+        return next((node for node, mask in self.leaders.items() if mask.bit_count() == self.partitions), None)
+
+    @property
+    def without_leader(self) -> int:
+        """The number of partitions whose leader this node can reach neither directly nor through another node."""
+        led = sum(mask.bit_count() for mask in (*self.leaders.values(), *dict(self.shown.relays).values()))
+        return self.partitions - led if self.active else 0
+
+    def statistics(self) -> dict[str, int]:
+        """Counters and gauges by name."""
+        return {**self.counters, "partitions_without_leader": self.without_leader}

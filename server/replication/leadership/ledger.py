@@ -1,0 +1,174 @@
+"""What a node knows of its region's tenures: the newest of each partition, the seals, and the commit positions.
+
+Ledgers merge in any order. Sets of partitions are bit masks. docs/internals/protocols/tenures.md has the rules.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple, TypeVar
+
+from everwrite.server.common.placement.ring import quorum_of
+from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
+from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews
+
+__all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position"]
+
+ENDLESS: Final = (1 << 64) - 1
+
+_Value = TypeVar("_Value", int, Tenure)
+
+
+class Writes(NamedTuple):
+    """The ordered writes of `origin` to `partitions`, with timestamps in (after, upto]."""
+
+    origin: int
+    after: int
+    upto: int
+    partitions: int
+
+
+class Ledger:
+    """`tenures` and each origin's `commits` give every partition at most one value. `seals` are the chosen ones."""
+
+    def __init__(self) -> None:
+        self.tenures: dict[Tenure, int] = {}
+        self.seals: dict[Seal, int] = {}
+        self.commits: dict[int, dict[int, int]] = {}
+        self._reported: tuple[dict[Tenure, int], dict[Seal, int]] = {}, {}
+
+    def accept(self, tenure: Tenure, partitions: int) -> int:
+        """Adopt a tenure where it is newer than the known one. Returns those partitions."""
+        return _raise_to(self.tenures, tenure, partitions)
+
+    def propose(
+        self,
+        start: int,
+        origin: int,
+        node: str,
+        previous: Tenure | None,
+        cut: int,
+        partitions: int,
+        waivers: Iterable[Seal] = (),
+    ) -> None:
+        """Begin a tenure that seals `previous` at `cut`. It adopts the seals of `previous`, which may be chosen."""
+        seals: tuple[Seal, ...] = ()
+        if previous is not None and previous.origin:
+            seals = (*previous.seals, *waivers, Seal(previous.origin, previous.start, max(cut, previous.start), start))
+        self.accept(Tenure(start, origin, node, False, seals), partitions)
+
+    def choose(self, tenure: Tenure, partitions: int) -> None:
+        """A majority has accepted a proposed tenure, so its seals take effect."""
+        self.accept(Tenure(tenure.start, tenure.origin, tenure.node, True, ()), partitions)
+        for seal in tenure.seals:
+            self.seals[seal] = self.seals.get(seal, 0) | partitions
+
+    def commit(self, origin: int, timestamp: int, partitions: int) -> int:
+        """Raise a leader's commit position. Returns the partitions in which it has risen."""
+        return _raise_to(self.commits.setdefault(origin, {}), timestamp, partitions)
+
+    def commit_position(self, origin: int, partitions: int) -> int:
+        """The highest known commit position of a leader in any of `partitions`."""
+        return max((at for at, mask in self.commits.get(origin, {}).items() if mask & partitions), default=0)
+
+    def merge(self, news: TenureNews, forgotten: int = 0) -> tuple[bool, bool]:
+        """Take another ledger, without seals that end before `forgotten`.
+
+        Returns whether anything has changed, and whether a proposal was accepted.
+        """
+        adopted = [tenure for tenure, bitmap in news.tenures if self.accept(tenure, decode_mask(bitmap))]
+        changed = bool(adopted)
+        for seal, bitmap in news.seals:
+            if seal.end >= forgotten and (new := decode_mask(bitmap) & ~self.seals.get(seal, 0)):
+                self.seals[seal], changed = self.seals.get(seal, 0) | new, True
+        return changed, any(not tenure.chosen for tenure in adopted)
+
+    def merge_commits(self, positions: Iterable[tuple[int, int, bytes]]) -> bool:
+        """Take the result of another ledger's `commit_news`. Returns whether any position has risen."""
+        return sum(self.commit(origin, timestamp, decode_mask(bitmap)) for origin, timestamp, bitmap in positions) > 0
+
+    def forget(self, before: int) -> None:
+        """Drop the seals that end before a timestamp, and the commit positions of sealed tenures."""
+        self.seals = {seal: mask for seal, mask in self.seals.items() if seal.end >= before}
+        leaders = {origin for origin, _, _ in self.unsealed()}
+        self.commits = {origin: positions for origin, positions in self.commits.items() if origin in leaders}
+
+    def news(self, *, durable: bool) -> TenureNews:
+        """The tenures and seals as a message."""
+        tenures = [(tenure, encode_mask(mask)) for tenure, mask in self.tenures.items()]
+        return TenureNews(tenures, [(seal, encode_mask(mask)) for seal, mask in self.seals.items()], durable)
+
+    def take_changes(self, *, durable: bool) -> TenureNews:
+        """What is new since the last call, and all open proposals, since an earlier vote may not have been durable."""
+        (tenures, seals), self._reported = self._reported, (dict(self.tenures), dict(self.seals))
+        return TenureNews(
+            [
+                (tenure, encode_mask(mask))
+                for tenure, mask in self.tenures.items()
+                if not tenure.chosen or mask & ~tenures.get(tenure, 0)
+            ],
+            [(seal, encode_mask(mask)) for seal, mask in self.seals.items() if mask != seals.get(seal)],
+            durable,
+        )
+
+    def commit_news(self, only: int | None = None) -> list[tuple[int, int, bytes]]:
+        """The commit positions of one origin or of all, as (origin, timestamp, bitmap)."""
+        chosen = self.commits.items() if only is None else [(only, self.commits.get(only, {}))]
+        return [(origin, at, encode_mask(mask)) for origin, positions in chosen for at, mask in positions.items()]
+
+    def unsealed(self) -> Iterator[tuple[int, int, int]]:
+        """(origin, start, partitions) of the tenures without a chosen seal."""
+        for tenure, mask in self.tenures.items():
+            if tenure.origin:
+                yield tenure.origin, tenure.start, mask
+            for seal in tenure.seals:
+                yield seal.origin, seal.start, mask
+
+    def uncommitted(self) -> list[Writes]:
+        """The writes that are not known to be committed or void."""
+        found: defaultdict[tuple[int, int], int] = defaultdict(int)
+        for origin, start, partitions in self.unsealed():
+            rest = partitions
+            for position, mask in self.commits.get(origin, {}).items():
+                if position > start and mask & rest:
+                    found[origin, position] |= mask & rest
+                    rest &= ~mask
+            if rest:
+                found[origin, start] |= rest
+        return [Writes(origin, after, ENDLESS, mask) for (origin, after), mask in found.items()]
+
+    def void(self) -> list[Writes]:
+        """The writes that never take effect."""
+        return [Writes(seal.origin, seal.cut, seal.end, mask) for seal, mask in self.seals.items()]
+
+
+def majority_position(positions: Iterable[int]) -> int:
+    """The highest position that a majority of these replicas has reached."""
+    descending = sorted(positions, reverse=True)
+    return descending[quorum_of(len(descending)) - 1]
+
+
+def cut_bounds(members: Iterable[str], leader: str, reported: Mapping[str, int]) -> tuple[int, int]:
+    """Bounds of the cut that seals the tenure of `leader`, from a majority's positions in its log.
+
+    Returns the position up to which writes may be committed, and the one up to which a majority holds them.
+    """
+    names, best = list(members), max(reported.values())
+    maybe_committed = majority_position(reported.get(name, best) for name in names)
+    held = majority_position(reported.get(name, best if name == leader else 0) for name in names)
+    return maybe_committed, held
+
+
+def _raise_to(values: dict[_Value, int], value: _Value, partitions: int) -> int:
+    """Give `value` to those of `partitions` that have a lower one or none, and return them."""
+    for other, mask in list(values.items()):
+        if other >= value:
+            partitions &= ~mask
+        elif mask & ~partitions:
+            values[other] = mask & ~partitions
+        else:
+            del values[other]
+    if partitions:
+        values[value] = values.get(value, 0) | partitions
+    return partitions

@@ -1,0 +1,52 @@
+"""The positions that a replica reports to a new leader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from everwrite.crdt.clock import merge
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import origin_names
+
+__all__ = ["Positions"]
+
+
+class Positions:
+    """Positions of `store`, a replica in `region`. `committed` gives its applied vector as of the last commit."""
+
+    def __init__(self, store: ReplicatedStore, region: str, committed: Callable[[], Mapping[int, int]]) -> None:
+        self._store = store
+        self._region = region
+        self._committed = committed
+        self._regions: dict[int, str] = {}
+        # The newest updates that were stored for a quorum as key states, ahead of their logs.
+        self._name = b"joined/%012x" % store.store_id
+        saved = store.system_get(self._name)
+        self._joined = msgspec.msgpack.decode(saved, type=dict[int, int]) if saved is not None else {}
+
+    def note_joined(self, context: Mapping[int, int]) -> bool:
+        """Record durably that states with this context count toward a quorum. Returns whether the log has grown."""
+        applied = self._store.applied
+        if all(timestamp <= max(applied.get(at, 0), self._joined.get(at, 0)) for at, timestamp in context.items()):
+            return False
+        joined = {at: newest for at, newest in merge(self._joined, context).items() if newest > applied.get(at, 0)}
+        self._store.system_set(self._name, msgspec.msgpack.encode(joined))
+        self._joined = joined
+        return True
+
+    def known(self) -> dict[int, int]:
+        """A bound on everything that this replica may have acknowledged for a quorum of its region."""
+        return merge(self.of_region(self._store.applied), self._joined)
+
+    def committed(self) -> dict[int, int]:
+        """How far this replica durably holds each log."""
+        store = self._store
+        return merge(self._committed(), store.durable_applied, {store.origin: store.last_timestamp})
+
+    def of_region(self, vector: Mapping[int, int]) -> dict[int, int]:
+        """The part of `vector` that nodes of this region wrote, or nodes that are not known yet."""
+        if not vector.keys() <= self._regions.keys():
+            self._regions = {origin: region for origin, (region, _) in origin_names(self._store).items()}
+        return {at: newest for at, newest in vector.items() if self._regions.get(at, self._region) == self._region}

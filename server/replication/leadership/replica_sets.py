@@ -1,0 +1,116 @@
+"""The replica sets of a ring: their majorities, and which member should lead each.
+
+A set of partitions is an integer used as a bit mask, so one operation covers all partitions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from everwrite.server.common.placement.ring import Ring, quorum_of
+
+__all__ = ["Group", "ReplicaSets", "decode_mask", "encode_mask", "majority", "mask_of", "unanimous"]
+
+# How far above the average a node may lead partitions for the sake of a shared follower.
+LOAD_SLACK: Final = 1.1
+
+Members = tuple[str, ...]
+# Each replica set, with the partitions that need a quorum of it.
+Sets = Mapping[Members, int]
+
+
+class Group(NamedTuple):
+    """The partitions of one replica set, and its members in the order in which they stand for election."""
+
+    partitions: int
+    candidates: Members
+
+
+class ReplicaSets:
+    """A ring's replica sets. `reads` and `writes` are the sets that reads and writes need a majority of."""
+
+    def __init__(self, ring: Ring) -> None:
+        self.ring = ring
+        self.all = (1 << ring.partitions) - 1
+        reads: defaultdict[Members, int] = defaultdict(int)
+        writes: defaultdict[Members, int] = defaultdict(int)
+        for partition in range(ring.partitions):
+            reads[tuple(sorted(ring.read_set(partition)))] |= 1 << partition
+            for members in ring.write_sets(partition):
+                writes[tuple(sorted(members))] |= 1 << partition
+        self.reads: Sets = dict(reads)
+        self.writes: Sets = dict(writes)
+        self.groups = _spread(reads, {name: node.rack for name, node in ring.nodes.items() if ring.grouped})
+        self.all_replicated = all(len(members) > 1 for members in writes)
+
+    def coordinated_by(self, node: str) -> int:
+        """The partitions that `node` may lead."""
+        return sum(partitions for members, partitions in self.reads.items() if node in members)
+
+
+def _spread(reads: Sets, racks: Mapping[str, str]) -> list[Group]:
+    """Order the members of each set, largest set first, so that all nodes lead about as many partitions.
+
+    A leader whose sets share a follower needs only that one for its quorums. So with the nodes in a circle, those
+    that have room come first, by the distance to the next member of the set. Among equals, the rack that leads
+    the least comes first, so that groups on the same hosts have their leaders on different ones.
+    """
+    places = {name: place for place, name in enumerate(sorted({name for members in reads for name in members}))}
+    load_max = LOAD_SLACK * sum(partitions.bit_count() for partitions in reads.values()) / max(len(places), 1)
+    load: Counter[str] = Counter()
+    rack_load: Counter[str] = Counter()
+    groups = []
+    for members, partitions in sorted(reads.items(), key=lambda item: (-item[1].bit_count(), item[0])):
+        ranks = []
+        for name, following in zip(members, members[1:] + members[:1], strict=True):
+            has_room = load[name] + partitions.bit_count() <= load_max
+            distance = (places[following] - places[name]) % len(places)
+            ranks.append((distance if has_room else len(places), load[name], rack_load[racks.get(name, "")], name))
+        candidates = tuple(name for *_, name in sorted(ranks))
+        load[candidates[0]] += partitions.bit_count()
+        rack_load[racks.get(candidates[0], "")] += partitions.bit_count()
+        groups.append(Group(partitions, candidates))
+    return groups
+
+
+def majority(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
+    """Those of `partitions` for which a majority of each of their sets has voted. `votes`: a mask by node."""
+    for members, affected in sets.items():
+        if affected & partitions:
+            partitions &= ~affected | _at_least(quorum_of(len(members)), [votes.get(name, 0) for name in members])
+    return partitions
+
+
+def unanimous(sets: Sets, votes: Mapping[str, int], partitions: int) -> int:
+    """Those of `partitions` for which every member of each of their sets has voted."""
+    for members, affected in sets.items() if partitions else ():
+        if affected & partitions:
+            for name in members:
+                partitions &= ~affected | votes.get(name, 0)
+    return partitions
+
+
+def _at_least(count: int, masks: Sequence[int]) -> int:
+    """The bits that are set in at least `count` of `masks`."""
+    reached = [-1] + [0] * count
+    for mask in masks:
+        for times in range(count, 0, -1):
+            reached[times] |= reached[times - 1] & mask
+    return reached[count]
+
+
+def mask_of(partitions: Iterable[int]) -> int:
+    """The mask of these partition numbers."""
+    return sum(1 << partition for partition in partitions)
+
+
+def encode_mask(mask: int) -> bytes:
+    """A mask as a bitmap, least significant bit first, without trailing zero bytes."""
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
+def decode_mask(bitmap: bytes) -> int:
+    """The inverse of `encode_mask`."""
+    return int.from_bytes(bitmap, "little")

@@ -1,0 +1,435 @@
+"""Keeps a node's ledger stored, shared with its region, and applied to its store. Sans-I/O.
+
+Invariant: on every link, a change of the ledger is sent ahead of all that the node does because of it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import struct
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from everwrite.api.database import Database
+from everwrite.errors import ReadOnlyError
+from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.replica.store import take_timestamp
+from everwrite.server.common.placement.ring import Ring, quorum_of
+from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
+from everwrite.server.replication.leadership.ledger import Ledger, Writes, majority_position
+from everwrite.server.replication.leadership.replica_sets import ReplicaSets
+from everwrite.server.replication.leadership.sealing import Sealing
+from everwrite.server.replication.leadership.tails import Tail, minority_tails
+from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.protocol.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
+from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
+from everwrite.server.replication.protocol.features import Feature, Features
+from everwrite.server.replication.protocol.membership import Link, Membership
+from everwrite.server.replication.protocol.messages import Commits, Message, Tenure, TenureNews
+from everwrite.server.replication.protocol.protocol import State
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.reply_log import ReplyLog
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+
+__all__ = ["Tenures"]
+
+_SEALS: Final = Feature.SEALS.value
+# A seal is kept until the stable horizon is this far past it, as a timestamp.
+SEAL_KEPT: Final = 600_000 << 16
+# A stored tenure that is this far ahead of the store's clock predates `everwrite repair-clock`.
+AHEAD_MAX: Final = 10_000 << 16
+# In lease durations: how long a restarted leader withholds its uncommitted writes. Their replies are lost, so clients
+# get a definite outcome only if the successor voids them.
+WITHHELD: Final = 1.25
+# In lease durations: how long a new leader waits for the end of its predecessor's log.
+BACKFILL_WAIT: Final = 0.25
+# In lease durations: how long a candidate waits for the end of a sealed log before it yields to a replica that has it.
+LAG_WAIT: Final = 0.25
+WARN_SECONDS: Final = 10.0
+_STORED: Final = msgspec.msgpack.Decoder(tuple[TenureNews, Commits])
+
+
+class Host(Protocol):
+    """The replication machine."""
+
+    def guarded(self, now: float, action: Callable[..., Any], *arguments: Any) -> Any: ...
+    def close_link(self, now: float, link: Link, cause: str, message: str) -> None: ...
+    def request_backfill(self, positions: Mapping[int, int]) -> None: ...
+    def review_by(self, at: float) -> None: ...
+
+
+class Tenures:
+    """The tenures of this node's region.
+
+    The lease machine sets `leased(now)`, which gives the replica sets and the partitions with a valid lease.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        membership: Membership,
+        features: Features,
+        links: Mapping[int, Link],
+        settings: ReplicationSettings,
+        emit: Callable[[Effect], None],
+        host: Host,
+    ) -> None:
+        self.ledger, self.writes = Ledger(), OrderedWrites(database)
+        self.sealing = Sealing(self.ledger, membership.identity.node, database.origin)
+        self.replies = ReplyLog(database, settings.request_timeout + settings.lease_duration)
+        self.gate = CommitGate(
+            self.writes,
+            emit,
+            refresh=self._commit,
+            ask=self._ask,
+            wake=host.review_by,
+            close=self._close,
+        )
+        self.leased: Callable[[float], tuple[ReplicaSets | None, int]] = lambda now: (None, 0)
+        self.active = bool(features.usable & _SEALS)
+        self.newest: tuple[tuple[str, int, int], ...] = ()  # (node, origin, start) of each leader's newest tenure
+        self.applied = False  # the store has rolled back all that the ledger voids
+        self.uncommitted = False  # the stored ledger waits for a commit
+        self._database, self._membership, self._features, self._links = database, membership, features, links
+        self._emit, self._host, self._duration = emit, host, settings.lease_duration
+        self._durable, self._unannounced = True, False
+        self._opened_at = take_timestamp(database)
+        self.lagging = False  # another replica should lead, because it has more of the sealed logs
+        self._withheld_until = self._backfill_until = self._lagged_at = self._warned_at = -math.inf
+        self._shared_at = -math.inf
+        self._missing_since = math.inf
+        self._overfull_at: dict[int, int] | None = None  # the applied vector when the memtables became full
+        self._limited_by: Ring | None = None
+        self._asked_at: dict[int, float] = {}
+        if (stored := database.system_get(self.writes.ledger_name)) is not None:
+            news, commits = _STORED.decode(stored)
+            if all(tenure.start < self._opened_at + AHEAD_MAX for tenure, _ in news.tenures):
+                self.ledger.merge(news)
+                self.ledger.merge_commits(commits.positions)
+        self._show_uncommitted()
+
+    def start(self, now: float) -> None:
+        """Roll back what the stored ledger voids."""
+        self._withheld_until = now + WITHHELD * self._duration
+        self._host.guarded(now, self._apply, now)
+
+    def stop(self, now: float) -> None:
+        """Store the commit positions, so that the next process need not wait for a leader to learn them."""
+        self._commit(now)
+        if self.ledger.commits:
+            self._host.guarded(now, self._save, False)
+
+    def greeted(self, link: Link) -> None:
+        """Tell a new peer the ledger, and choose what its stream may carry."""
+        if isinstance(link, Sender):
+            link.gate, link.replies = self.gate, self.replies if self._shares(link) else None
+            link.committed_only = not self._is_near(link) or self._withheld_until > -math.inf
+            link.committed_states = CommittedStates(self._database) if self._shares(link) else None
+        else:
+            link.takes_prerequisites = self._shares(link)
+        if self.ledger.tenures and self._shares(link):
+            self._send(link, self.ledger.news(durable=self._durable))
+            self._send(link, Commits(self.ledger.commit_news()))
+
+    def handle(self, now: float, link: Link, message: TenureNews | Commits) -> None:
+        """Take a peer's ledger or commit positions."""
+        hello = link.session.hello
+        if hello is None or not self._is_near(link):
+            return
+        if isinstance(message, Commits):
+            if self.ledger.merge_commits(message.positions):
+                self._show_uncommitted()
+                self.gate.release(now)
+            if message.wanted:
+                self._commit(now)
+                self._send(link, Commits(self.ledger.commit_news()))
+            return
+        if message.durable:
+            self.sealing.count(hello.node, message)
+        changed, accepted = self.ledger.merge(message, self._forgotten())
+        if changed:
+            self.publish(now, accepted=accepted)
+
+    def step(self, now: float) -> None:
+        """Follow the region's features, and tell it this node's commit positions. Call it at each lease renewal."""
+        if self.active != bool(self._features.usable & _SEALS):
+            self.active, self.applied = not self.active, False
+            if not self.active:
+                # A node was downgraded. Its writes as a leader are in no tenure, so none of these can be sealed.
+                for tenure, mask in list(self.ledger.tenures.items()):
+                    self.ledger.accept(Tenure(tenure.start + bool(tenure.origin), 0, "", True, ()), mask)
+                self.sealing.keep(0)
+                self.publish(now, accepted=True)
+        if not self._durable and self._database.read_only_because is None:
+            self.publish(now, accepted=True)
+        if not self.applied:
+            self._host.guarded(now, self._apply, now)
+        if -math.inf < self._withheld_until <= now:
+            self._stop_withholding()
+        if now >= self._lagged_at + self._duration:
+            self.lagging, self._missing_since = False, math.inf
+        self._commit(now)
+        self.gate.collect(now)
+        if self._unannounced:
+            self._unannounced, message = False, Commits(self.ledger.commit_news(self._database.origin))
+            for peer in self._membership.peers:
+                if (link := peer.receiver or peer.sender) is not None and self._shares(link):
+                    self._send(link, message)
+        if self.writes.flush_waits:
+            self._ask(now, {each.origin for each in self.gate.uncommitted})
+        self._share_silent_log(now)
+        self._throttle()
+        self._limit_replay()
+        for link in self._links.values():
+            if isinstance(link, Sender) and link.committed_states is not None:
+                link.committed_states.close_if_idle(now)
+
+    def publish(self, now: float, *, accepted: bool) -> None:
+        """Store, send and apply the ledger after a change. `accepted`: it is a vote, and has to be durable."""
+        self.ledger.forget(self._forgotten())
+        self._durable = bool(self._host.guarded(now, self._save, accepted or not self._durable))
+        news = self.ledger.take_changes(durable=self._durable)
+        if self._durable:
+            self.sealing.count(self._membership.identity.node, news)
+        for link in self._links.values():
+            if self._shares(link):
+                self._send(link, news)
+        self.applied = False
+        self._host.guarded(now, self._apply, now)
+
+    def propose(
+        self,
+        now: float,
+        sets: ReplicaSets,
+        reports: Mapping[str, Report],
+        partitions: int,
+        floor: int,
+        start: int,
+        *,
+        late: bool,
+    ) -> None:
+        """Publish a tenure where `Sealing.propose` allows it, and fetch the logs for which that waits."""
+        sealing = self.sealing
+        if sealing.propose(sets, reports, partitions, floor, start, late=late, durable_stores=self._durable_stores()):
+            self.publish(now, accepted=True)
+        if sealing.missing:
+            if self._missing_since > now:
+                self._host.request_backfill(sealing.missing)
+            self._missing_since, self._lagged_at = min(self._missing_since, now), now
+            self.lagging = now >= self._missing_since + LAG_WAIT * self._duration
+        else:
+            self._missing_since = math.inf
+        if sealing.stranded and late and now >= self._warned_at + WARN_SECONDS:
+            self._warned_at = now
+            text = "committed writes of an earlier leader are only on a replica that is down: restart or replace it"
+            self._emit(Log(logging.WARNING, "committed_log_missing", text))
+
+    def tails(self, sets: ReplicaSets, reports: Mapping[str, Report], partitions: int) -> list[Tail]:
+        """The ends of sealed logs in `partitions` that this node and a majority may lack."""
+        if not partitions or not (sets.ring.sharded or sets.ring.target is not None):
+            return []
+        applied, nodes = self._database.applied_dict(), self._durable_stores()
+        return minority_tails(sets, self.ledger.seals, reports, partitions, applied, nodes)
+
+    def follow_predecessors(self, now: float) -> bool:
+        """Have other regions apply the sealed tenures before this node's next writes. Returns False while it waits.
+
+        They may get those tenures from this node's log, so that should have them first.
+        """
+        ring, own = self._membership.ring, self._membership.identity.region
+        if ring is None or ring.sharded or all(peer.region == own for peer in self._membership.peers):
+            return True
+        cuts, missing = self._cuts()
+        if missing and now < self._backfill_until:
+            return False
+        name = b"follows/%012x" % self._database.store_id
+        dots = b"".join(struct.pack("<QQ", *dot) for dot in cuts.items() if dot[0] not in missing)
+        if dots and self._database.system_get(name) != dots:
+            self._host.guarded(now, lambda: self._database.system_set(name, dots, wait=False))
+            self.uncommitted = True
+        return True
+
+    def unsealable(self, link: Link) -> int:
+        """The partitions that cannot get a leader until replicas have bootstrapped them, as on `link`."""
+        if (ring := self._membership.ring) is None or not self._is_near(link):
+            return 0
+        found = 0
+        filled = {node: state.filled for node, state in self._membership.states.items() if state.epoch}
+        for partition in range(ring.partitions):
+            members = ring.read_set(partition)
+            able = sum(node not in filled or partition in filled[node] for node in members)
+            found |= (able < quorum_of(len(members))) << partition
+        return found
+
+    def seconds_until_undivided(self) -> int:
+        """How long at least until one leader has all partitions, and every recent seal covers all.
+
+        At 0, no key's partition matters.
+        """
+        every = (1 << ring.partitions) - 1 if (ring := self._membership.ring) is not None else 0
+        now = self._database.now_ms() << 16
+        ends = [seal.end for seal, mask in self.ledger.seals.items() if mask != every and seal.end >= now - SEAL_KEPT]
+        if len({tenure.origin for tenure in self.ledger.tenures}) > 1:
+            ends.append(now)
+        return ((max(ends) + SEAL_KEPT - now) >> 16) // 1000 + 1 if ends else 0
+
+    def _durable_stores(self) -> dict[int, str]:
+        """The region's nodes by store id, if a crash loses nothing that they have acknowledged."""
+        if self._database.durability != "always":
+            return {}
+        others = {peer.origin >> 16: str(peer.node) for peer in self._membership.members() if peer.origin}
+        return {**others, self._database.store_id: self._membership.identity.node}
+
+    def _share_silent_log(self, now: float) -> None:
+        """Fetch a silent leader's log from the other replicas: with more than three, the seal may wait for that."""
+        ring, members = self._membership.ring, self._membership.members()
+        if ring is None or ring.sharded or len(ring.data_nodes()) <= 3 or now < self._shared_at + self._duration:
+            return
+        since = now - self._duration
+        heard = {each.origin for each in members if each.receiver and each.receiver.session.heard_at > since}
+        if silent := {origin for origin, _, _ in self.ledger.unsealed()} - heard - {self._database.origin}:
+            self._shared_at, applied = now, self._database.applied_dict()
+            self._host.request_backfill({origin: applied.get(origin, 0) + 1 for origin in silent})
+
+    def _limit_replay(self) -> None:
+        """Bound the log replay of a committed view while this node is a current replica of a moving partition."""
+        if (ring := self._membership.ring) is not None and ring is not self._limited_by:
+            self._limited_by, node = ring, self._membership.identity.node
+            is_source = any(node in ring.assignments[partition].current for partition in ring.moving())
+            self._database.limit_replay(REBALANCE_REPLAY_BYTES if is_source else 0)
+
+    def _throttle(self) -> None:
+        """Bound the memtables that wait for a commit: pause the streams that the commit cannot depend on."""
+        if not self.writes.overfull:
+            if self._overfull_at is not None:
+                self._overfull_at = None
+                for link in self._links.values():
+                    if isinstance(link, Receiver):
+                        link.throttled = False
+            return
+        if self._overfull_at is None:
+            self._overfull_at = self._database.applied_dict()
+            text = "replication to this node pauses until a replica set has a leader again: the memtables are full"
+            self._emit(Log(logging.WARNING, "uncommitted_backlog", text))
+        held, ring = self._overfull_at, self._membership.ring
+        awaited = {each.origin >> 16 for each in self.gate.uncommitted if each.after < held.get(each.origin, 0)}
+        for link in self._links.values():
+            if isinstance(link, Receiver) and (hello := link.session.hello) is not None:
+                # In an unsharded region any neighbour may have to send the old leader's log.
+                needed = self._is_near(link) and (ring is None or not ring.sharded or hello.store_id in awaited)
+                link.throttled = not needed
+
+    def _cuts(self) -> tuple[dict[int, int], dict[int, int]]:
+        """The last cut of each sealed origin, and those of them that this node's log lacks."""
+        cuts = {seal.origin: seal.cut for seal in sorted(self.ledger.seals) if seal.cut > seal.start}
+        applied = self._database.applied_dict()
+        return cuts, {origin: cut for origin, cut in cuts.items() if applied.get(origin, 0) < cut}
+
+    def _save(self, wait: bool) -> bool:
+        stored = self.ledger.news(durable=True), Commits(self.ledger.commit_news())
+        try:
+            self._database.system_set(self.writes.ledger_name, msgspec.msgpack.encode(stored), wait=wait)
+        except ReadOnlyError:
+            return False
+        self.uncommitted = True
+        return True
+
+    def _apply(self, now: float) -> None:
+        """Make the store follow the ledger. Raises StorageError."""
+        if (ring := self._membership.ring) is None:
+            return
+        self.gate.collect(now)
+        if self.writes.set_void(_ranges(self.ledger.void(), ring.bits), ring.bits):
+            self._emit(Log(logging.WARNING, "rollback", "rolled back the uncommitted writes of a deposed leader"))
+        before = {each.origin for each in self.gate.uncommitted}
+        self.applied = True
+        self._show_uncommitted()
+        sealed = before - {each.origin for each in self.gate.uncommitted}
+        for link in list(self._links.values()) if sealed else ():
+            # The states that are on their way may predate the sender's rollback.
+            hello, state = link.session.hello, link.session.state
+            pulls = not isinstance(link, Sender) and state in (State.PULLING, State.RESYNCING)
+            if pulls and hello is not None and any(origin >> 16 == hello.store_id for origin in sealed):
+                self._close(now, link)
+        if sealed and not ring.sharded and (missing := self._cuts()[1]):
+            # The old leader may be gone without having closed its connections.
+            self._host.request_backfill(missing)
+            self._backfill_until = now + BACKFILL_WAIT * self._duration
+        newest = {each.node: (each.node, each.origin, each.start) for each in sorted(self.ledger.tenures)}
+        self.newest = tuple(each for each in newest.values() if each[1] and self.active)
+        own = self._database.store_id
+        if not any(origin >> 16 == own and start < self._opened_at for origin, start, _ in self.ledger.unsealed()):
+            self._stop_withholding()
+        self.gate.release(now)
+
+    def _show_uncommitted(self) -> None:
+        ring = self._membership.ring
+        # After a failed rollback, the store must go on treating the void writes as uncommitted.
+        pending = self.ledger.void() if not self.applied else []
+        self.gate.uncommitted = [*self.ledger.uncommitted(), *pending] if self.active else pending
+        if ring is not None:
+            self.writes.set_uncommitted(_ranges(self.gate.uncommitted, ring.bits), ring.bits)
+
+    def _stop_withholding(self) -> None:
+        self._withheld_until = -math.inf
+        for link in self._links.values():
+            if isinstance(link, Sender) and self._is_near(link):
+                link.committed_only = False
+
+    def _commit(self, now: float) -> None:
+        """Raise this node's commit positions. Acknowledgements count only while the lease is valid."""
+        sets, partitions = self.leased(now)
+        if sets is None or not (partitions := partitions & self.sealing.chosen):
+            return
+        origin = self._database.origin
+        acked = {peer.node: peer.acked.get(origin, 0) for peer in self._membership.members()}
+        acked[self._membership.identity.node] = self.writes.durable_timestamp()
+        led = [(members, mask) for members, mask in sets.writes.items() if mask & partitions]
+        raised = 0
+        # A moving partition has two sets, and the lower position counts.
+        for at, mask in sorted((majority_position([acked.get(n, 0) for n in members]), mask) for members, mask in led):
+            raised |= self.ledger.commit(origin, at, mask & partitions)
+            partitions &= ~mask
+        if raised:
+            self._unannounced = True
+            self._show_uncommitted()
+
+    def _ask(self, now: float, origins: set[int]) -> None:
+        """Ask the leaders with these origins for their commit positions, or all nodes if one is not connected."""
+        due = {at for at in origins - {self._database.origin} if self._asked_at.get(at, -math.inf) <= now}
+        self._asked_at.update(dict.fromkeys(due, now + POLL_SECONDS[0] / 2))
+        links = {
+            peer.origin: peer.receiver
+            for peer in (self._membership.members() if due else ())
+            if peer.receiver is not None and self._shares(peer.receiver)
+        }
+        for origin, link in links.items():
+            if origin in due or not due <= links.keys():
+                self._send(link, Commits([], wanted=True))
+
+    def _forgotten(self) -> int:
+        return max(self._database.horizon.values(), default=0) - SEAL_KEPT
+
+    def _close(self, now: float, link: Link) -> None:
+        text = f"key states on the connection with {link.session.who} have writes that were not committed"
+        self._host.close_link(now, link, "uncommitted", text)
+
+    def _is_near(self, link: Link) -> bool:
+        identity = link.session.identity
+        return identity is not None and identity.region == self._membership.identity.region
+
+    def _shares(self, link: Link) -> bool:
+        hello = link.session.hello
+        return hello is not None and bool(hello.features & _SEALS) and self._is_near(link)
+
+    def _send(self, link: Link, message: Message) -> None:
+        self._emit(SendFrame(link.session.connection, link.session.encode(message), urgent=True))
+
+
+def _ranges(writes: list[Writes], bits: int) -> list[tuple[int, int, int, bytes]]:
+    every, size = (1 << (1 << bits)) - 1, ((1 << bits) + 7) // 8
+    return [(origin, after, upto, (mask & every).to_bytes(size, "little")) for origin, after, upto, mask in writes]

@@ -1,0 +1,27 @@
+from collections.abc import Callable, Iterable
+from typing import Final, final
+
+from everwrite.server.replication.protocol.effects import Effect
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.replication.protocol.peer import PeerTable
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.sender import Sender
+
+__all__ = ["Forwards"]
+
+PIECE_BYTES: Final[int]
+
+@final
+class Forwards:
+    sent: int
+    lost: int
+    def __init__(
+        self, region: str, peers: PeerTable, links: dict[int, Receiver | Sender], emit: Callable[[Effect], None]
+    ) -> None: ...
+    def send(self, now: float, node: str, forward: Forward) -> list[Effect]: ...
+    def reachable(self, known: Iterable[str] = (), kind: int | None = None) -> dict[str, list[str]]: ...
+    def link_lost(self, connection: int) -> None: ...
+    def refuse(self, connection: int, reason: str) -> list[Effect]: ...
+    def answer(
+        self, connection: int, number: int, replies: bytes, more: bool = False, refused: str = ""
+    ) -> list[Effect]: ...

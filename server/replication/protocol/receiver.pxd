@@ -1,0 +1,38 @@
+"""The side of a connection that applies a peer's log; see receiver.pyx."""
+
+cimport cython
+from libc.stdint cimport uint64_t
+
+from everwrite.server.replication.protocol.failure_detector cimport FailureDetector
+from everwrite.server.replication.protocol.session cimport Session
+
+
+@cython.final
+cdef class Receiver:
+    cdef readonly Session session
+    cdef readonly FailureDetector failure
+    cdef readonly uint64_t applied_sequence, acked_sequence, batches, changes, pulls, resyncs, relays, relays_missed
+    cdef readonly double settle_at
+    cdef public bint complete, relayed
+    cdef public bint throttled          # batches are not acknowledged, so the sender stops at its window
+    cdef public bint takes_prerequisites  # a pull may be answered with the state from before the update
+    cdef public object route, waived, on_blocked
+    cdef readonly object dependency
+    cdef readonly object settings, wanted, arriving, delay_ms, level
+
+    cdef uint64_t _acked_relays, _committing_sequence, _committing_relays, _pending, _superseded
+    cdef bint _committing, _progressed, _divides, _followed
+    cdef dict _told
+    cdef object _store, _horizon, _held, _held_bytes, _paused, _need, _asked, _newest, _behind
+    cdef object _wants, _wants_confirmed, _reroutes
+
+    cpdef list handle(self, message)
+    cdef bint has_held(self) except -1
+    cdef bint begin_commit(self) noexcept
+    cdef acknowledge(self, dict committed)
+    cpdef remind(self, committed)
+    cdef bint _settles(self) noexcept
+    cdef dict _news(self, dict committed)
+    cdef list _take_batch(self, batch)
+    cdef list _apply(self, batch)
+    cdef _count(self, batch)

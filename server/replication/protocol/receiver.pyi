@@ -1,0 +1,73 @@
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol, final
+
+from everwrite.crdt.need import Dependency
+from everwrite.errors import EverwriteError
+from everwrite.server.replication.protocol.failure_detector import FailureDetector
+from everwrite.server.replication.protocol.messages import Message, Relayed, Route
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+
+__all__ = ["REFUSALS", "Receiver", "wanted_part"]
+
+REFUSALS: Final[tuple[type[EverwriteError], ...]]
+
+class _Horizon(Protocol):
+    ahead: dict[int, int]
+    def screen(self, batch: bytes) -> bytes: ...
+
+def select_wanted(store: ReplicatedStore, data: bytes, wanted: bytes) -> bytes: ...
+def wanted_part(store: ReplicatedStore, relayed: Relayed, wanted: bytes) -> bytes: ...
+
+@final
+class Receiver:
+    session: Session
+    settings: ReplicationSettings
+    failure: FailureDetector
+    settle_at: float
+    complete: bool
+    relayed: bool
+    throttled: bool
+    takes_prerequisites: bool
+    route: Route
+    arriving: Route
+    wanted: bytes
+    delay_ms: int | None
+    level: int
+    applied_sequence: int
+    acked_sequence: int
+    batches: int
+    changes: int
+    pulls: int
+    resyncs: int
+    relays: int
+    relays_missed: int
+    waived: frozenset[int] | None
+    on_blocked: Callable[[Receiver], object] | None
+    @property
+    def dependency(self) -> Dependency | None: ...
+    def __init__(
+        self,
+        session: Session,
+        store: ReplicatedStore,
+        settings: ReplicationSettings,
+        level: int = 0,
+        horizon: _Horizon | None = None,
+    ) -> None: ...
+    def begin(self, told: Mapping[int, int], partitions: bytes = b"", route: Route = ...) -> None: ...
+    def want(self, partitions: bytes) -> list[bytes]: ...
+    def carries(self, partitions: bytes) -> bool: ...
+    def reroute(self, route: Route) -> list[bytes]: ...
+    def relay(self, message: Relayed) -> list[bytes]: ...
+    def handle(self, message: Message) -> list[bytes]: ...
+    def unblock(self) -> None: ...
+    def supersede(self) -> None: ...
+    def next_held(self) -> list[bytes]: ...
+    def settle(self, now: float) -> list[bytes]: ...
+    def owes_position(self, committed: Mapping[int, int]) -> bool: ...
+    def remind(self, committed: Mapping[int, int]) -> bytes | None: ...
+    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = (), system_ms: int = 0) -> bytes: ...
+    @property
+    def pending(self) -> int: ...
+    def lag_seconds(self) -> float: ...

@@ -1,0 +1,439 @@
+"""This node's side of a connection on which it receives a peer's log.
+
+Sans-I/O. Memory is bounded: while a pull is under way, at most the sender's window is held back.
+
+The peer's log may also come by way of a node of this region (see relays.py). Then this connection is where it is
+acknowledged, where states of keys come from, and where the log comes from again as soon as a relayed batch is missing.
+"""
+
+cimport cython
+from libc.math cimport INFINITY
+from libc.stdint cimport int64_t, uint64_t
+
+from everwrite.server.replication.protocol.failure_detector cimport FailureDetector
+from everwrite.server.replication.protocol.session cimport Session
+
+from collections import deque
+
+from everwrite.crdt.need import Dependency, Prerequisite
+from everwrite.errors import ClockDriftError, GapError, PeerError, ReadOnlyError, TooLargeError, shown_key
+from everwrite.server.common.placement.ring import includes
+from everwrite.server.replication.protocol import messages
+from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX
+from everwrite.server.replication.protocol.messages import (
+    Heartbeat, KeyState, Pull, Relayed, Reroute, Resync, ResyncEnd, Route, Want,
+)
+from everwrite.server.replication.protocol.protocol import Local, State, check_clock
+
+__all__ = ["REFUSALS", "Receiver", "wanted_part"]
+
+PULLS_MAX = 64
+# From the beginning of one portion of what ends a resync to the next: they take one to a few milliseconds.
+SETTLE_INTERVAL = 0.005
+# Why a store doesn't take a batch that is well-formed. Of a relayed one that is no fault of who has passed it on.
+REFUSALS = (GapError, ClockDriftError, ReadOnlyError, TooLargeError)
+
+cdef object Ack = messages.Ack, Batch = messages.Batch, PULLING = State.PULLING, RESYNCING = State.RESYNCING
+
+
+def select_wanted(store, data, wanted):
+    """The part of a batch that is about the partitions `wanted` (a bitmap; empty: all)."""
+    return store.select_changes(data, wanted, (8 * len(wanted)).bit_length() - 1)[0] if wanted else data
+
+
+def wanted_part(store, relayed, wanted):
+    """The same of a relayed batch; empty when it may lack some of that."""
+    if relayed.partitions == wanted:
+        return relayed.data
+    return select_wanted(store, relayed.data, wanted) if includes(relayed.partitions, wanted) else b""
+
+
+@cython.final
+cdef class Receiver:
+    """Applies one peer's stream.
+
+    Invariants: `acked_sequence <= applied_sequence`; a batch counts as applied only as a whole. While
+    `_asked` holds something the session is PULLING; answers come in the order of the questions, and
+    each is used or dropped at once, so that no more than one state is held. A relayed batch is applied only if it has
+    all changes of what is wanted at that moment. While `horizon`, a `FillHorizon`, is ahead of the store, it screens
+    each batch just before that is applied.
+    """
+
+    def __init__(self, Session session not None, store, settings, level=0, horizon=None):
+        self.session = session
+        self._horizon = horizon
+        self.applied_sequence = 0
+        self.acked_sequence = 0
+        self.batches = 0
+        self.changes = 0
+        self.pulls = 0
+        self.resyncs = 0
+        self.failure = FailureDetector(
+            session.opened_at,
+            settings.heartbeat_interval,
+            threshold=settings.suspicion_phi,
+            deviation_min=settings.heartbeat_deviation_min,
+        )
+        session.failure = self.failure
+        self.complete = False  # whether the sender holds all that it has ever acknowledged, by its heartbeats
+        # The partitions last asked for (a bitmap; empty: all), how often was asked, and the last of these times that
+        # the sender has said the same: from then on its stream carries them.
+        self.wanted = b""
+        self._wants = self._wants_confirmed = 0
+        # How the log gets here, by what this node has asked last; how often it has; and what the stream is of that
+        # arrives now. `relayed`: another node of the region is to relay it.
+        self.route = self.arriving = Route.DIRECT
+        self._reroutes = 0
+        self.relayed = False
+        self._divides = False  # whether batches may have more partitions than are wanted here
+        self.relays = 0
+        self.relays_missed = 0
+        self._acked_relays = 0
+        # What the commit under way covers.
+        self._committing = False
+        self._committing_sequence = self._committing_relays = 0
+        self.delay_ms = None  # age of the newest change of the last batch when it was applied
+        self._store = store
+        self.settings = settings
+        self._told = {}
+        self._held = deque()
+        self._held_bytes = 0
+        # The batch that is partly applied, the change in it that lacks its key's state, and what was asked for.
+        self._paused = None
+        self._need = None
+        # See replicator/log_order.py: the update that the first held batch waits for, whom to tell of it, and the
+        # stores whose updates are not awaited (None: all).
+        self.dependency = self.on_blocked = self.waived = None
+        self._superseded = 0  # the sender repeats the batches up to this one
+        # When to go on with `_paused`, the end of a resync.
+        self.settle_at = INFINITY
+        self._asked = deque()
+        # What the sender has, from its hello and heartbeats: its newest timestamp, changes it hasn't sent, and the
+        # timestamp after which something is known to exist there that isn't applied here. `level`: the one up to which
+        # nothing was missing when this was last known, also over earlier connections; 0: never.
+        self._newest = 0
+        self._pending = 0
+        self._behind = None
+        self._followed = False  # whether nothing was missing at a moment since this connection began
+        self.level = level
+
+    # -- what the replicator drives ---------------------------------------------------------------
+
+    def begin(self, told, partitions=b"", route=Route.DIRECT):
+        """Remember what this node's hello has told: its vector, the partitions that it wants, and by which route."""
+        self._told = dict(told)
+        self.wanted = partitions
+        self.route = self.arriving = route
+        self.relayed, self._divides = route is Route.RELAYED, route is Route.RELAYING
+
+    def want(self, partitions):
+        """Ask for the changes of these partitions (a bitmap; empty: all) from now on; the frames to send.
+
+        From when on they come is told by `carries`.
+        """
+        if partitions == self.wanted:
+            return []
+        self.wanted = partitions
+        self._wants += 1
+        return [self.session.encode(Want(self._wants, partitions))]
+
+    def carries(self, partitions):
+        """Whether the stream has all changes of these partitions, of whatever comes from now on."""
+        return self.wanted == partitions and self._wants_confirmed == self._wants
+
+    def reroute(self, route):
+        """Get the log by this route from now on; the frames to send."""
+        if route is self.route:
+            return []
+        self.route = route
+        self._divides |= route is Route.RELAYING
+        self._reroutes += 1
+        return [self.session.encode(Reroute(self._reroutes, route))]
+
+    def relay(self, message):
+        """Take a batch of the sender's log that another node has passed on; the frames to answer the sender with."""
+        if (
+            self.session.state is State.PULLING or self._held or self._settles()
+        ) and self._held_bytes <= self.settings.window_bytes:
+            self._hold(message)
+            return []
+        return self._take(message)
+
+    cpdef list handle(self, message):
+        """Take a message that the session let through; the frames to answer with.
+
+        Raises what `apply_batch` raises.
+        """
+        if type(message) is Batch and self.session.state is not PULLING:
+            return self._take_batch(message)
+        if isinstance(message, Heartbeat):
+            check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
+            self.failure.heard(self.session.heard_at)
+            self._newest = max(self._newest, message.newest)
+            self._pending = message.pending
+            self.complete = message.complete
+            self._note_position()
+            if self._behind is None:
+                self.level = max(self.level, message.now_ms << 16)
+            return []
+        if isinstance(message, Reroute):
+            self.arriving = message.route
+            if message.number == self._reroutes:
+                self.route = message.route  # the sender may have gone back to the direct one by itself
+            return []
+        if isinstance(message, KeyState):
+            return self._supply(message)
+        if self.session.state is State.PULLING:
+            self._hold(message)
+            return []
+        return self._take(message)
+
+    def next_held(self):
+        """Take one message that a pull held back; the frames to answer with."""
+        message = self._held.popleft()
+        if isinstance(message, (Batch, Relayed)):
+            self._held_bytes -= len(message.data)
+        self.session.step(type(message))
+        return self._take(message)
+
+    def unblock(self):
+        """Stop waiting for `dependency`: `next_held` tries its batch again."""
+        if self.dependency is not None and not self._asked:
+            self.session.step(Local.UNBLOCKED)
+        self.dependency = None
+
+    def supersede(self):
+        """The sender has restarted its stream: skip the batches that have arrived and are not applied."""
+        for message in (self._paused, *self._held):
+            if type(message) is Batch:
+                self._superseded = message.sequence
+        self.unblock()
+
+    cdef bint has_held(self) except -1:
+        """Whether `next_held` has something to take."""
+        return bool(self._held) and self.session.state is not PULLING and not self._settles()
+
+    def settle(self, double now):
+        """Do another portion of what ends a resync; the frames to answer with. Raises what `apply_batch` raises."""
+        batch = self._paused
+        assert batch is not None, "nothing to settle"
+        if self._store.settle(batch.data):
+            self.settle_at = now + SETTLE_INTERVAL
+            return []
+        self.settle_at = INFINITY
+        return self._apply(batch)
+
+    cdef bint begin_commit(self) noexcept:
+        """A commit may begin. Returns whether batches are applied that no acknowledgement covers yet."""
+        self._committing_sequence = self.acked_sequence if self.throttled else self.applied_sequence
+        self._committing_relays = self.relays
+        self._committing = (
+            self._progressed or self._committing_sequence != self.acked_sequence or self.relays != self._acked_relays
+        )
+        self._progressed = False
+        return self._committing
+
+    cdef acknowledge(self, dict committed):
+        """The frame that acknowledges what the commit has covered; None when there is nothing new.
+
+        `committed` was the applied vector when the commit began.
+        """
+        if not self._committing:
+            return None
+        self._committing, self._acked_relays = False, self._committing_relays
+        if self._committing_sequence <= self.acked_sequence:
+            return self.remind(committed)
+        self.acked_sequence = self._committing_sequence
+        return self.session.encode(Ack(self.acked_sequence, self._news(committed)))
+
+    def owes_position(self, committed):
+        """Whether this node has more of the sender's own updates than the sender was told."""
+        hello = self.session.hello
+        return hello is not None and committed.get(hello.origin, 0) > self._told.get(hello.origin, 0)
+
+    cpdef remind(self, committed):
+        """The frame that tells how far this node has come over other links; None when there is nothing new."""
+        news = self._news(dict(committed))
+        return self.session.encode(Ack(self.acked_sequence, news)) if news else None
+
+    def heartbeat(self, bint complete, reaches=(), system_ms=0):
+        """The frame of a heartbeat; see `Heartbeat`."""
+        return self.session.heartbeat(self._store, 0, complete, reaches, system_ms)
+
+    # -- figures ----------------------------------------------------------------------------------
+
+    @property
+    def pending(self):
+        """Changes that the sender has and this node lacks, as far as it can tell."""
+        held = sum([message.changes for message in self._held if isinstance(message, (Batch, Relayed))])
+        return self._pending + held + (self._paused.changes if self._paused is not None else 0)
+
+    def lag_seconds(self):
+        """How old the oldest change may be that the sender is known to have and this node lacks; 0: it lacks none."""
+        if not self._newest:
+            self._note_position()  # by the hello: heartbeats are yet to come
+        if self._behind is None:
+            return 0.0
+        return max(0.0, (self._store.now_ms() - (self._behind >> 16)) / 1000)
+
+    # -- within -----------------------------------------------------------------------------------
+
+    cdef bint _settles(self) noexcept:
+        """Whether the last batch of a resync has come and isn't applied yet."""
+        return self.settle_at < INFINITY
+
+    cdef dict _news(self, dict committed):
+        cdef dict news = {}
+        for origin, timestamp in committed.items():
+            if timestamp > self._told.get(origin, 0):
+                news[origin] = self._told[origin] = timestamp
+        return news
+
+    cdef list _take_batch(self, batch):
+        if <uint64_t>batch.sequence != self.applied_sequence + 1:
+            raise PeerError(
+                f"{self.session.who} sent batch {batch.sequence}, but {self.applied_sequence + 1} is next",
+                cause="illegal_message",
+            )
+        self._paused = batch
+        if self.session.state is RESYNCING and self._store.settle(batch.data):
+            self.settle_at = self.session.heard_at  # at once, after whoever waits for a turn
+            return []
+        return self._apply(batch)
+
+    def _take(self, message):
+        if isinstance(message, Batch):
+            return self._take_batch(message)
+        if isinstance(message, Relayed):
+            if self.session.state is not State.STREAMING or self._settles() or self.throttled:
+                return self._miss()
+            self._paused = message
+            return self._apply(message)
+        if isinstance(message, Resync):
+            self.resyncs += 1
+        elif isinstance(message, Want):
+            self._wants_confirmed = message.number
+        elif isinstance(message, ResyncEnd) and message.sequence != (last := self.applied_sequence + self._settles()):
+            raise PeerError(
+                f"{self.session.who} ended a resync at batch {message.sequence}, but {last} was the last that it sent",
+                cause="illegal_message",
+            )
+        return []
+
+    cdef list _apply(self, batch):
+        """Apply the batch as far as it goes; when states of keys are missing, ask for these."""
+        cdef bint relayed = type(batch) is not Batch
+        if not relayed and <uint64_t>batch.sequence <= self._superseded:
+            self.applied_sequence, self._paused, self._need = batch.sequence, None, None
+            return self._wait([])
+        data = batch.data
+        if relayed:
+            data = wanted_part(self._store, batch, self.wanted)
+        elif self._divides:
+            data = select_wanted(self._store, data, self.wanted)
+        try:
+            if data and self._horizon is not None and self._horizon.ahead:
+                data = self._horizon.screen(data)
+            if data and self.waived is not None:
+                self._need = self._store.apply_in_order(data, self.waived)
+            elif data:
+                self._need = self._store.apply_batch(data)
+        except REFUSALS:
+            if not relayed:
+                raise
+            data = b""
+        if not data:
+            self._paused = self._need = None
+            return self._miss() + self._wait([])
+        # The position is reported even if the batch is not: the state that it waits for may wait for a commit.
+        self._progressed |= self.throttled or (self.takes_prerequisites and self._need is not None)
+        if self._need is None:
+            self._count(batch)
+            frames = self.reroute(Route.RELAYED) if self.relayed and relayed else []
+            return frames + self._wait([]) if self._asked else frames
+        if type(self._need) is Dependency:
+            self.dependency, self._paused, self._need = self._need, None, None
+            self._held.appendleft(batch)
+            self._held_bytes += len(batch.data)
+            self.on_blocked(self)
+            return self._wait([])
+        if self._need in self._asked:
+            return self._wait([])
+        # Each answer takes a round trip: ask at once for what the rest of the batch is going to need, too.
+        wanted = [need for need in self._store.needs(data, PULLS_MAX) if need not in self._asked]
+        if self._need not in wanted:
+            wanted.insert(0, self._need)
+        self.pulls += len(wanted)
+        return self._wait(wanted)
+
+    def _miss(self):
+        """A relayed batch isn't applied, so that the next ones won't fit: let the log come from the sender itself."""
+        self.relays_missed += 1
+        return self.reroute(Route.DIRECT) if self.route is Route.RELAYED else []
+
+    def _wait(self, wanted):
+        self._asked += wanted
+        if self._asked:
+            self.session.step(Local.PULL_SENT)
+        elif self.dependency is not None:
+            self.session.step(Local.BLOCKED)
+        return [self.session.encode(Pull(need.namespace_key, need.origin, need.timestamp)) for need in wanted]
+
+    def _supply(self, message):
+        if not self._asked:
+            raise PeerError(f"{self.session.who} sent the state of a key without a request", cause="illegal_message")
+        asked = self._asked[0]
+        if message.key != asked.namespace_key:
+            raise PeerError(
+                f"{self.session.who} sent the state of the key {shown_key(message.key)}, but "
+                f"{shown_key(asked.namespace_key)} was asked for",
+                cause="illegal_message",
+            )
+        if not self._store.supply_state(Prerequisite(*asked) if self.takes_prerequisites else asked, message.state):
+            return self._wait([])  # a part of a large state: the others follow
+        self._asked.popleft()
+        if asked != self._need:
+            return self._wait([])  # not needed any more, or not yet: another link or an earlier state has brought it
+        batch = self._paused
+        assert batch is not None, "a need without its batch"
+        return self._apply(batch)
+
+    cdef _count(self, batch):
+        cdef uint64_t changes = batch.changes, last_timestamp = batch.last_timestamp
+        self._paused = None
+        if type(batch) is Batch:
+            self.applied_sequence = batch.sequence
+            self.batches += 1
+        else:
+            self.relays += 1
+        self.changes += changes
+        self._pending -= min(self._pending, changes)
+        if changes and last_timestamp:
+            self.delay_ms = <int64_t>self._store.now_ms() - <int64_t>(last_timestamp >> 16)
+        if self._behind is not None or not self._followed:
+            self._note_position()
+
+    def _hold(self, message):
+        if isinstance(message, (Batch, Relayed)):
+            self._held_bytes += len(message.data)
+        self._held.append(message)
+        # The sender's window is its own setting, hence the generous margin: what matters is a bound.
+        if self._held_bytes > FRAME_BYTES_MAX + 2 * self.settings.window_bytes or len(self._held) > 100_000:
+            raise PeerError(
+                f"{self.session.who} exceeds the send window: {len(self._held)} messages and "
+                f"{self._held_bytes} bytes wait for the key that was asked for",
+                cause="flow_control",
+            )
+
+    def _note_position(self):
+        hello = self.session.hello
+        if hello is None:
+            return
+        applied = self._store.applied_dict().get(hello.origin, 0)
+        self._newest = max(self._newest, hello.applied.get(hello.origin, 0))
+        if applied >= self._newest:
+            self._behind, self._followed = None, True
+        else:
+            # A log comes in its order: what is missing is younger than what is here.
+            since = self._behind or (self._newest if self._followed else self.level)
+            self._behind = max(applied, since) or self._newest

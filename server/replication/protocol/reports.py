@@ -1,0 +1,146 @@
+"""What a node writes about itself into its own log stream: its name, and how far it has applied others.
+
+Both are entries of the store's system namespace, so that they travel in log order with the data:
+`origin/<16 hex digits>` names the region and node of an origin, `report/<12 hex digits of the store
+id>` holds the durable applied vector. Stability is computed from these reports alone, because one
+taken outside of the stream could overtake the changes that it covers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from everwrite.crdt.stability import report_name
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.system_entries import OriginEntry, ReportEntry
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.protocol.protocol import Identity
+
+__all__ = ["Reporter", "announce_origin", "has_run", "known_stores", "origin_names"]
+
+
+def announce_origin(store: ReplicatedStore, identity: Identity) -> None:
+    """Write the name of this node's origin, once an origin and name."""
+    name = b"origin/%016x" % store.origin
+    value = msgspec.msgpack.encode(OriginEntry(identity.region, identity.node))
+    if store.system_get(name) != value:
+        store.system_set(name, value)
+
+
+def origin_names(store: ReplicatedStore) -> dict[int, tuple[str, str]]:
+    """(region, node) of every origin that has announced itself."""
+    names: dict[int, tuple[str, str]] = {}
+    for name, value in store.system_items(b"origin/"):
+        try:
+            entry = msgspec.msgpack.decode(value, type=OriginEntry)
+            names[int(name.removeprefix(b"origin/"), 16)] = (entry.region, entry.node)
+        except ValueError:
+            continue  # of a later release: the origin stays unnamed
+    return names
+
+
+def known_stores(store: ReplicatedStore) -> list[int]:
+    """The sorted ids of all stores that have announced themselves. Unrelated clusters have none in common."""
+    return sorted({origin >> 16 for origin in origin_names(store)})
+
+
+def has_run(store: ReplicatedStore) -> bool:
+    """Whether a node has run on this store. A restored or copied directory is a new store, on which none has."""
+    return any(origin >> 16 == store.store_id for origin in origin_names(store))
+
+
+class Reporter:
+    """Decides when to write the report.
+
+    A report follows changes to user keys and rings, and `report_clock`: one that followed any report would make two
+    idle nodes answer each other for ever.
+
+    A node whose earlier incarnations may have lost a tail stays silent until every configured peer has said how far it
+    holds them and that much is back and durable; before that, its vector would let others collect what it has yet to
+    relearn.
+    """
+
+    def __init__(self, store: ReplicatedStore, interval: float, rings: Callable[[], dict[str, int]]) -> None:
+        self.recovered = False
+        self.paused = False  # what the vector claims isn't all here yet: see replicator/bootstrap.py
+        self.uncommitted = False  # it waits for a commit, which must not block the caller
+        self.clock_ms = 0  # the wall clock in the newest report
+        self.wanted_ms = 0  # the clock that this node asks the others to report
+        self._clock_owed = False
+        self._store = store
+        self._interval = interval
+        self._next_at = float("-inf")
+        self._seen_changes = -1
+        self._rings = rings
+        self._told_rings: dict[str, int] = {}
+        self._owed: dict[int, int] | None = None
+
+    def held_of_ours(self, applied: Mapping[int, int]) -> dict[int, int]:
+        """The part of a peer's vector that concerns earlier incarnations of this store."""
+        store = self._store
+        return {
+            origin: timestamp
+            for origin, timestamp in applied.items()
+            if origin >> 16 == store.store_id and origin != store.origin
+        }
+
+    def report_clock(self, wanted_ms: int | None = None) -> None:
+        """Have the next report written even if nothing has changed; with `wanted_ms` it asks the others for theirs."""
+        self._clock_owed = True
+        if wanted_ms is not None:
+            self.wanted_ms = wanted_ms
+
+    def due_at(self) -> float | None:
+        """When `tick` has something to do; None: not before something changes."""
+        if not self.recovered or self.paused:
+            return None
+        owed = self._owed is not None or self._clock_owed or self._store.user_changes != self._seen_changes
+        return self._next_at if owed or self._rings() != self._told_rings else None
+
+    def check_recovered(self, told: Iterable[Mapping[int, int] | None]) -> None:
+        """Look whether reports may begin. `told`: `held_of_ours` of every configured peer, None from one not heard."""
+        if self.recovered:
+            return
+        durable = self._store.durable_applied
+        for held in told:
+            if held is None or any(durable.get(origin, 0) < timestamp for origin, timestamp in held.items()):
+                return
+        self.recovered = True
+
+    def tick(self, now: float, committed: Mapping[int, int]) -> bool:
+        """Write the report if it is due; True when something was written.
+
+        `committed`: the applied vector as of the caller's last commit.
+        """
+        due = self.due_at()
+        if due is None or due > now:
+            return False
+        self._next_at = now + self._interval
+        store = self._store
+        if store.user_changes != self._seen_changes:
+            self._seen_changes = store.user_changes
+            self._owed = dict(store.applied)
+        durable = dict(store.durable_applied)
+        syncs = store.durability == "always"
+        if syncs:
+            # Under load an fsync is nearly always under way, and the store's own figure stands still.
+            durable.update({origin: stamp for origin, stamp in committed.items() if stamp > durable.get(origin, 0)})
+        name = report_name(store.store_id)
+        old = store.system_get(name)
+        unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}
+        report = ReportEntry(durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms)
+        before = None if old is None else msgspec.msgpack.decode(old, type=ReportEntry)
+        written = before is None or self._clock_owed or (before.applied, before.rings) != (durable, report.rings)
+        if written:
+            store.system_set(name, msgspec.msgpack.encode(report), wait=False)
+            self.clock_ms, self._clock_owed = report.clock_ms, False
+        self.uncommitted |= syncs and (written or bool(unsynced))
+        self._told_rings = report.rings
+        # Only now: on a full disk the report is still owed.
+        if self._owed is not None and all(durable.get(origin, 0) >= ts for origin, ts in self._owed.items()):
+            self._owed = None
+        return written

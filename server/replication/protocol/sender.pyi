@@ -1,0 +1,53 @@
+from typing import Final, final
+
+from everwrite.server.common.placement.topology import Selection, Stalls
+from everwrite.server.replication.protocol.committed_states import CommittedStates
+from everwrite.server.replication.protocol.messages import Hello, Message, Route
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+
+__all__ = ["REPAIRS_SHARE", "Sender"]
+
+REPAIRS_SHARE: Final[float]
+LOG_BYTES_AT_ONCE: Final[int]
+
+@final
+class Sender:
+    session: Session
+    settings: ReplicationSettings
+    flush_at: float
+    shared_until: float
+    acked: dict[int, int]
+    wanted: bytes
+    route: Route
+    stalls: Stalls
+    unacked_bytes: int
+    unacked_changes: int
+    batches: int
+    changes: int
+    batch_bytes: int
+    body_bytes: int
+    resyncs: int
+    pulls_served: int
+    asks_served: int
+    gate: object
+    committed_states: CommittedStates | None
+    replies: object
+    committed_only: bool
+    def __init__(self, session: Session, store: ReplicatedStore, settings: ReplicationSettings) -> None: ...
+    def greeted(self, hello: Hello) -> None: ...
+    def begin(self, now: float, selection: Selection, behind_since: float | None, behind: int = 0) -> list[bytes]: ...
+    def can_stream(self, selection: Selection) -> bool: ...
+    def restart(self, now: float, selection: Selection) -> list[bytes]: ...
+    def carry(self, now: float, selection: Selection) -> list[bytes]: ...
+    def set_eager(self, eager: bool) -> None: ...
+    def handle(self, now: float, message: Message) -> list[bytes]: ...
+    def next_held(self) -> tuple[int, list[bytes]]: ...
+    def heartbeat(self, complete: bool, reaches: tuple[str, ...] = (), system_ms: int = 0) -> bytes: ...
+    def close(self) -> None: ...
+    def pending(self) -> int: ...
+    @property
+    def resyncing(self) -> bool: ...
+    def resync_progress(self) -> float | None: ...
+    def behind_since(self) -> float | None: ...

@@ -1,0 +1,597 @@
+"""This node's side of a connection on which a peer receives this node's log.
+
+Sans-I/O: methods take the time and return frames. Memory is bounded: at most `window_bytes` of
+batches are unacknowledged, and the log itself is the queue.
+"""
+
+cimport cython
+from libc.math cimport INFINITY
+from libc.stdint cimport int64_t, uint64_t
+
+from everwrite.server.replication.protocol.session cimport Session
+
+from functools import partial
+
+from everwrite.crdt.batch import STATES, encode_batch
+from everwrite.crdt.clock import covers
+from everwrite.crdt.parts import split_state
+from everwrite.errors import LogCutError, PeerError
+from everwrite.server.common.placement.topology import Selection, Stalls
+from everwrite.server.replication.protocol import messages
+from everwrite.server.replication.protocol.backlog import Backlog
+from everwrite.server.replication.protocol.committed_states import RESYNC_WAIT, Substitute
+from everwrite.server.replication.protocol.messages import (
+    Answer, Ask, Heartbeat, KeyState, Pull, Reroute, Resync, ResyncEnd, Route, Want,
+)
+from everwrite.server.replication.protocol.protocol import Local, State, check_clock
+
+__all__ = ["REPAIRS_SHARE", "Sender"]
+
+TIMESTAMP_MAX = (1 << 64) - 1
+# Whole states cost more than a log of the same size: keys are looked up, and each is sent once more if it is written.
+COALESCE_FACTOR = 2
+WEIGH_INTERVAL = 1.0
+# Of a link's limit: a log that is far behind mustn't keep a repair waiting, nor the other way round.
+REPAIRS_SHARE = 0.5
+OVERWRITTEN = "most of what the peer lacks was overwritten since"
+
+cdef enum:
+    # What has come of a batch is lost with its connection: one that takes longer than this is followed by smaller ones.
+    BATCH_SECONDS = 1
+    BATCH_BYTES_MIN = 8 << 10
+    BATCH_BYTES_FIRST = 64 << 10
+    RELAXED_INTERVALS_MAX = 3
+
+# What is read of the log at once, which may have little for the peer: others are to get their turn.
+LOG_BYTES_AT_ONCE = 4 << 20
+
+# How soon a stream that has met an uncommitted write tries again: after a batch, and else at least and at most.
+cdef double COMMIT_WAIT = 0.005, COMMIT_WAIT_MIN = 0.001, COMMIT_WAIT_MAX = 0.05
+cdef object STREAMING = State.STREAMING, POSITIONING = State.POSITIONING
+
+
+@cython.final
+@cython.freelist(8)
+cdef class _Sent:
+    cdef int64_t size, changes
+    cdef double since  # when the oldest change in it waited already
+    cdef double at
+
+
+@cython.final
+cdef class Sender:
+    """Streams the log to one peer, unless that gets it by another `route`.
+
+    Invariants: `unacked_bytes` is at most `window_bytes`, or one batch. `flush_at` is infinite exactly
+    when nothing waits to be sent, or when what waits goes with the next acknowledgement.
+    """
+
+    def __init__(self, Session session not None, store, settings):
+        self.session = session
+        self.unacked_bytes = 0
+        self.unacked_changes = 0
+        self.flush_at = INFINITY
+        self.shared_until = -INFINITY  # so long a repair takes its share of the link's limit
+        self.resyncs = 0
+        self.pulls_served = 0
+        self.asks_served = 0
+        self.batches = 0
+        self.changes = 0
+        self.batch_bytes = 0
+        self.body_bytes = 0  # of what is in these batches, before it was compressed
+        # What the peer has acknowledged (with its hello, then with each Ack): its vector.
+        self.acked = {}
+        # The partitions of which the peer wants the changes, by its hello or last `Want` (a bitmap; empty: all).
+        self.wanted = b""
+        self._unconfirmed = None  # the number of a `Want`: the peer is yet to be told from when on it holds
+        self.route = Route.DIRECT
+        # The number of the last `Reroute`, and whether the peer is yet to be told from when on it holds.
+        self._reroutes, self._rerouted = 0, False
+        self._store = store
+        self._selection = Selection(frozenset())
+        self.settings = settings
+        self._limits = Limits(
+            settings.flush_interval, settings.flush_delay, settings.ack_wait, settings.relaxed_interval,
+            settings.position_interval, settings.flush_changes, settings.relaxed_changes, settings.batch_changes_max,
+            settings.batch_bytes_max, settings.log_batch_bytes, settings.raw_batch_bytes, settings.window_bytes,
+            settings.link_bytes_per_second,
+        )
+        self._stream = None
+        # What the stream is of, None when there is to be none; and what the peer lacks then.
+        self._streamed = None
+        self._relayed = False  # this node's own changes get to the peer by way of others
+        self._eager = False
+        self._backlog = Backlog(store)
+        self._relay_stalls = Stalls(settings.stalled_after)
+        self._resync = None
+        self._resync_keys = 0  # that it has looked at
+        self._log_may_do = False  # once the peer has got further by others, the log may serve it after all
+        # Which origins reach the peer neither here nor over another link.
+        self.stalls = Stalls(settings.stalled_after)
+        self._unacked = []  # the batches after `_acked_sequence`
+        self._sequence = 0
+        self._acked_sequence = 0
+        self._acked_at = -INFINITY
+        self._ack_seconds = 0.0  # how long the last batch took
+        self._batch_bytes = BATCH_BYTES_FIRST
+        self._counted = 0
+        self._flushed_at = -INFINITY
+        self._weigh_at = -INFINITY  # whether what is left of the log is worth sending
+        self._paced_until = -INFINITY  # what was sent is as much as may be by then
+        self._waiting_since = INFINITY
+        self._awaited = False  # a quorum waits for something that is not sent yet
+        self._relaxed_until = -INFINITY
+        # What is left to answer of questions whose answers are large.
+        self._half_answered = []
+
+    # -- what the replicator drives ---------------------------------------------------------------
+
+    def greeted(self, hello):
+        """The peer's hello was accepted."""
+        self.acked = dict(hello.applied)
+        self.wanted = hello.partitions
+        self.route = hello.route
+
+    def begin(self, double now, selection, behind_since, behind=0):
+        """Start the stream where the peer's hello says that it stands; the frames to send first.
+
+        `behind_since`: since when the peer lacks something, and `behind` how many changes, as far as it is known.
+        """
+        self._selection = selection
+        self._waiting_since = now if behind_since is None else behind_since
+        return self._open(now, behind)
+
+    def carry(self, double now, selection):
+        """From now on send this, and say so if the peer has asked for something; the frames to send first.
+
+        The stream begins again at what the peer has acknowledged: what is on its way may go twice. So it does when
+        nothing has come to the peer by way of others for `stalled_after`.
+        """
+        self._selection = selection
+        if self.session.state is not State.STREAMING:
+            return []  # a resync is under way: the stream that follows it is of this
+        if self.route is Route.RELAYED and self._gets_nothing(now):
+            self.route, self._rerouted = Route.DIRECT, True
+        if self._content() == self._streamed:
+            return self._confirm()
+        return self.restart(now, selection)
+
+    def can_stream(self, selection):
+        """Whether `restart` would send this directly and from the log."""
+        if self.session.state is not STREAMING or self.route is not Route.DIRECT:
+            return False
+        return self._log_reaches(selection.store_ids, selection.partitions)
+
+    def restart(self, double now, selection):
+        """Stream this from what the peer has acknowledged; the frames to send first."""
+        self._selection = selection
+        left = self.pending()
+        self.close()
+        return self._open(now, left)
+
+    def set_eager(self, bint eager):
+        """Choose whether changes may leave before they are durable here."""
+        self._eager = eager
+        if self._stream is not None:
+            self._stream.set_eager(eager)
+
+    def handle(self, double now, message):
+        """Take a message that the session let through, other than an `Ack`; the frames to answer with."""
+        if isinstance(message, Heartbeat):
+            check_clock(self.session.who, message.now_ms, self._store.now_ms(), self.settings.max_clock_drift_ms)
+        if isinstance(message, Pull):
+            self.pulls_served += 1
+            return self._serve_pull(now, message)
+        if isinstance(message, Ask):
+            self.asks_served += 1
+            # The answer may name a position of the log that the peer then waits for.
+            awaited = self._awaited
+            self.hurry()
+            self.write_noticed(now)
+            self._awaited = awaited or self._waiting_since != INFINITY
+            return self._answer(message)
+        if isinstance(message, Want):
+            # `carry` follows, and answers.
+            self.wanted = message.partitions
+            self._unconfirmed = message.number
+        if isinstance(message, Reroute):
+            # Here, too.
+            self.route, self._reroutes, self._rerouted = message.route, message.number, True
+        return []
+
+    def next_held(self):
+        """Answer another piece of a question; return its number and the frames to send."""
+        ask = self._half_answered.pop(0)
+        return ask.number, self._answer(ask)
+
+    cdef void hurry(self) noexcept:
+        """A quorum waits for this peer to acknowledge what the log has now."""
+        self._awaited = True
+        self._relaxed_until = -INFINITY
+
+    cdef void relax(self, double now, int links) noexcept:
+        """Other peers make up the quorums: for a while, send a batch only every `relaxed_interval` times `links`."""
+        self._relaxed_seconds = self._limits.relaxed_interval * min(links, <int>RELAXED_INTERVALS_MAX)
+        self._relaxed_until = now + self._relaxed_seconds
+
+    cdef bint write_noticed(self, double now) except -1:
+        """The log has grown. Returns True when there is something to send right now."""
+        cdef const Limits* limits = &self._limits
+        cdef int64_t pending
+        cdef double due
+        if self._relayed:
+            self._backlog.note(now)
+        if self._stream is None or self.session.state is not STREAMING:
+            return False
+        if self._stream.idle():
+            self._waiting_since = INFINITY
+            return False
+        if self._waiting_since == INFINITY:
+            self._waiting_since = now
+        pending = self._stream.pending()
+        if now < self._relaxed_until and not self._awaited and pending < limits.relaxed_changes:
+            due = self._flushed_at + self._relaxed_seconds
+        elif pending >= limits.flush_changes:
+            due = now
+        elif self._unacked and max(self._ack_seconds, now - self._flushed_at) < limits.ack_wait:
+            # The peer is busy with its fsync anyway, and so batches grow with the load.
+            return False
+        else:
+            due = max(self._flushed_at + limits.flush_interval, now + limits.flush_delay)
+        due = max(due, self._paced_until)
+        if due < self.flush_at:
+            # Shut window: the acknowledgement that reopens it sends what waits.
+            if self.unacked_bytes >= limits.window_bytes:
+                return False
+            self.flush_at = due
+        return self.flush_at <= now
+
+    cdef list flush(self, double now):
+        """Send one batch if there is one and the window allows it, or all batches up to the last that can be reused.
+
+        No more, so that the caller can let others run: when more is ready `flush_at` is `now`.
+        """
+        cdef list frames = self._flush_one(now)
+        while self.flush_at <= now and self._stream is not None and self._stream.reusing:
+            frames += self._flush_one(now)
+        return frames
+
+    cdef list _flush_one(self, double now):
+        cdef const Limits* limits = &self._limits
+        cdef double position_at = self._flushed_at + limits.position_interval
+        cdef int64_t body_bytes, changes
+        cdef bint behind
+        self.flush_at = INFINITY
+        if self.unacked_bytes >= limits.window_bytes:
+            return []
+        if self._paced_until > now:
+            self.flush_at = self._paced_until
+            return []
+        if self._resync is not None:
+            return self._flush_resync(now)
+        if (stream := self._stream) is None:
+            return []
+        behind = <int64_t>stream.pending() > limits.flush_changes
+        if behind and self._overwritten(now):
+            return self._begin_resync(now, OVERWRITTEN)
+        body_bytes = stream.body_bytes
+        if self.gate is not None:
+            stream.committed_only = self.committed_only
+            if self.committed_only:
+                self.gate.refresh(now)
+        try:
+            data = stream.next_batch(
+                limits.batch_changes_max if behind else limits.flush_changes,
+                min(self._batch_bytes, limits.log_batch_bytes),
+                position_at <= now,
+                LOG_BYTES_AT_ONCE,
+                limits.raw_batch_bytes,
+            )
+        except LogCutError as error:
+            return self._begin_resync(now, str(error))
+        if self.committed_only and stream.blocked:
+            wait = min(max((now - self._waiting_since) / 4, COMMIT_WAIT_MIN), COMMIT_WAIT_MAX)
+            self._paced_until = now + (wait if data is None else COMMIT_WAIT)
+        if data is None and not stream.caught_up():
+            self.flush_at = max(now, self._paced_until)
+            return []
+        if data is None:
+            self._waiting_since = INFINITY
+            if stream.passed:
+                self.flush_at = position_at
+            return []
+        self.batch_bytes += len(data)
+        self.body_bytes += <int64_t>stream.body_bytes - body_bytes
+        changes = <int64_t>stream.changes - self._counted
+        self._counted += changes
+        frame = self._batch(now, data, changes, stream.last_timestamp)
+        if stream.caught_up():
+            self._waiting_since, self._awaited = INFINITY, False
+        else:
+            # What is left is younger than what was sent, and the log is in order.
+            age_ms = self._store.now_ms() - (stream.last_timestamp >> 16)
+            self._waiting_since = now - max(0, age_ms) / 1000
+            if self.unacked_bytes < limits.window_bytes:
+                self.flush_at = now
+        return [frame]
+
+    cdef list acknowledge(self, double now, ack):
+        """Take an `Ack`; the frames to answer with. Raises `PeerError`."""
+        cdef uint64_t sequence = ack.sequence, count = sequence - self._acked_sequence
+        cdef _Sent sent
+        cdef int64_t size
+        if not self._acked_sequence <= sequence <= self._sequence:
+            raise PeerError(
+                f"{self.session.who} acknowledged batch {sequence}, but batches {self._acked_sequence} to "
+                f"{self._sequence} are what it can acknowledge",
+                cause="illegal_message",
+            )
+        if count:
+            # Each of them since the one before was through, or since it was sent.
+            self._ack_seconds = (now - max(self._acked_at, (<_Sent>self._unacked[0]).at)) / count
+            size = self._batch_bytes // 2 if self._ack_seconds > BATCH_SECONDS else self._batch_bytes * 2
+            self._batch_bytes = min(max(size, <int64_t>BATCH_BYTES_MIN), self._limits.batch_bytes_max)
+            self._acked_at = now
+        while self._acked_sequence < sequence:
+            sent = self._unacked.pop(0)
+            self._acked_sequence += 1
+            self.unacked_bytes -= sent.size
+            self.unacked_changes -= sent.changes
+        for origin, timestamp in (<dict?>ack.applied).items():
+            if timestamp > self.acked.get(origin, 0):
+                self.acked[origin] = timestamp
+        if self.session.state is POSITIONING:
+            return self._continue_after_resync(now)
+        if self.unacked_bytes >= self._limits.window_bytes:
+            return []
+        # Go on with what has waited for the acknowledgement.
+        if self._resync is not None:
+            self.flush_at = now if self.flush_at == INFINITY else self.flush_at
+        elif self._waiting_since != INFINITY and self._stream is not None:
+            self.write_noticed(now)
+        return []
+
+    def heartbeat(self, bint complete, reaches=(), system_ms=0):
+        """The frame of a heartbeat; see `Heartbeat`."""
+        return self.session.heartbeat(self._store, self.pending(), complete, reaches, system_ms)
+
+    def close(self):
+        """Let go of the log."""
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+        if self.committed_states is not None:
+            self.committed_states.close()
+        self._resync = None
+
+    # -- figures ----------------------------------------------------------------------------------
+
+    def pending(self):
+        """Changes not sent yet, or not acknowledged when others relay them, as far as it can tell."""
+        if self._relayed:
+            return self._backlog.changes(self.acked)
+        return 0 if self._stream is None or self._stream.idle() else self._stream.pending()
+
+    @property
+    def resyncing(self):
+        """Whether whole states go to the peer because its log position was cut."""
+        return self.session.state in (State.RESYNCING, State.POSITIONING)
+
+    def resync_progress(self):
+        """About what part of the keys the resync has gone through, 1 when all is sent; None: there is none."""
+        if self._resync is None:
+            return 1.0 if self.resyncing else None
+        # Deleted keys are looked at, too, and their number isn't known.
+        return min(0.99, self._resync_keys / max(1, self._store.statistics().get("keys", 0)))
+
+    def behind_since(self):
+        """Since when the oldest change that the peer hasn't acknowledged waits; None when there is none."""
+        if self._unacked:
+            return (<_Sent>self._unacked[0]).since
+        if self._relayed:
+            return self._backlog.since(self.acked)
+        return None if self._waiting_since == INFINITY else self._waiting_since
+
+    # -- within -----------------------------------------------------------------------------------
+
+    def _gets_nothing(self, double now):
+        """Whether the peer has stood still for long although there is more of what it is to have."""
+        stores = self._selection.store_ids
+        here = {origin: held for origin, held in self._store.applied.items() if origin >> 16 in stores}
+        return bool(self._relay_stalls.look(now, self._since(), here))
+
+    def _content(self):
+        """What the stream is to be of: stores, and partitions (a bitmap; empty: all)."""
+        if self.route is Route.RELAYED:
+            return None
+        selection = self._selection
+        return selection.store_ids, selection.relayed if self.route is Route.RELAYING else selection.partitions
+
+    def _serve_pull(self, double now, pull):
+        substitute = None
+        if self.committed_states is not None:
+            make = partial(self._committed_state, pull, self.committed_states.number(pull))
+            substitute = Substitute(now + self.committed_states.pull_wait(), make)
+        return self._once_committed(now, self._state_frames(pull, self._store.key_state(pull.key)), substitute)
+
+    def _committed_state(self, pull, number, double now):
+        state = self.committed_states.answer(now, pull, number, self.wanted)
+        return None if state is None else self._state_frames(pull, state)
+
+    def _state_frames(self, pull, state):
+        return [self.session.encode(KeyState(pull.key, part)) for part in split_state(state)]
+
+    def _answer(self, ask):
+        limit = self.settings.batch_bytes_max
+        positions = {}
+        states, rest = self._store.answer_piece(ask.question, limit, None if ask.whole else positions)
+        if rest:
+            self._half_answered.append(Ask(ask.number, rest, ask.whole))
+        pieces = [[]]
+        size = 0
+        for state in states:
+            if pieces[len(pieces) - 1] and size + len(state) > limit:
+                pieces.append([])
+                size = 0
+            pieces[len(pieces) - 1].append(state)
+            size += len(state)
+        last, transactions = len(pieces) - 1, self._store.transaction_positions(states) if states else {}
+        return [
+            self.session.encode(
+                Answer(ask.number, piece, bool(rest) or index < last, {} if index < last else positions, transactions)
+            )
+            for index, piece in enumerate(pieces)
+        ]
+
+    def _confirm(self):
+        """Say from when on the stream is as the peer has asked, once."""
+        frames = []
+        if self._rerouted:
+            self._rerouted = False
+            frames.append(self.session.encode(Reroute(self._reroutes, self.route)))
+        if self._unconfirmed is not None:
+            number, self._unconfirmed = self._unconfirmed, None
+            frames.append(self.session.encode(Want(number, self.wanted)))
+        return frames
+
+    def _open(self, double now, left=0):
+        """Begin what the peer is to get here, which lacks `left` changes that weren't sent."""
+        frames = self._confirm()
+        since = self.behind_since()
+        self._streamed = content = self._content()
+        self._relayed = content is None or self._store.store_id not in content[0]
+        if self._relayed:
+            self._backlog.begin(now if since is None else since, left + self.unacked_changes)
+        if content is None:
+            self._relay_stalls = Stalls(self.settings.stalled_after)
+            self.flush_at = INFINITY
+            return frames
+        self._waiting_since = INFINITY if since is None else since
+        try:
+            self._stream = self._store.open_stream(self._since(), content[0], *_filter(content[1]))
+            self._stream.set_eager(self._eager)
+            self._counted = self._stream.changes
+        except LogCutError as error:
+            frames += self._begin_resync(now, str(error))
+            self._log_may_do = True
+            return frames
+        return frames + self.flush(now)
+
+    cdef bint _overwritten(self, double now) except -1:
+        """Whether most of what the peer lacks was overwritten since, so that whole states are much less to send."""
+        if self._stream is None or now < self._weigh_at:
+            return False
+        self._weigh_at = now + WEIGH_INTERVAL
+        if not covers(self._since(), self._store.transaction_positions()):
+            return False  # states arrive key by key
+        figures = self._store.statistics()
+        changes = figures.get("local_changes", 0) + figures.get("applied_changes", 0)
+        lacking = self._stream.pending() * figures.get("log_appended_bytes", 0) // max(1, changes)
+        held = sum([figures.get(name, 0) for name in ("memtable_bytes", "frozen_bytes", "table_bytes")])
+        return lacking >= self.settings.coalesce_bytes and lacking > COALESCE_FACTOR * held
+
+    def _since(self):
+        # What the peer writes now it has; without this, all of it would come back to it as an echo.
+        hello = self.session.hello
+        assert hello is not None
+        return {**self.acked, hello.origin: TIMESTAMP_MAX}
+
+    def _begin_resync(self, double now, reason):
+        self.session.step(Local.LOG_CUT)
+        self.close()
+        self.resyncs += 1
+        self._log_may_do = False
+        source = self._store
+        if self.committed_states is not None and self.committed_states.for_resync:
+            source = self.committed_states.new_view(self._selection.partitions)
+        self._resync = source.resync_batches(
+            self._since(), self._selection.store_ids, *_filter(self._selection.partitions), progress=self._looked_at
+        )
+        self._resync_keys = 0
+        self.flush_at = now
+        return [self.session.encode(Resync(reason[:1000]))]
+
+    def _looked_at(self, keys):
+        self._resync_keys = keys
+
+    def _flush_resync(self, double now):
+        assert self._resync is not None
+        data = next(self._resync, None) if not self._log_does(now) else None
+        if data is None:
+            self._resync = None
+            self.session.step(Local.RESYNC_SENT)
+            end = [self.session.encode(ResyncEnd(self._sequence))]
+            # It only has to stay behind the batches.
+            unchanged = None if self.committed_states is None else Substitute(now, lambda _: end)
+            return self._once_committed(now, end, unchanged) + self._continue_after_resync(now)
+        replies_sent = self._replies_sent
+        frames = [self._batch(now, data, 0, 0)] if data else []
+        if self.unacked_bytes < self.settings.window_bytes:
+            self.flush_at = now
+        if self.committed_states is None:
+            return self._once_committed(now, frames)
+        if self.committed_states.for_resync:
+            return frames
+        give_up = partial(self._give_up_resync, self._sequence, replies_sent)
+        return self._once_committed(now, frames, Substitute(now + RESYNC_WAIT, give_up, of_resync=True))
+
+    def _give_up_resync(self, uint64_t sequence, uint64_t replies_sent, _now):
+        """End the resync without a claim; the next sends committed states. Returns an empty batch for a held one."""
+        self.committed_states.for_resync = True
+        self._replies_sent = min(self._replies_sent, replies_sent)
+        if self._resync is not None:
+            self._resync = iter(())
+        return [self.session.encode(messages.Batch(sequence, 0, 0, encode_batch(STATES, [], 0, b""), None))]
+
+    def _once_committed(self, double now, list frames, substitute=None):
+        """Those of `frames`, which may have key states, that can be sent now. The gate sends the others later."""
+        held = self.gate is not None and self.gate.holds(now, self, frames, substitute=substitute)
+        return [] if held else frames
+
+    def _log_does(self, double now):
+        """Whether the log serves the peer again, as if it had connected only now: others have brought it the rest."""
+        content = self._content()
+        if not self._log_may_do or now < self._weigh_at or content is None:
+            return False
+        self._weigh_at = now + WEIGH_INTERVAL
+        return self._log_reaches(*content)
+
+    def _log_reaches(self, store_ids, partitions):
+        try:
+            self._store.open_stream(self._since(), store_ids, *_filter(partitions)).close()
+        except LogCutError:
+            return False
+        return True
+
+    cdef bytes _batch(self, double now, data, int64_t changes, last_timestamp):
+        cdef _Sent sent = _Sent.__new__(_Sent)
+        cdef tuple replies = self.replies.attachment(now, &self._replies_sent) if self.replies is not None else None
+        cdef bytes frame = self.session.encode(
+            messages.Batch(self._sequence + 1, changes, last_timestamp, data, replies)
+        )
+        cdef double share
+        self._sequence += 1
+        if self._limits.link_bytes_per_second:
+            share = 1 - REPAIRS_SHARE if now < self.shared_until else 1.0
+            self._paced_until = max(now, self._paced_until) + len(frame) / (self._limits.link_bytes_per_second * share)
+        sent.size, sent.changes, sent.at = len(frame), changes, now
+        sent.since = now if self._waiting_since == INFINITY else self._waiting_since
+        self._unacked.append(sent)
+        self.unacked_bytes += sent.size
+        self.unacked_changes += changes
+        self.batches += 1
+        self.changes += changes
+        self._flushed_at = now
+        return frame
+
+    def _continue_after_resync(self, double now):
+        # Only the peer knows what the states that it was sent have brought it to.
+        if self._acked_sequence < self._sequence:
+            return []
+        self.session.step(Local.POSITION_KNOWN)
+        return self._open(now)
+
+
+def _filter(partitions):
+    """What a stream is restricted to: partitions, None for all, and the number of bits that tell them apart."""
+    return (partitions, (8 * len(partitions)).bit_length() - 1) if partitions else (None, 0)

@@ -1,0 +1,40 @@
+"""Waiting until ordered writes are committed, for tasks: the shell of leases/commit_gate.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import trio
+
+from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, Awaited, CommitGate
+
+__all__ = ["CommitWaits"]
+
+
+class CommitWaits:
+    """`flush()` performs the effects that `gate` has emitted. Without a gate, every write counts as committed."""
+
+    def __init__(self, gate: CommitGate | None = None, flush: Callable[[], object] = lambda: None) -> None:
+        self._gate, self._flush = gate, flush
+
+    def exported(self, since: float) -> Awaited | None:
+        """The uncommitted writes in the key states encoded since a time of trio's clock; None if there are none."""
+        awaited = self._gate.exported(trio.current_time(), since) if self._gate is not None else None
+        return awaited if awaited is not None and awaited.writes else None
+
+    def upto(self, positions: Mapping[int, int], partitions: int) -> Awaited | None:
+        """The writes to `partitions`, a bit mask, up to these positions."""
+        return self._gate.upto(positions, partitions) if self._gate is not None else None
+
+    async def committed(self, awaited: Awaited | None, seconds: float) -> bool:
+        """Wait for the commit. Returns False after a rollback, or after `seconds`."""
+        if awaited is None or self._gate is None:
+            return True
+        began = now = trio.current_time()
+        while (outcome := self._gate.pursue(now, awaited)) is None:
+            self._flush()
+            if now >= began + seconds:
+                break
+            await trio.sleep(min(max(now - began, POLL_SECONDS[0]) / 2, POLL_SECONDS[1]))
+            now = trio.current_time()
+        return bool(outcome)

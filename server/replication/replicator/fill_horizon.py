@@ -1,0 +1,53 @@
+"""Keeps old log entries from resurrecting deleted keys in partitions that were filled. Sans-I/O.
+
+A fill brings no tombstones that lie behind its source's garbage collection horizon. A new node may still be behind that
+horizon in some log, because it is catching up or cannot reach the author. That log would then bring it a write whose
+delete it never gets. Every member holds all updates behind a horizon, so the fill has brought what is left of them,
+and the node skips them in the logs. System entries are not filled, and are therefore not skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.selection import drop_covered
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+
+__all__ = ["FillHorizon"]
+
+
+class FillHorizon:
+    """The horizons of this store's fill sources, as far as they are `ahead` of its applied vector.
+
+    `highest` is the maximum of those that this process has seen, ahead or not.
+    """
+
+    def __init__(self, store: ReplicatedStore) -> None:
+        self._store = store
+        self.highest: dict[int, int] = {}
+        self._name = b"fill-horizon/%012x" % store.store_id
+        stored = store.system_get(self._name)
+        self.ahead = msgspec.msgpack.decode(stored, type=dict[int, int]) if stored else {}
+
+    def raise_to(self, horizon: Mapping[int, int]) -> None:
+        """Add a source's horizon before its partitions are compared. Raises ReadOnlyError when the disk is full.
+
+        The comparison removes what the logs have brought until now. The entry precedes the fill in the WAL.
+        """
+        raised = self._beyond_applied(merge(self.ahead, horizon))
+        if raised != self._beyond_applied(self.ahead):
+            self._store.system_set(self._name, msgspec.msgpack.encode(raised))
+        self.ahead, self.highest = raised, merge(self.highest, horizon)
+
+    def screen(self, batch: bytes) -> bytes:
+        """A batch of a peer's log without the user changes behind the horizon. Raises ProtocolError if malformed."""
+        if self.ahead:
+            self.ahead = self._beyond_applied(self.ahead)
+        return drop_covered(batch, self.ahead) if self.ahead else batch
+
+    def _beyond_applied(self, horizon: Mapping[int, int]) -> dict[int, int]:
+        applied = self._store.applied
+        return {origin: stamp for origin, stamp in horizon.items() if applied.get(origin, 0) < stamp}

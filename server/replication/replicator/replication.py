@@ -1,0 +1,947 @@
+"""The replication machine of one node: every connection with every peer, no I/O.
+
+Thread safety: none; one thread drives it. Each method that takes `now` (seconds of any steady
+clock) returns the effects to perform, in order. The wall clock is the store's.
+
+Invariants:
+- At most one dialled and one accepted connection a peer; a newer one replaces the older.
+- What is queued for a peer is bounded by its window: the log is the queue.
+
+An event ends in `finish`, which lets every part react. Batches, acknowledgements, commits and forwarded requests are
+frequent and concern no part that is `steady`: `DataPath` handles them natively, and housekeeping waits for its timer.
+While no part changes, most of these timers only exchange heartbeats and renew leases; see `Idleness`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+from everwrite.errors import EverwriteError, PeerError, StorageError
+from everwrite.server.common.placement.driver import Request
+from everwrite.server.common.placement.plan import Change
+from everwrite.server.common.placement.region_paths import MESH, Topology
+from everwrite.server.replication.leadership.machine import Leases
+from everwrite.server.replication.leadership.tenures import Tenures
+from everwrite.server.replication.protocol.causes import cause_of
+from everwrite.server.replication.protocol.clock_watch import ClockWatch
+from everwrite.server.replication.protocol.cursor_waits import RegionWaits
+from everwrite.server.replication.protocol.dialler import Dialler
+from everwrite.server.replication.protocol.effects import (
+    Close,
+    Delivered,
+    DialMonitor,
+    Effect,
+    Fail,
+    Log,
+    Monitored,
+    SendFrame,
+)
+from everwrite.server.replication.protocol.expulsions import consequences
+from everwrite.server.replication.protocol.features import Feature, Features
+from everwrite.server.replication.protocol.forwards import Forwards
+from everwrite.server.replication.protocol.membership import Membership, RingSetup
+from everwrite.server.replication.protocol.messages import (
+    CALM,
+    Answer,
+    Ask,
+    Backfill,
+    Backfilling,
+    Commits,
+    Goodbye,
+    Heartbeat,
+    Hello,
+    LeaseGrant,
+    LeaseRequest,
+    Message,
+    Monitor,
+    Probe,
+    Published,
+    PublishedAck,
+    Receipt,
+    Reconcile,
+    Reconciling,
+    Reroute,
+    Resync,
+    Subscriptions,
+    SubscriptionsAck,
+    TenureNews,
+    Want,
+)
+from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
+from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
+from everwrite.server.replication.protocol.protocol import Identity, Role, check_greeting
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import Reporter, announce_origin, has_run
+from everwrite.server.replication.protocol.rollback_guard import OwnLog
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.server.replication.replicator.bootstrap import Filling
+from everwrite.server.replication.replicator.data_path import DataPath
+from everwrite.server.replication.replicator.expiry import Expiry
+from everwrite.server.replication.replicator.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.garbage_collection import Collection
+from everwrite.server.replication.replicator.gateways import STANDBY, Gateways
+from everwrite.server.replication.replicator.invalidation import Watching
+from everwrite.server.replication.replicator.log_order import LogOrder
+from everwrite.server.replication.replicator.reconciliations import Reconciliations
+from everwrite.server.replication.replicator.region import Region
+from everwrite.server.replication.replicator.relays import Relays
+from everwrite.server.replication.replicator.state_gate import StateGate
+from everwrite.server.replication.replicator.timers import Idleness, Timers
+
+__all__ = ["Replicator"]
+
+PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, SubscriptionsAck))
+# How far apart two beats may be, in heartbeat intervals.
+BEAT_JITTER: Final = 1.25
+KEEPING_UP_SECONDS: Final = 1.0
+STALL_SECONDS: Final = 1.0
+
+# Returns whether it has consumed the message.
+Handler = Callable[[float, Receiver | Sender, Message], bool]
+
+
+class Writer(Protocol):
+    """A part that appends to the log, and leaves the commit to the replicator."""
+
+    uncommitted: bool
+
+
+class PubSubRouter(Protocol):
+    """Uses the links for pub/sub; each method returns its effects."""
+
+    def greeted(self, link: Receiver | Sender) -> list[Effect]: ...
+    def link_lost(self, link: Receiver | Sender) -> list[Effect]: ...
+    def handle(self, link: Receiver | Sender, message: Message) -> list[Effect]: ...
+
+
+class Replicator:
+    """See the module. `identity` is this node; `peers` are dialled, others may connect with a certificate."""
+
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        identity: Identity,
+        peers: Sequence[PeerAddress],
+        *,
+        rng: random.Random,
+        settings: ReplicationSettings | None = None,
+        software: str = "",
+        ring: RingSetup | None = None,
+        topology: Topology = MESH,
+        clock: ClockWatch | None = None,
+    ) -> None:
+        self.identity, self.settings = identity, settings or ReplicationSettings()
+        self._near_settings = self.settings.within_region()
+        self.peers = PeerTable(identity.region, peers)
+        self._store, self._software, self._clock = store, software, clock
+        self._peer_of: dict[int, Peer] = {}
+        self.path = path = DataPath(store, identity.region, self._peer_of)
+        self._links, self._effects, self._emit = path.links, path.effects, path.effects.append
+        self.received, self.local_write = path.received, path.local_write
+        self.persisted, self.timer = path.persisted, path.timer
+        setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
+        self.membership = Membership(identity, setup, self.peers, self._links, self._emit, rng)
+        self._placement = PlacementAgreement(self.membership, self._emit)
+        self.pins = self._placement.pins
+        if self.pins is not None:
+            self.membership.holds_moves = self.pins.holds_moves
+        self._own_log = OwnLog(store, setup.database, self._emit)
+        self.membership.start()
+        self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
+        self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
+        self._expiry = Expiry(self._reporter, self._collection.other_members, self.settings.report_interval / 4)
+        self.forwards = Forwards(identity.region, self.peers, self._links, self._emit)
+        self.watching = Watching(self.membership, self.peers, self._links, self._emit)
+        self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
+        self.region = Region(store, self.membership, self.settings, self._emit)
+        self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
+        self._backfills = Backfills(self._gateways, path.send)
+        self._log_order = LogOrder(store, self._backfills, self._emit, self._unsteady)
+        self._state_gate = StateGate(store, self.membership, self.region, self._backfills)
+        self._fill_horizon = FillHorizon(store)
+        self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
+        reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
+        self.filling = Filling(
+            store, self.membership, self.region, self._reporter, reconciliations, self._fill_horizon, self.settings, rng
+        )
+        self.features = Features(self.membership, setup.features, self._links, self._emit, new_node=not has_run(store))
+        self.tenures: Tenures | None = None
+        if self.features.own and setup.database is not None:
+            self.tenures = Tenures(
+                setup.database, self.membership, self.features, self._links, self.settings, self._emit, self
+            )
+            path.replies, reconciliations.gate = self.tenures.replies, self.tenures.gate
+            reconciliations.unsealable = self.tenures.unsealable
+        self.leases = Leases(
+            store, self.membership, self.features, self.settings, self._emit, rng,
+            alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
+            tenures=self.tenures,
+        )  # fmt: skip
+        reconciliations.known, reconciliations.note_joined = self.leases.known, self.leases.note_joined
+        parts = (
+            self._gateways, self._relays, self.leases, self.filling, self.membership, self.watching, self.features,
+        )  # fmt: skip
+        self._part_handlers: list[Handler] = [part.handle for part in parts]
+        self.pubsub: PubSubRouter | None = None
+        self.hello_checks: list[Callable[[Hello], None]] = []  # of other modules: they raise `PeerError`
+        self.handlers: list[Handler] = []  # of other modules: they see batches, and what no part takes
+        self._writers: tuple[Writer, ...] = (
+            self.region,
+            reconciliations,
+            self._collection,
+            self._reporter,
+            self._expiry,
+            *([self.tenures] if self.tenures is not None else []),
+        )
+        self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
+        sources = [part.next_time for part in (self.filling, self.membership, self._relays, self._log_order)]
+        sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
+        self._timers = Timers(self._links, self._dialler, self.region, self.leases, sources)
+        self._idleness = Idleness()
+        self._stirred = True  # anything may have changed but positions since `finish` has looked
+        # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
+        self._beat_at = -math.inf
+        self._featured_rings: object = None  # by which the features were computed
+        self._stopping = False
+        self._monitors: dict[int, int] = {}  # the connections that get busy signals, by that of their peer's `Sender`
+        path.attach(self, self._reporter)
+
+    # -- the shell's events -----------------------------------------------------------------------
+
+    def start(self, now: float) -> list[Effect]:
+        """Begin: announce this node's origin, dial every peer."""
+        self.path.committed = dict(self._store.applied)
+        self._guard(now, None, announce_origin, self._store, self.identity)
+        if self.tenures is not None:
+            self.tenures.start(now)
+        self._guard(now, None, self.filling.start, now)
+        self.leases.start(now)
+        for peer in self.peers:
+            peer.behind_since = now
+        self._dialler.arrange(now)
+        return self.finish(now)
+
+    def accepted(self, now: float, identity: Identity) -> tuple[int, list[Effect]]:
+        """A peer has connected and its certificate says `identity`. Returns the connection's number."""
+        connection = self._dialler.take_number()
+        session = Session(connection, Role.SENDER, identity, now)
+        for old in list(self._links.values()):
+            if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
+                self._refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
+        self.path.add(Sender(session, self._store, self._settings_for(identity)))
+        return connection, self.finish(now)
+
+    def dialled(self, now: float, connection: int, identity: Identity) -> list[Effect]:
+        """A dial has succeeded and the peer's certificate says `identity`."""
+        if (peer := self._dialler.ended(connection)) is None:
+            return [Close(connection, "no longer wanted")]
+        self._peer_of[connection] = peer
+        session = Session(connection, Role.RECEIVER, identity, now)
+        receiver = Receiver(session, self._store, self._settings_for(identity), peer.level, self._fill_horizon)
+        peer.receiver = receiver
+        self.path.add(receiver)
+        try:
+            peer.check_certificate(identity, self.identity.cluster)
+            peer.node = identity.node
+        except PeerError as error:
+            self._refuse(now, receiver, error.cause, str(error))
+            return self.finish(now)
+        receiver.route = self._relays.first_route(peer, connection)
+        receiver.begin(self._send_hello(receiver), self.membership.wanted(), receiver.route)
+        return self.finish(now)
+
+    def dial_failed(self, now: float, connection: int, reason: str) -> list[Effect]:
+        """A dial has failed."""
+        if (peer := self._dialler.ended(connection)) is not None:
+            self._unreachable(now, peer, reason)
+        return self.finish(now)
+
+    def saved(self, now: float, error: EverwriteError | None) -> list[Effect]:
+        """A `Save` has ended, with an `error` if it has failed."""
+        if self.path.failed or self._stopping:
+            return []
+        self._guard(now, None, lambda: self.membership.vote_saves.saved(now, failed=error is not None))
+        if error is not None:
+            self.fail(now, None, error)
+        return self.finish(now)
+
+    def resume(self, now: float, connection: int) -> list[Effect]:
+        """Go on with what has arrived before; the answer to a `Resume`."""
+        return self.received(now, connection, None)
+
+    def taken(self, now: float, connection: int) -> None:
+        """The peer takes what had to wait for it: a sign of life, also while nothing is read from it."""
+        if (link := self._links.get(connection)) is not None:
+            link.session.held_up(now)
+
+    def peer_busy(self, now: float, connection: int) -> list[Effect]:
+        """The peer of a `DialMonitor` has signalled that its event loop is stalled: its silence is no failure."""
+        peer = self._peer_of.get(connection)
+        if peer is None or peer.receiver is None or (hello := peer.receiver.session.hello) is None:
+            return []
+        for link in (peer.receiver, peer.sender):
+            if link is not None:
+                link.session.busy(now)
+        if peer.region == self.identity.region:
+            self.leases.peer_busy(now, hello.node, hello.origin)
+        return self.finish(now, stirred=not self.region.steady)
+
+    def disconnected(self, now: float, connection: int, reason: str) -> list[Effect]:
+        """A connection is gone. Unknown and closed ones are ignored."""
+        if (link := self._links.get(connection)) is not None:
+            peer = self._peer_of.get(connection)
+            if peer is not None and not self._stopping:
+                self._note(now, peer, "disconnected", f"the connection with peer {peer} has ended: {reason}")
+            self._drop(now, link)
+        return self.finish(now)
+
+    def expire(self, now: float, limit: int, until_ms: float = math.inf) -> tuple[int, list[Effect]]:
+        """Remove about `limit` expired keys and repair expiry conflicts; call it several times a second.
+
+        Keys that expired after `until_ms` (Unix time) stay. Returns the work done, less than `limit` when there is no
+        more for now, and effects. Raises ReadOnlyError when the disk is full.
+        """
+        database = self.membership.database
+        if database is None or self.path.failed or self._stopping:
+            return 0, []
+        report_at = self._reporter.due_at()
+        done = self._expiry.step(now, database, limit, until_ms)
+        effects = self.local_write(now) if done else []
+        if self._expiry.uncommitted or self._reporter.due_at() != report_at:
+            effects += self.finish(now, stirred=False)
+        return done, effects
+
+    def part_changed(self, now: float) -> list[Effect]:
+        """A part was changed from outside: do whatever that has made due."""
+        self._idleness.note_activity(now)
+        return self.review(now)
+
+    def review(self, now: float) -> list[Effect]:
+        """Do whatever is due."""
+        if self.path.failed:
+            return []
+        beat, self.path.review_wanted = self._is_beat_near(now), False
+        if beat:
+            self._beat_at = now
+        if self._idleness.skips_review(now) and self._is_undisturbed() and self._timers.only_beat_due(now):
+            return self._idle_beat(now, beat=beat)
+        self._idleness.note_review(now)
+        self._check_dials(now)
+        self._gateways.read_names(now)
+        for link in list(self._links.values()):
+            self._check_link(now, link, beat=beat and link.settings is self._near_settings)
+        self.waits.expire(now)
+        self.region.tick(now)
+        if (at := self.leases.next_time()) is not None and at <= now:
+            self.leases.tick(now)
+        elif beat and not self._stopping:
+            self.leases.wake(now)
+        self._guard(now, None, self.membership.tick, now)
+        self._guard(now, None, self.filling.tick, now)
+        if self._guard(now, None, self._reporter.tick, now, self.path.committed):
+            self.path.wake_senders(now)
+        self._guard(now, None, self._collection.tick, now)
+        self._relays.tick(now)
+        return self.finish(now, stirred=False, timed=beat or self._timers.stirs(now))
+
+    def _is_undisturbed(self) -> bool:
+        return self.path.steady and not self._stirred
+
+    def _idle_beat(self, now: float, *, beat: bool) -> list[Effect]:
+        """The part of `review` that keeps links, leases and failure detection going."""
+        for link in list(self._links.values()):
+            self._check_link(now, link, beat=beat and link.settings is self._near_settings, idle=True)
+        self.region.note_changes(now)
+        if (at := self.leases.next_time()) is not None and at <= now:
+            self.leases.tick(now)
+        elif beat and at is not None and at < now + BEAT_JITTER * self._near_settings.heartbeat_interval:
+            self.leases.wake(now)  # rather than on a timer of their own before the next beat
+        if not (self._is_undisturbed() and self.region.steady):
+            return self.finish(now)
+        if not self.path.is_committing:
+            self.path.persist(False)
+        self.path.housekeeping_at = self._timers.plan_beat(now, stirred=True)
+        return self.path.take_effects()
+
+    def stop(self, now: float) -> list[Effect]:
+        """Say goodbye to every peer; no effects but those follow."""
+        self._stopping = True
+        if self.tenures is not None and not self.path.failed:
+            self.tenures.stop(now)
+        self._effects += self._dialler.stop()
+        for link in list(self._links.values()):
+            self._part(now, link, "stopping", "this node is stopping")
+        self.waits.expire(math.inf)
+        self.region.tick(math.inf)
+        return self.finish(now)
+
+    # -- waiting for acknowledgement, asking the region -------------------------------------------
+
+    def wait(self, now: float, timestamp: int, count: int, deadline: float | None) -> tuple[int, list[Effect]]:
+        """Wait until `count` regions other than this one hold this node's updates up to `timestamp`.
+
+        Returns a token, and effects; a later `Resolve` (perhaps among them) has the token and the number of
+        regions that do, which is below `count` when the deadline (seconds, None for none) came first. Without
+        a deadline, a count that can't be reached is answered at once.
+        """
+        return self.waits.begin(now, timestamp, count, deadline), self.finish(now, stirred=False)
+
+    def ask(
+        self, now: float, question: bytes, answers: int, deadline: float, replicas: tuple[str, ...] | None = None
+    ) -> tuple[int, list[Effect]]:
+        """Ask `answers` other replicas of the region what they know more of some keys than this node's store.
+
+        `question`: of `Store.question`, `deadline` in seconds. Only nodes in `replicas` are asked (None: all). Returns
+        a token, and effects; an `Answered`, perhaps among them, has the token and how many answers were joined into the
+        store: fewer than `answers` when the deadline came first, or so many replicas aren't alive.
+        """
+        readers = self.leases.readers(now, replicas, answers)
+        return self.region.ask(now, question, answers, deadline, readers), self.finish(now, stirred=False)
+
+    def admits_states(self, now: float, positions: Mapping[int, int]) -> tuple[bool, list[Effect]]:
+        """Whether states with these transaction positions may be joined now; see `StateGate.admits`."""
+        return self._state_gate.admits(now, positions), self.path.take_effects(self._stopping or self.path.failed)
+
+    def change_ring(self, now: float, change: Change) -> tuple[Request, list[Effect]]:
+        """Ask for a change of the region's ring; `Request.done` says when it is made, or can't be."""
+        return self.membership.request(change), self.finish(now)
+
+    def follow_pins(self, now: float) -> list[Effect]:
+        """Add the pins that have been ordered; see online_pins.py. Call it about once a second."""
+        if self.pins is None or self.path.failed or self._stopping:
+            return []
+        changed = self._guard(now, None, self.pins.step, now)
+        for link in list(self._links.values()):
+            if link.session.hello is not None and self.pins.has_diverged(link.session.hello):
+                changed = True
+                self._refuse(now, link, "placement_mismatch", f"{link.session.who} has pins that this node cannot add")
+        if not changed:
+            return self.path.take_effects()
+        self.membership.link_changed()
+        return self.local_write(now) + self.finish(now)
+
+    # -- figures ----------------------------------------------------------------------------------
+
+    def drained(self) -> bool:
+        """Whether every connected peer has acknowledged the whole log."""
+        return all(peer.sender.behind_since() is None for peer in self.peers if peer.sender is not None)
+
+    def peers_keep_up(self, now: float) -> bool:
+        """Whether no peer lacks a change of this node that is older than `KEEPING_UP_SECONDS`."""
+        return all(peer.send_lag_seconds(now) <= KEEPING_UP_SECONDS for peer in self.peers)
+
+    def hubs(self) -> dict[str, str]:
+        """For each region that gets this region's changes through a hub, the first hub on the way."""
+        return self._gateways.hubs()
+
+    def statuses(self, now: float) -> list[dict[str, Any]]:
+        """The status of each peer."""
+        changes, route = self._local_changes(), self._gateways.route
+        alive, origin = self.region.is_alive, self._store.origin
+        return [peer.status(now, origin, changes, alive(now, peer), *route(peer)) for peer in self.peers]
+
+    def statistics(self) -> dict[str, int]:
+        """Flat counters over all peers."""
+        return {
+            **(totals := self.peers.totals()),
+            "answers_given": totals["sent_asks_served"],
+            **self.region.statistics(),
+            **self.filling.statistics(),
+            **self._collection.statistics(),
+            **self._expiry.statistics(),
+            **self._relays.statistics(),
+            "backfills": self._backfills.served,
+            "dependency_waits": self._log_order.waits,
+            "dependency_waivers": self._log_order.waivers + self._state_gate.waivers,
+            "peers": len(self.peers),
+            "connections": len(self._links),
+            "waits": len(self.waits),
+            "reporting": int(self._reporter.recovered),
+        }
+
+    # -- for `Tenures` ----------------------------------------------------------------------------
+
+    def guarded(self, now: float, action: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a step that uses the store; see `fail`. Returns None after an error."""
+        return self._guard(now, None, action, *arguments)
+
+    def close_link(self, now: float, link: Receiver | Sender, cause: str, message: str) -> None:
+        """End a connection, unless it has ended."""
+        if link.session.connection in self._links:
+            self._refuse(now, link, cause, message)
+
+    def request_backfill(self, positions: Mapping[int, int]) -> None:
+        """Ask the other replicas of this region for the logs with these positions."""
+        for peer in self.membership.members():
+            if peer.receiver is not None and peer.origin not in positions:
+                self._backfills.request(peer.receiver, positions)
+
+    def review_by(self, at: float) -> None:
+        """Have `review` called at this time or earlier."""
+        self.path.housekeeping_at = min(self.path.housekeeping_at, at)
+
+    # -- for the data path ------------------------------------------------------------------------
+
+    def note_commit(self, now: float) -> None:
+        """A commit has ended while a part is not steady."""
+        self._gateways.committed(self.path.committed)
+        self._check_recovered(now)
+
+    def tell_watchers(self, now: float) -> bool:
+        """Tell the nodes that cache which keys have changed; returns whether any have."""
+        return bool(self._guard(now, None, self.watching.flush))
+
+    def send_held(self, now: float, link: Receiver | Sender) -> None:
+        """Go on with one message that a link has held back."""
+        if isinstance(link, Sender):
+            self._send_answer(now, link, *link.next_held())
+        else:
+            self._gateways.note_source(link)
+            self.path.send(link, link.next_held())
+
+    def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Take a message that the data path leaves to the parts. Returns False if the link has ended."""
+        # By type: a failing `isinstance` is slow for messages, whose class has a metaclass.
+        kind = type(message)
+        if kind in PUBSUB:
+            self._effects += self.pubsub.handle(link, message) if self.pubsub is not None else ()
+            return True
+        if (kind is Heartbeat or kind is LeaseRequest) and link.settings is self._near_settings:
+            self.path.review_wanted |= self._is_beat_near(now)
+        if kind is LeaseRequest or kind is LeaseGrant:
+            self.leases.handle(now, link, message)
+            if (at := self.leases.next_time()) is not None:
+                self.path.housekeeping_at = min(self.path.housekeeping_at, at)
+            return True
+        if type(message) is Commits or type(message) is TenureNews:
+            if self.tenures is not None:
+                self.tenures.handle(now, link, message)
+            if kind is TenureNews:
+                self._stirred, self.path.steady = True, False
+            return link.session.connection in self._links
+        if not self._is_routine(link, message):
+            self.path.steady = False
+        self._stirred |= kind not in CALM
+        if self._clock is not None and link.session.identity is not None:
+            self._clock.heard(link.session.identity, message)
+        if kind is Heartbeat and self.path.steady:
+            self._handle_on_link(now, link, message)
+        elif isinstance(message, Hello):
+            self._greet(now, link, message)
+        elif isinstance(message, Monitor):
+            self._accept_monitor(now, link)
+        elif isinstance(message, Goodbye):
+            peer = self._peer_of.get(link.session.connection)
+            text = f"{link.session.who} has closed the connection: {message.message}"
+            if peer is not None and message.cause != STANDBY:
+                self._note(now, peer, f"peer_{message.cause}", text)
+                peer.retry_soon = message.cause == "stopping"
+            self._effects += [Close(link.session.connection, text), *consequences(message)]
+            self._drop(now, link)
+        elif isinstance(message, Probe):
+            self._emit(SendFrame(link.session.connection, link.session.encode(Receipt(message.position)), urgent=True))
+        elif isinstance(message, Receipt):
+            self._emit(Delivered(link.session.connection, message.position))
+        elif not (isinstance(message, (Answer, Reconcile, Reconciling)) and self._state_gate.defer(now, link, message)):
+            return self._dispatch(now, link, message)
+        return True
+
+    def _dispatch(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Hand a message to its part, or to its link. Returns False if the link has ended."""
+        if isinstance(link, Sender) and type(message) is Backfill:
+            self._drive(link, self._backfills.serve, now, link, message)
+            if link.settings is self._near_settings:
+                self._state_gate.request_for_neighbour(message.positions)
+        elif isinstance(link, Receiver) and type(message) is Backfilling:
+            self._log_order.handle(link, message)
+        elif not self.path.steady and self._offer(now, link, message):
+            pass
+        elif isinstance(link, Receiver) and isinstance(message, Answer):
+            self.region.receive(now, link, message)
+        else:
+            return self._handle_on_link(now, link, message)
+        return True
+
+    def _handle_on_link(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Let a link take a message. Returns False if the link has ended."""
+        if isinstance(link, Receiver):
+            if type(message) is Resync:
+                self.log_resync(link, f"starts a full resync: {message.reason}")
+            self.path.send(link, link.handle(message))
+            return True
+        if type(message) is Ask:
+            self._send_answer(now, link, message.number, link.handle(now, message))
+        else:
+            self.path.send(link, link.handle(now, message))
+        if type(message) in (Want, Reroute) and not self._arrange_link(now, link):
+            return False
+        if link.flush_at <= now:
+            self.path.flush(now, link)
+        return True
+
+    def _is_routine(self, link: Receiver | Sender, message: Message) -> bool:
+        """Whether a message concerns nobody but its link."""
+        if not isinstance(message, Heartbeat):
+            return isinstance(message, (Probe, Receipt))
+        same = link.session.reaches == frozenset(message.reaches) and not self.handlers
+        return same and (isinstance(link, Sender) or link.complete == message.complete)
+
+    def _is_beat_near(self, now: float) -> bool:
+        return now >= self._beat_at + self._near_settings.heartbeat_interval / 2
+
+    def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
+
+    def _greet(self, now: float, link: Receiver | Sender, hello: Hello) -> None:
+        session = link.session
+        assert session.identity is not None
+        members = self.membership.configured_members()
+        check_greeting(hello, session, self._own_log, self.identity, members, self.settings.max_clock_drift_ms)
+        for check in self.hello_checks:
+            check(hello)
+        if self._placement.check(hello, dialled=isinstance(link, Receiver)):
+            for other in [each for each in self._links.values() if each is not link]:
+                self._part(now, other, "placement_changed", "this node has adopted another placement rule")
+        session.accept_hello(hello)
+        if hello.fragments:
+            self._emit(Delivered(session.connection, 0))
+        if isinstance(link, Sender):
+            peer = self.peers.settle(session.identity)
+            if peer.sender is not None:
+                self._refuse(now, peer.sender, "replaced", f"{session.who} has connected anew", quiet=True)
+            peer.sender = link
+            self._peer_of[session.connection] = peer
+            self._send_hello(link)
+            self.membership.greeted(now, link, hello)
+            self.features.greeted(now, link, hello)
+            if self.tenures is not None:
+                self.tenures.greeted(link)
+            self.filling.greeted(peer)
+            self._told(now, peer, hello)
+            link.greeted(hello)
+            link.set_eager(self._gateways.is_eager(link))
+            selection, behind = self._gateways.selection(now, link), peer.behind(self._local_changes()) or 0
+            self._drive(link, link.begin, now, selection, peer.behind_since, behind)
+            if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
+                self.path.send(link, [self._heartbeat_frame(link)])
+            self._dialler.hurry(now, peer)
+        else:
+            peer = self._peer_of[session.connection]
+            peer.connections += 1
+            self._told(now, peer, hello)
+            self.membership.greeted(now, link, hello)
+            self.features.greeted(now, link, hello)
+            if self.tenures is not None:
+                self.tenures.greeted(link)
+            self.filling.greeted(peer)
+            told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
+            self._log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
+            signals = self.settings.busy_timeout and hello.features & self.features.own & Feature.BUSY_SIGNALS.value
+            if signals and peer.address is not None:
+                self._emit(DialMonitor(session.connection, peer.address, peer.region != self.identity.region))
+        self._order_links()
+        self.watching.greeted(link)
+        if self.pubsub is not None:
+            self._effects += self.pubsub.greeted(link)
+
+    def _accept_monitor(self, now: float, link: Receiver | Sender) -> None:
+        """Hand a connection over to the shell, for as long as its peer follows this node's log."""
+        session = link.session
+        senders = (peer.sender for peer in self.peers)
+        sender = next((each for each in senders if each and each.session.identity == session.identity), None)
+        self._drop(now, link)
+        if sender is None or session.identity is None:
+            self._emit(Close(session.connection, "only a connected node gets busy signals"))
+            return
+        self._close_monitor(sender.session.connection)
+        self._monitors[sender.session.connection] = session.connection
+        self._emit(Monitored(session.connection, session.identity.region != self.identity.region))
+
+    def _close_monitor(self, connection: int) -> None:
+        if (monitor := self._monitors.pop(connection, None)) is not None:
+            self._emit(Close(monitor, "its peer no longer monitors this node on it"))
+
+    def _order_links(self) -> None:
+        """Keep transactions atomically visible, once the cluster has several regions."""
+        own = self.identity.region
+        if any(peer.region != own for peer in self.peers):
+            self._state_gate.enabled = True
+            for peer in self.peers:
+                if peer.receiver is not None:
+                    self._log_order.add(peer.receiver, is_local=peer.region == own)
+
+    def _unsteady(self) -> None:
+        self.path.steady = False
+
+    def _told(self, now: float, peer: Peer, hello: Hello) -> None:
+        """Take in what a checked hello says of the peer's positions."""
+        peer.told(hello.origin, hello.applied)
+        peer.announce(hello.address)
+        peer.held_of_ours = self._reporter.held_of_ours(hello.applied)
+        self.region.told(peer, hello.applied)
+        self._check_recovered(now)
+        self.waits.advance()
+
+    def _check_recovered(self, now: float) -> None:
+        self._reporter.check_recovered([peer.held_of_ours for peer in self.peers])
+        if self._guard(now, None, self.region.check, self.path.committed):
+            self.path.wake_senders(now)
+            self._tell_complete(now)
+
+    def _tell_complete(self, now: float) -> None:
+        # The region is to know at once.
+        for link in self._links.values():
+            if isinstance(link, Sender) and link.session.hello is not None:
+                self._heartbeat(now, link)
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    def _settings_for(self, identity: Identity) -> ReplicationSettings:
+        return self._near_settings if identity.region == self.identity.region else self.settings
+
+    def _send_answer(self, now: float, link: Sender, number: int, frames: list[bytes]) -> None:
+        if self.tenures is not None and self.tenures.gate.holds(now, link, frames, number):
+            return
+        self._effects += [SendFrame(link.session.connection, frame, urgent=True, series=number) for frame in frames]
+
+    def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
+        link.session.heartbeat_at = link.session.heartbeat_sent_at = now
+        self._emit(SendFrame(link.session.connection, self._heartbeat_frame(link), urgent=True))
+
+    def _heartbeat_frame(self, link: Receiver | Sender) -> bytes:
+        return link.heartbeat(self.region.complete, self._gateways.reaches(link), self._unconfirmed_ms())
+
+    def _unconfirmed_ms(self) -> int:
+        return self._clock.unconfirmed_ms() if self._clock is not None else 0
+
+    def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
+        store, session = self._store, link.session
+        applied = dict(self.path.committed)
+        # Own updates beyond the last commit aren't to be sent back to their author.
+        applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
+        if not applied[store.origin]:
+            del applied[store.origin]
+        ring = self.membership.greeting()
+        frame = session.greeting(
+            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms(), self.features.own,
+            self._placement.greeting(), self.peers.own_address,
+        )  # fmt: skip
+        self.path.send(link, [frame])
+        return applied
+
+    def _carry(self, now: float, link: Sender) -> None:
+        link.set_eager(self._gateways.is_eager(link))
+        self._drive(link, link.carry, now, self._backfills.selection(now, link))
+
+    def _drive(self, link: Sender, step: Callable[..., list[bytes]], *arguments: Any) -> None:
+        """Send what a step of a stream gives, and say so when that begins with whole states."""
+        resyncs = link.resyncs
+        self.path.send(link, step(*arguments))
+        if link.resyncs > resyncs:
+            self.log_resync(link)
+
+    def log_resync(self, link: Receiver | Sender, what: str = "is far behind: it gets a full resync") -> None:
+        """Log that a full resync begins on a link."""
+        self._log(logging.WARNING, "resync", f"{link.session.who} {what}", peer=str(link.session.identity))
+
+    def _local_changes(self) -> int:
+        return self._store.statistics().get("local_changes", 0)
+
+    # -- which links there are, and what they carry ----------------------------------------------
+
+    def _arrange_link(self, now: float, link: Receiver | Sender) -> bool:
+        """Let a link carry what it should, or end it when this node doesn't follow the peer; False when it is over."""
+        session = link.session
+        peer = self._peer_of[session.connection]
+        if isinstance(link, Sender):
+            self._guard(now, link, self._carry, now, link)
+        elif self._gateways.follows(peer):
+            self._relays.arrange(now, peer, link)
+            frame = link.remind(self.path.committed) if self._gateways.anywhere else None
+            self.path.send(link, [frame] if frame is not None else [])
+        else:
+            self._part(now, link, STANDBY, "another node of its region follows this node")
+        return session.connection in self._links
+
+    # -- dialling, time, ends ---------------------------------------------------------------------
+
+    def _check_dials(self, now: float) -> None:
+        self.peers.forget_former()
+        for peer, close in self._dialler.expire(now):
+            self._effects.append(close)
+            self._unreachable(now, peer, f"no answer within {self.settings.dial_timeout:g} s")
+        self._effects += self._dialler.due(now)
+
+    def _unreachable(self, now: float, peer: Peer, reason: str) -> None:
+        self._note(now, peer, "unreachable", f"can't connect to peer {peer} at {peer.address}: {reason}")
+        self._dialler.schedule(now, peer)
+
+    def _check_link(self, now: float, link: Receiver | Sender, *, beat: bool, idle: bool = False) -> None:
+        session = link.session
+        if session.connection not in self._links:
+            return
+        # If this node's own heartbeat is overdue, it was stalled, and those of the peer may be waiting in the socket.
+        stall = now - session.heartbeat_at - link.settings.heartbeat_interval
+        if self.settings.busy_timeout and session.hello is not None and stall > STALL_SECONDS:
+            session.excuse(now, stall)
+        # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
+        if session.heard_at + self.settings.dead_after <= now:
+            self._refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")
+            return
+        if session.hello is None:
+            return
+        if beat or session.heartbeat_at + link.settings.heartbeat_interval <= now:
+            session.heartbeat_at = now
+            # Failure detectors watch only the heartbeats of senders.
+            if isinstance(link, Sender) or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
+                self._heartbeat(now, link)
+            # Links to other regions have few beats, and these may never coincide with a review.
+            if not (idle and link.settings is self._near_settings) and not self._arrange_link(now, link):
+                return
+        if isinstance(link, Receiver) and link.settle_at <= now:
+            self._guard(now, link, lambda: self.path.send(link, link.settle(now)))
+            self.path.drain(now, link)
+        if isinstance(link, Sender):
+            if link.flush_at <= now:
+                self.path.flush(now, link)
+        elif (peer := self._peer_of.get(session.connection)) is not None:
+            peer.last_heard = session.heard_at
+            if now - session.opened_at >= self.settings.backoff_max:
+                peer.attempts = 0
+
+    def _guard(self, now: float, link: Receiver | Sender | None, action: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a step; an error ends the connection that it concerns, or the node when the store has failed."""
+        try:
+            return action(*arguments)
+        except EverwriteError as error:
+            self.fail(now, link, error)
+        return None
+
+    def fail(self, now: float, link: Receiver | Sender | None, error: EverwriteError) -> None:
+        """End the connection that an error concerns, or the node when the store has failed. Raises any other error."""
+        self.path.steady = False
+        if (cause := cause_of(error)) is None:
+            if not isinstance(error, StorageError):
+                raise error
+            self.path.failed = True
+            self._effects.append(Fail(error))
+        elif link is None:
+            self._log(logging.ERROR, cause, str(error))
+        else:
+            self._refuse(now, link, cause, str(error))
+
+    def _refuse(self, now: float, link: Receiver | Sender, cause: str, message: str, *, quiet: bool = False) -> None:
+        """End a connection, tell the peer why, count it, log it once a peer and cause."""
+        session = link.session
+        peer = self._peer_of.get(session.connection)
+        if peer is None:
+            peer = self.peers.of_stranger(session.identity)
+        if quiet:
+            peer.errors[cause] += 1
+        else:
+            self._note(now, peer, cause, message)
+        if isinstance(link, Receiver) and cause != "timeout":
+            peer.retry_soon = False
+        self._part(now, link, cause, message)
+
+    def _part(self, now: float, link: Receiver | Sender, cause: str, message: str) -> None:
+        self._emit(SendFrame(link.session.connection, link.session.encode(Goodbye(cause, message[:1000]))))
+        self._effects.append(Close(link.session.connection, message))
+        self._drop(now, link)
+
+    def _drop(self, now: float, link: Receiver | Sender) -> None:
+        """Forget a connection and, if this node dialled it, plan the next dial."""
+        self._stirred, self.path.steady = True, False
+        connection = link.session.connection
+        self._close_monitor(connection)
+        self.filling.link_lost(now, link)
+        self.watching.link_lost(link)
+        if self.tenures is not None:
+            self.tenures.gate.link_lost(link)
+        if self.pubsub is not None:
+            self._effects += self.pubsub.link_lost(link)
+        for part in (self._relays, self._backfills, self._log_order):
+            part.link_lost(connection)
+        self._state_gate.link_lost(link)
+        self.path.remove(link)
+        peer = self._peer_of.pop(connection, None)
+        self.forwards.link_lost(connection)
+        if isinstance(link, Sender):
+            if peer is not None and peer.sender is link:
+                peer.retire_sender(self._local_changes())
+            else:
+                link.close()
+        elif peer is not None and peer.receiver is link:
+            self.region.link_lost(now, link)
+            peer.last_heard = link.session.heard_at
+            peer.retire_receiver()
+            self._dialler.schedule(now, peer)
+
+    def _note(self, now: float, peer: Peer, cause: str, message: str) -> None:
+        if peer.note_error(cause, message, now, self.settings.log_repeat_interval):
+            self._log(logging.WARNING, cause, message, peer=str(peer), count=peer.errors[cause])
+
+    def _log(self, level: int, event: str, message: str, **fields: Any) -> None:
+        self._effects.append(Log(level, event, message, fields))
+
+    # -- the end of every event -------------------------------------------------------------------
+
+    def finish(self, now: float, *, stirred: bool = True, timed: bool = False) -> list[Effect]:
+        """End an event: let every part react, and return the effects.
+
+        `stirred`: anything may have changed. `timed`: what links and dials were due for has been done.
+        """
+        self._stirred |= stirred
+        self._log_order.note_changes(now)
+        for link, message in () if self._state_gate.steady or self.path.failed else self._state_gate.release(now):
+            self._guard(now, link, self._dispatch, now, link, message)
+        while not self.path.failed:
+            if self._guard(now, None, self.filling.note_changes, now):
+                self._tell_complete(now)
+            if not self._guard(now, None, self.membership.note_changes, now):
+                break
+            self._stirred = True
+            self.region.set_members(now, self.membership.members())
+            self._dialler.arrange(now)
+        if self.membership.rings() is not self._featured_rings and not self.path.failed:
+            self._featured_rings = self.membership.rings()
+            self._guard(now, None, self.features.update, now)
+        if not (self.path.is_committing or self.path.failed):
+            self.path.persist(any(writer.uncommitted for writer in self._writers))
+            for writer in self._writers:
+                writer.uncommitted = False
+        self.region.note_changes(now)
+        self.watching.note_changes(now)
+        if self._stirred and not (self._stopping or self.path.failed):
+            self.leases.wake(now)
+        if self._stirred:
+            self._idleness.note_activity(now)
+        self._stirred |= timed
+        if self._gateways.look(stirred=self._stirred):
+            self._stirred = True
+            self._dialler.arrange(now)
+            tells = self._gateways.tells_anew()
+            for link in list(self._links.values()):
+                if link.session.hello is not None and self._arrange_link(now, link) and tells:
+                    self._heartbeat(now, link)
+        over = self._stopping or self.path.failed
+        if not over:
+            self.path.housekeeping_at = self._timers.plan(now, stirred=self._stirred)
+        self._stirred = False
+        self.path.note_housekeeping(not over and self._parts_steady())
+        return self.path.take_effects(over)
+
+    def _parts_steady(self) -> bool:
+        if self.path.is_committing and any(writer.uncommitted for writer in self._writers):
+            return False
+        if not (self._log_order.steady and self._state_gate.steady):
+            return False
+        return self.filling.steady and self.region.steady and self._gateways.steady

@@ -1,0 +1,134 @@
+"""Keeps key states from getting ahead of the transactions that they contain. Sans-I/O.
+
+A node that sends states outside the log adds their `Store.transaction_positions`. The receiver joins the states once it
+has applied these positions, and requests backfills if they do not arrive.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from everwrite.crdt.tokens import lack_of
+from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.messages import Answer, Reconcile, Reconciling
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.server.replication.replicator.region import Region
+
+__all__ = ["StateGate"]
+
+# How long an awaited log stands still until backfills are requested, and between such requests.
+REQUEST_SECONDS: Final = 0.25
+REPEAT_SECONDS: Final = 1.0
+# How long until it counts as unavailable, so that states are the only source. Sharded regions cannot backfill.
+UNAVAILABLE_SECONDS: Final = 15.0
+UNAVAILABLE_SHARDED_SECONDS: Final = 0.75
+# A stall is forgotten when nothing has waited for it this long.
+FORGET_SECONDS: Final = 5.0
+
+WithStates = Answer | Reconcile | Reconciling
+
+
+@dataclass(slots=True)
+class _Stall:
+    position: int
+    since: float
+    request_at: float
+    checked_at: float
+
+
+class StateGate:
+    """Tells when states may be joined, and defers the peer messages that carry some."""
+
+    def __init__(self, store: ReplicatedStore, membership: Membership, region: Region, backfills: Backfills) -> None:
+        self.enabled = False
+        self.waivers = 0
+        self._store, self._membership, self._region, self._backfills = store, membership, region, backfills
+        self._stalls: dict[int, _Stall] = {}
+        # By link, and by the number of an `Answer`; a link has one reconciliation at a time.
+        self._deferred: dict[tuple[Receiver | Sender, int | None], deque[WithStates]] = {}
+
+    @property
+    def steady(self) -> bool:
+        """Whether no message is deferred."""
+        return not self._deferred
+
+    def admits(self, now: float, positions: Mapping[int, int]) -> bool:
+        """Whether states with these transaction positions may be joined. Call it repeatedly until they may."""
+        if not (self.enabled and (stalls := self._stalls_of(now, positions))):
+            return True
+        for origin, stall in stalls.items():
+            if stall.request_at <= now:
+                stall.request_at = now + REPEAT_SECONDS
+                self._ask_peers({origin: positions[origin]}, remote_only=False)
+        patience = UNAVAILABLE_SHARDED_SECONDS if self._membership.anywhere_sharded else UNAVAILABLE_SECONDS
+        unavailable = all(now - stall.since >= patience for stall in stalls.values())
+        self.waivers += unavailable
+        return unavailable
+
+    def request_for_neighbour(self, positions: Mapping[int, int]) -> None:
+        """Pass a local peer's request on to other regions, to which that peer may have no link."""
+        applied = self._store.applied
+        self._ask_peers({o: at for o, at in positions.items() if applied.get(o, 0) < at}, remote_only=True)
+
+    def defer(self, now: float, link: Receiver | Sender, message: WithStates) -> bool:
+        """Keep a message for `release` if it has to wait; returns whether it does."""
+        key = link, message.number if isinstance(message, Answer) else None
+        if not isinstance(message, Answer):
+            self._deferred.pop(key, None)  # its conversation was given up
+        if key not in self._deferred and self._is_ready(now, link, message):
+            return False
+        self._deferred.setdefault(key, deque()).append(message)
+        return True
+
+    def release(self, now: float) -> Iterator[tuple[Receiver | Sender, WithStates]]:
+        """Yield the deferred messages that can be handled now. Their links may end in between."""
+        for key, messages in list(self._deferred.items()):
+            while key in self._deferred and self._is_ready(now, key[0], messages[0]):
+                if len(messages) == 1:
+                    del self._deferred[key]
+                yield key[0], messages.popleft()
+
+    def link_lost(self, link: Receiver | Sender) -> None:
+        """Forget a connection's messages."""
+        self._deferred = {key: messages for key, messages in self._deferred.items() if key[0] is not link}
+
+    def _is_ready(self, now: float, link: Receiver | Sender, message: WithStates) -> bool:
+        positions = message.transactions
+        if not self.enabled or lack_of(self._store.applied, positions) is None:
+            return True
+        if isinstance(message, Answer) and isinstance(link, Receiver):
+            if not self._region.awaits(link, message):
+                return True  # to be dropped
+            # The leader orders this region's own transactions, and a takeover must not wait for a dead node's log.
+            names, own = origin_names(self._store), self._membership.identity.region
+            positions = {o: at for o, at in positions.items() if o not in names or names[o][0] != own}
+        return self.admits(now, positions)
+
+    def _stalls_of(self, now: float, positions: Mapping[int, int]) -> dict[int, _Stall]:
+        """The origins that this node lacks, each with the time since which its position is unchanged."""
+        applied, found = self._store.applied, {}
+        self._stalls = {
+            origin: stall
+            for origin, stall in self._stalls.items()
+            if stall.position == applied.get(origin, 0) and now - stall.checked_at < FORGET_SECONDS
+        }
+        for origin, timestamp in positions.items():
+            if (position := applied.get(origin, 0)) < timestamp and origin != self._store.origin:
+                found[origin] = self._stalls.setdefault(origin, _Stall(position, now, now + REQUEST_SECONDS, now))
+                found[origin].checked_at = now
+        return found
+
+    def _ask_peers(self, positions: Mapping[int, int], *, remote_only: bool) -> None:
+        for peer in self._membership.peers:
+            if peer.receiver is None or (remote_only and peer.region == self._membership.identity.region):
+                continue
+            # A restart would only delay the author's own stream.
+            if wanted := {origin: at for origin, at in positions.items() if origin != peer.origin}:
+                self._backfills.request(peer.receiver, wanted)

@@ -1,0 +1,93 @@
+"""Makes a node's applied vector trustworthy again after partitions arrived by fills instead of logs.
+
+Sans-I/O; it feeds a queue of the scheduler. The vector passes over changes that streams skipped, and a fill guarantees
+only the acknowledged ones. So once no region is rebalancing, the node reconciles its partitions thoroughly with every
+other replica in every region. It then has every change below its vector that exists anywhere, and all changes of
+retired origins, whose logs nobody sends any more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.peer import Peer
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.replicator.scheduler import Job, Queue, connected_peers, holdings_by_node
+
+__all__ = ["Survey"]
+
+
+class Survey:
+    """See the module.
+
+    `patched`: whether something was filled since the last survey. `claims`: once everybody was asked, what may be taken
+    for applied. `patience`: seconds for which logs may yet bring what others have more.
+
+    Invariant: what `queue` has for a node is what it has yet to be asked about since the rings are as they are.
+    """
+
+    def __init__(self, store: ReplicatedStore, membership: Membership, patience: float) -> None:
+        self.patched = False
+        self.claims: Mapping[int, int] = {}
+        self._store = store
+        self._membership = membership
+        self._patience = patience
+        self._behind_since: float | None = None
+        self._rings: Mapping[str, Ring] | None = None
+        self.queue = Queue(lambda name: membership.holdings())
+        self.queue.template = Job(thorough=True)
+
+    def look(self, now: float, *, restricted: bool, filled: bool) -> bool:
+        """Begin, go on or give up, as the rings say; whether everybody was asked.
+
+        `restricted`: streams have carried less than everything; `filled`: this node has what it holds by its ring, and
+        nothing else.
+        """
+        membership, rings = self._membership, self._membership.rings()
+        # Where each holds everything, neighbours relay what others have more.
+        needed = self.patched or (self._lags(now) if membership.anywhere_sharded else restricted)
+        if not (needed and filled and membership.stores and membership.quiet()):
+            self._rings = None
+            self.queue.reset({})
+        elif self._rings != rings:
+            due = {name: held & membership.holdings() for name, held in holdings_by_node(membership).items()}
+            if not due.keys() <= connected_peers(membership).keys():
+                # Who isn't connected may write as an origin that this node knows from others only.
+                self._follow(due)
+                return False
+            self._rings, self.claims = rings, self.left_behind()
+            self.queue.reset(due)
+        self._follow(self.queue.pending())
+        return self._rings is not None and not self.queue
+
+    def _follow(self, names: Iterable[str]) -> None:
+        """Keep connections with these nodes, even if a neighbour relays their logs."""
+        own = self._membership.identity.region
+        places = (name.rpartition("/") for name in names)
+        self._membership.unmet = frozenset((region or own, node) for region, _, node in places)
+
+    def _lags(self, now: float) -> bool:
+        if not self.left_behind():
+            self._behind_since = None
+            return False
+        if self._behind_since is None:
+            self._behind_since = now
+        return self._behind_since + self._patience <= now
+
+    def _is_gone(self, peer: Peer) -> bool:
+        """Whether a peer is neither in its ring nor connected, like a removed node that has run once more."""
+        ring = self._membership.ring_of(peer.region)
+        return ring is not None and peer.node not in ring.nodes and peer.receiver is None and peer.sender is None
+
+    def left_behind(self) -> dict[int, int]:
+        """Of origins that nobody writes as any more, as far as is known: how much more than this node others have."""
+        peers, applied = self._membership.peers, self._store.applied
+        writing = {self._store.origin, *(peer.origin for peer in peers if not self._is_gone(peer))}
+        more: dict[int, int] = {}
+        for peer in peers:
+            for origin, timestamp in peer.acked.items():
+                if origin not in writing and timestamp > max(applied.get(origin, 0), more.get(origin, 0)):
+                    more[origin] = timestamp
+        return more

@@ -1,0 +1,1 @@
+"""Where a request runs, and what its reply waits for."""

@@ -1,0 +1,63 @@
+"""Turns the keys of a parsed command into stored keys, so that every later step sees the keys of its database.
+
+The text of a command has the keys as its client names them, also where it is forwarded with a context. Only a virtual
+connection without contexts carries stored keys: those of database 0, or those that Python has been handed.
+"""
+
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.databases cimport database_of, is_database_id
+from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.requests.connections.connection cimport FLAG_CONTEXT, Connection
+from everwrite.util.coding cimport Reader, Slice, get_varint, reader_of
+
+
+cdef enum:
+    ALREADY_STORED = -1         # in place of a database
+
+
+cdef inline int key_database(const Connection* c) noexcept nogil:
+    """The database whose prefix the keys in the connection's input lack, or ALREADY_STORED."""
+    return c.database if c.token == 0 or c.flags & FLAG_CONTEXT else ALREADY_STORED
+
+
+cdef inline int database_in(Slice context) noexcept nogil:
+    """The database of a context; 0 for a malformed one, which `adopt_context` refuses."""
+    cdef Reader r = reader_of(context)
+    cdef int64_t database = <int64_t>get_varint(&r)
+    return <int>database if is_database_id(database) and not r.failed else 0
+
+
+cdef inline int call_database(const Connection* c, const Command* command) noexcept nogil:
+    """The database of the command that the connection's parser holds."""
+    cdef KeyWalk walk
+    if key_database(c) != ALREADY_STORED or command == NULL:
+        return c.database
+    walk = keys_begin(command, c.parser.args, c.parser.count)
+    return database_of(walk.key) if keys_next(&walk) else 0
+
+
+cdef const char* rewrite_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil
+
+
+cdef inline const char* store_keys(
+    Parser* parsed, int database, const int* ids, const Command** command
+) noexcept nogil:
+    """Give the keys in `parsed` the prefix of `database`; MOVE becomes EW.MOVE. Returns NULL, or an error to reply.
+
+    `ids` has the id of each database number.
+    """
+    cdef const Command* found = command[0]
+    if found == NULL or not found.keyed:
+        return NULL
+    # MOVE and COPY are atomic.
+    if database <= 0 and not found.atomic and 0 < <size_t>found.only_key < parsed.count:
+        if database_of(parsed.args[found.only_key]) == 0:
+            return NULL
+    return rewrite_keys(parsed, database, ids, command)
+
+
+# Look up a command that was parsed ahead or again, strip its context if it has one, and apply `store_keys`. `database`
+# counts if it has none. NULL: the command is unknown, or is going to be refused.
+cdef const Command* stored_command(Parser* parsed, bint has_context, int database, const int* ids) noexcept nogil

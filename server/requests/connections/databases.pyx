@@ -1,0 +1,88 @@
+"""Stored keys for parsed commands; see databases.pxd."""
+
+from libc.stdint cimport int64_t, uint8_t, uintptr_t
+
+from everwrite.crdt.databases cimport DATABASES, INSTANCE_PREFIX_BYTES, database_of, without_database
+from everwrite.server.commands.handlers.group_commands cimport has_stored_keys
+from everwrite.server.commands.handlers.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
+from everwrite.server.commands.resp.dispatch cimport (
+    Command, KeyWalk, arity_fits, command_of, find_command, keys_begin, keys_next, put_stored_key,
+)
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.requests.connections.context cimport strip_context
+from everwrite.util.coding cimport Slice, buffer_reserve, slice_of
+from everwrite.util.decimals cimport parse_integer
+
+cdef const char* NO_MEMORY = b"OOM out of memory; the command was not run"
+
+
+cdef const char* rewrite_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command[0], parsed.args, parsed.count)
+    cdef size_t room = 0
+    cdef int target
+    if has_stored_keys(command[0]) or not arity_fits(command[0], parsed.count):
+        return NULL
+    while keys_next(&walk):
+        if database == 0 and database_of(walk.key):
+            return reserved_key_error()
+        room += INSTANCE_PREFIX_BYTES + walk.key.size
+    target = _target_database(command[0], parsed)
+    if database <= 0 and target < 0:
+        return NULL
+    if not _reserve(parsed, room if target < 0 else 2 * room):
+        return NO_MEMORY
+    walk = keys_begin(command[0], parsed.args, parsed.count)
+    while database > 0 and keys_next(&walk) and walk.position:
+        parsed.args[walk.position] = _stored(parsed, database, walk.key)
+    return _name_target(parsed, ids[target], command) if target >= 0 else NULL
+
+
+cdef int _target_database(const Command* command, const Parser* parsed) noexcept nogil:
+    """The number of the database that MOVE or COPY writes to; -1 if it names no valid one."""
+    cdef int64_t number = -1
+    if command.run == run_copy:
+        return copy_database(parsed.args, parsed.count)
+    if command.run == run_move and parse_integer(parsed.args[2], &number) and 0 <= number < DATABASES:
+        return <int>number
+    return -1
+
+
+cdef const char* _name_target(Parser* parsed, int database, const Command** command) noexcept nogil:
+    """Make the key that MOVE or COPY writes in another database the second key, so that it is routed too."""
+    cdef bint moves = command[0].run == run_move
+    cdef Slice name = without_database(parsed.args[1 if moves else 2])
+    if database == 0 and database_of(name):
+        return reserved_key_error()
+    parsed.args[2] = _stored(parsed, database, name)
+    if moves:
+        parsed.args[0] = slice_of(b"ew.move", 7)
+        command[0] = find_command(parsed.args[0])
+    return NULL
+
+
+cdef bint _reserve(Parser* parsed, size_t room) noexcept nogil:
+    """Make room for keys in `parsed.words`, behind the words of an inline command. False: out of memory."""
+    cdef uintptr_t before = <uintptr_t>parsed.words.data
+    cdef bint is_inline = <uintptr_t>parsed.args[0].data - before < parsed.words.size
+    cdef size_t i
+    if not is_inline:
+        parsed.words.size = 0
+    if buffer_reserve(&parsed.words, room) < 0:
+        return False
+    for i in range(parsed.count if is_inline else 0):
+        parsed.args[i].data = <const uint8_t*>parsed.words.data + (<uintptr_t>parsed.args[i].data - before)
+    return True
+
+
+cdef Slice _stored(Parser* parsed, int database, Slice key) noexcept nogil:
+    cdef size_t start = parsed.words.size
+    put_stored_key(&parsed.words, database, key)
+    return slice_of(parsed.words.data + start, parsed.words.size - start)
+
+
+cdef const Command* stored_command(Parser* parsed, bint has_context, int database, const int* ids) noexcept nogil:
+    cdef const Command* command
+    if has_context:
+        database = database_in(strip_context(parsed))
+    command = command_of(parsed.args, parsed.count)
+    return command if store_keys(parsed, database, ids, &command) == NULL else NULL

@@ -1,0 +1,46 @@
+"""A uniform sample of the keys that commands use; see key_samples.pxd."""
+
+cimport cython
+from libc.stdint cimport uint64_t
+
+from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.util.arguments cimport slice_bytes
+from everwrite.util.coding cimport buffer_free, buffer_slice, put_bytes
+
+
+@cython.final
+cdef class KeySamples:
+    """Up to 512 of the key accesses since the last `take`, each with the same probability."""
+
+    def __dealloc__(self):
+        cdef int i
+        for i in range(KEY_SAMPLES_MAX):
+            buffer_free(&self.keys[i])
+
+    cdef void offer(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
+        cdef uint64_t slot
+        if not arity_fits(command, parsed.count):
+            return
+        while keys_next(&walk):
+            if walk.position == 0 or walk.key.size > KEY_BYTES_MAX:
+                continue
+            slot = self.accesses
+            self.accesses += 1
+            if slot >= KEY_SAMPLES_MAX:
+                self.random = self.random * 6364136223846793005ULL + 1442695040888963407ULL     # Knuth's MMIX
+                slot = (self.random >> 32) * self.accesses >> 32
+            if slot < KEY_SAMPLES_MAX:
+                self.keys[slot].size = 0
+                put_bytes(&self.keys[slot], walk.key.data, walk.key.size)
+
+    def take(self):
+        """Return the number of accesses and the list of sampled keys, and start a new sample."""
+        cdef size_t i
+        keys, accesses = [], self.accesses
+        for i in range(min(self.accesses, <uint64_t>KEY_SAMPLES_MAX)):
+            keys.append(slice_bytes(buffer_slice(&self.keys[i])))
+            buffer_free(&self.keys[i])
+        self.accesses = 0
+        return accesses, keys

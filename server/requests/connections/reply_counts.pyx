@@ -1,0 +1,68 @@
+"""Counts replies and errors as they leave for a client's socket; see reply_counts.pxd."""
+
+cimport cython
+from libc.stdint cimport uint8_t
+from libc.string cimport memcmp, memcpy, strlen, strncasecmp
+
+from everwrite.server.requests.connections.connection cimport Connection
+
+# Clients send this subcommand on every connection to detect Redis Enterprise, and expect the refusal.
+cdef const char* FEATURE_PROBE = b"ERR unknown subcommand 'MAINT_NOTIFICATIONS'"
+
+
+@cython.final
+cdef class ReplyCounts:
+    """What the Redis clients of a node have been sent. `replies` excludes pub/sub messages."""
+
+    def __cinit__(self):
+        memcpy(self.codes[0].code, b"ERR", 3)
+        self.code_count = 1
+
+    cdef void count(self, Connection* c) noexcept nogil:
+        cdef const uint8_t* data = c.output.data
+        cdef size_t at = c.sent + c.counted, size = c.output.size, line, length
+        cdef uint8_t kind
+        while at + 2 < size:
+            kind = data[at]
+            line = at = at + 1
+            length = 0
+            while at < size and data[at] != c'\r':
+                length = 10 * length + (data[at] & 15)
+                at += 1
+            if c.nested:
+                c.nested -= 1
+            elif kind != c'>' and not (kind == c'*' and c.subscribed and c.protocol == 2):
+                self.replies += 1
+            if kind == c'-':
+                _count_sent_error(self, <const char*>data + line, at - line)
+            elif data[line] == c'-':
+                pass    # a null of RESP2
+            elif kind == c'$' or kind == c'=':
+                at += min(length, size) + 2
+            elif kind == c'*' or kind == c'~' or kind == c'>':
+                c.nested += length
+            elif kind == c'%':
+                c.nested += 2 * length
+            at += 2
+
+    def errors(self):
+        """The number of errors by code, including those inside arrays. Codes after the first 64 count as ERR."""
+        return {self.codes[i].code.decode("ascii"): self.codes[i].count for i in range(self.code_count)}
+
+
+cdef void _count_sent_error(ReplyCounts self, const char* text, size_t size) noexcept nogil:
+    cdef size_t length = 0, i = 0
+    if size >= strlen(FEATURE_PROBE) and strncasecmp(text, FEATURE_PROBE, strlen(FEATURE_PROBE)) == 0:
+        return
+    # Scripts choose their own texts, and a code becomes the label of a metric.
+    while length < size and (c'A' <= text[length] <= c'Z' or text[length] == c'_'):
+        length += 1
+    if 0 < length <= SENT_CODE_BYTES_MAX and (length == size or text[length] == c' '):
+        while i < self.code_count and (self.codes[i].code[length] or memcmp(self.codes[i].code, text, length)):
+            i += 1
+        if i == SENT_CODES_MAX:
+            i = 0
+        elif i == self.code_count:
+            memcpy(self.codes[i].code, text, length)
+            self.code_count += 1
+    self.codes[i].count += 1

@@ -1,0 +1,137 @@
+"""Replies that come in any order, handed out in that of the commands; slots.pxd says how."""
+
+from libc.stdint cimport int64_t, uint8_t
+from libc.stdlib cimport malloc
+from libc.string cimport memset, strlen
+
+from everwrite.server.commands.handlers.once_commands cimport run_once
+from everwrite.server.commands.resp.dispatch cimport Command, Family
+from everwrite.server.requests.connections.connection cimport (
+    KEPT_BUFFER_BYTES,
+    OUTPUT_SOFT_BYTES_MAX,
+    Connection,
+    ConnectionState,
+    Slot,
+    output_waiting,
+    reply_buffer,
+    slot_free,
+)
+from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
+
+cdef enum:
+    RUN_COMMANDS_MIN = 16               # of one connection that may be under way
+    RUN_COMMANDS_FIRST = 256
+    RUN_COMMANDS_MAX = 1024
+    SPARE_SLOTS_MAX = 4096
+
+cdef const char* REPLY_NO_MEMORY = b"-OOM out of memory for the reply of another node; the command was run\r\n"
+
+
+cdef int run_begins(Connection* c) noexcept nogil:
+    c.run_reply_bytes = 0
+    if c.run_commands_max == 0:
+        c.run_commands_max = RUN_COMMANDS_FIRST
+    return c.run_commands_max
+
+
+cdef Slot* new_slot(
+    Connections connections, Connection* c, const Command* command, int level, int partition, int64_t deadline_ns
+) noexcept nogil:
+    cdef Slot* slot = connections.spare_slots
+    if slot != NULL:
+        connections.spare_slots = slot.next
+        connections.spare_slot_count -= 1
+        prefetch_slot(slot.next)
+    else:
+        slot = <Slot*>malloc(sizeof(Slot))
+    if slot != NULL:
+        memset(slot, 0, sizeof(Slot))
+        slot.connection = c
+        slot.deadline_ns = deadline_ns
+        slot.level = level
+        slot.protocol = c.protocol
+        slot.flags = c.flags
+        slot.partition = partition
+        slot.writes = command.family == Family.FAMILY_WRITE or command.creates
+        slot.once = command.run == run_once
+        buffer_init(&slot.reply)
+    return slot
+
+
+cdef void _recycle(Connections connections, Slot* slot) noexcept nogil:
+    if connections.spare_slot_count == SPARE_SLOTS_MAX:
+        slot_free(slot)
+        return
+    buffer_free(&slot.reply)
+    slot.next = connections.spare_slots
+    connections.spare_slots = slot
+    connections.spare_slot_count += 1
+
+
+cdef void add_slot(Connections connections, Connection* c, Slot* slot) noexcept nogil:
+    if c.last_slot != NULL:
+        c.last_slot.next = slot
+    else:
+        c.first_slot = slot
+    c.last_slot = slot
+    connections.slots_waiting += 1
+
+
+cdef void deliver(Connections connections, Slot* slot, const uint8_t* data, size_t size) noexcept nogil:
+    cdef Connection* c = slot.connection
+    connections.slots_waiting -= 1
+    if c == NULL:
+        slot_free(slot)
+        return
+    if size > KEPT_BUFFER_BYTES and connections.buffer_bytes > connections.buffer_bytes_max:
+        data = <const uint8_t*>REPLY_NO_MEMORY
+        size = strlen(REPLY_NO_MEMORY)
+    slot.done = True
+    c.run_reply_bytes += size
+    if c.first_slot != slot:
+        if put_bytes(&slot.reply, data, size) < 0:
+            connections.drop(c)
+            return
+        c.slot_bytes += slot.reply.capacity
+        connections.account(c)
+        return
+    if put_bytes(reply_buffer(c), data, size) < 0:
+        connections.drop(c)
+        return
+    while True:
+        c.first_slot = slot.next
+        c.slot_bytes -= slot.reply.capacity
+        _recycle(connections, slot)
+        slot = c.first_slot
+        if slot == NULL or not slot.done:
+            break
+        if put_bytes(&c.output, slot.reply.data, slot.reply.size) < 0:
+            connections.drop(c)
+            return
+    if slot == NULL:
+        c.last_slot = NULL
+        # As many at a time as bring about as much as may wait in one piece for the client.
+        if c.run_reply_bytes > OUTPUT_SOFT_BYTES_MAX:
+            c.run_commands_max = max(RUN_COMMANDS_MIN, c.run_commands_max // 2)
+        else:
+            c.run_commands_max = min(RUN_COMMANDS_MAX, 2 * c.run_commands_max)
+        connections.account(c)
+        connections.returning += c.source.descriptor >= 0
+        connections.flush(c)
+        connections.make_ready(c)
+    elif output_waiting(c) > OUTPUT_SOFT_BYTES_MAX:
+        connections.account(c)
+        connections.flush(c)
+
+
+cdef void answer(Connections connections, Slot* slot, const char* text) noexcept nogil:
+    deliver(connections, slot, <const uint8_t*>text, strlen(text))
+
+
+cdef void flush_waiting(Connections connections) noexcept nogil:
+    cdef Connection* c = connections.first
+    while c != NULL:
+        if c.first_slot != NULL and output_waiting(c) and c.state != ConnectionState.CONNECTION_DEAD:
+            connections.flush(c)
+        c = c.next

@@ -1,0 +1,192 @@
+"""TLS on client connections; see tls.pxd."""
+
+cimport cython
+from cpython.buffer cimport PyBUF_READ
+from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.memoryview cimport PyMemoryView_FromMemory
+from libc.errno cimport EAGAIN, EINTR, errno
+from libc.stdint cimport int64_t
+from libc.string cimport memcpy, memmove
+
+from everwrite.server.requests.connections.connection cimport (
+    MSG_DONTWAIT, MSG_NOSIGNAL, OUTPUT_SOFT_BYTES_MAX, SHUT_RD, Connection, SourceKind, connection_receive,
+    connection_send, output_waiting, send, shutdown, socket_ended,
+)
+
+import logging
+import ssl
+
+
+cdef extern from "<poll.h>" nogil:
+    cdef struct pollfd:
+        int fd
+        short events
+        short revents
+
+    int poll(pollfd* descriptors, unsigned long count, int timeout_ms)
+    short POLLRDHUP
+
+cdef enum:
+    RECORD_BYTES = 16 << 10
+    HANDSHAKE_RECORD = 22
+    ENCRYPT_BYTES = 64 << 10
+    ENCRYPTS_MAX = 16                   # per send, so that other clients get their turn
+    CONTROL_BYTES_MAX = 256 << 10       # of handshake messages and alerts that the client has not read
+
+cdef object logger = logging.getLogger("everwrite.server")
+# By descriptor; the GIL protects it.
+cdef dict sessions = {}
+
+
+@cython.final
+cdef class _Session:
+    cdef object tls
+    cdef object incoming
+    cdef object outgoing
+    cdef bytes ciphertext               # taken from `outgoing`; the socket has it up to `offset`
+    cdef Py_ssize_t offset
+    cdef size_t covered                 # bytes of the connection's output that are encrypted but not sent
+    cdef bint greeted
+    cdef bint established
+    cdef bint ended                     # nothing more can be received
+
+    def __cinit__(self, context):
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.tls = context.wrap_bio(self.incoming, self.outgoing, server_side=True)
+        self.ciphertext = b""
+
+    cdef int flush(self, int descriptor) except -2:
+        """Send ciphertext. 1: all is sent, 0: the socket is full, -1: the connection is gone."""
+        cdef ssize_t count
+        cdef const char* start
+        cdef size_t size
+        while True:
+            if self.offset == len(self.ciphertext):
+                self.ciphertext = self.outgoing.read() if self.outgoing.pending else b""
+                self.offset = 0
+                if not self.ciphertext:
+                    return 1
+            start = PyBytes_AS_STRING(self.ciphertext) + self.offset
+            size = len(self.ciphertext) - self.offset
+            count = send(descriptor, start, size, MSG_NOSIGNAL | MSG_DONTWAIT)
+            if count < 0:
+                return 0 if errno == EAGAIN or errno == EINTR else -1
+            self.offset += count
+
+    cdef int send_output(self, Connection* c) except -2:
+        cdef int flushed, _i
+        for _i in range(ENCRYPTS_MAX):
+            if self.covered == 0 and output_waiting(c):
+                self.covered = min(output_waiting(c), <size_t>ENCRYPT_BYTES)
+                self.tls.write(PyMemoryView_FromMemory(<char*>c.output.data + c.sent, self.covered, PyBUF_READ))
+            flushed = self.flush(c.source.descriptor)
+            if flushed <= 0:
+                return flushed
+            c.sent += self.covered
+            self.covered = 0
+            if output_waiting(c) == 0:
+                return 1
+        return 0
+
+    cdef int64_t decrypt(self, Connection* c, char* data, size_t count, size_t size) except -2:
+        """Replace `count` bytes of ciphertext at `data` by at most `size` of plaintext. Returns how many, or -1."""
+        cdef size_t filled = 0
+        cdef bytes piece
+        if self.ended or not (self.greeted or data[0] == HANDSHAKE_RECORD):
+            return -1
+        self.greeted = True
+        self.incoming.write(PyMemoryView_FromMemory(data, count, PyBUF_READ))
+        try:
+            if not self.established:
+                self.tls.do_handshake()
+                self.established = True
+            while self.incoming.pending and not self.ended:
+                piece = self.tls.read(RECORD_BYTES)
+                if <size_t>len(piece) > size - filled:
+                    return -1
+                memcpy(data + filled, PyBytes_AS_STRING(piece), len(piece))
+                filled += len(piece)
+                self.ended = not piece
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            logger.debug("TLS with %s failed: %s [event=tls_failed]", (<bytes>c.peer).decode(), error)
+            self.ended = True
+        if self.outgoing.pending > CONTROL_BYTES_MAX:
+            return -1
+        if self.ended:
+            if filled == 0:
+                return -1
+            # The poller then reports the end, even if the client keeps its socket open.
+            shutdown(c.source.descriptor, SHUT_RD)
+        return filled
+
+    cdef int end(self, int descriptor) except -2:
+        if self.established:
+            try:
+                self.tls.unwrap()
+            except ssl.SSLError:
+                pass    # it wants the client's close_notify, which nothing waits for
+        # After a failure this sends the alert that tells the client why.
+        return self.flush(descriptor)
+
+
+cdef int tls_start(Connection* c, void* provider) noexcept with gil:
+    try:
+        sessions[c.source.descriptor] = _Session((<object>provider)())
+    except Exception:   # unhandled, it would return 0 and leave the connection in plaintext
+        logger.exception("cannot start TLS for a client [event=tls_failed]")
+        return -1
+    c.source.kind = SOURCE_TLS_CLIENT
+    return 0
+
+
+cdef int _send_output(Connection* c) noexcept with gil:
+    try:
+        return (<_Session>sessions[c.source.descriptor]).send_output(c)
+    except (MemoryError, ssl.SSLError):
+        return -1
+
+
+cdef int64_t _decrypt(Connection* c, char* data, size_t count, size_t size) noexcept with gil:
+    try:
+        return (<_Session>sessions[c.source.descriptor]).decrypt(c, data, count, size)
+    except (MemoryError, ssl.SSLError):
+        return -1
+
+
+cdef int tls_send(Connection* c) noexcept nogil:
+    cdef int sent = _send_output(c)
+    if sent == 1:
+        return connection_send(c)   # nothing waits: this only resets the buffer
+    if c.sent > OUTPUT_SOFT_BYTES_MAX and c.sent > c.output.size // 2:
+        memmove(c.output.data, c.output.data + c.sent, c.output.size - c.sent)
+        c.output.size -= c.sent
+        c.sent = 0
+    return sent
+
+
+cdef int64_t tls_receive(Connection* c, void* data, size_t size) noexcept nogil:
+    # These bytes may complete a record that began earlier, so leave room for one.
+    cdef int64_t count = connection_receive(c, data, size - RECORD_BYTES)
+    return _decrypt(c, <char*>data, count, size) if count > 0 else count
+
+
+cdef void tls_end(Connection* c) noexcept with gil:
+    c.source.kind = SourceKind.SOURCE_CLIENT
+    if sessions is not None:    # None while the interpreter exits
+        (<_Session>sessions.pop(c.source.descriptor)).end(c.source.descriptor)
+
+
+cdef bint peer_closed(const Connection* c) noexcept nogil:
+    cdef pollfd watched
+    if not uses_tls(c):
+        return socket_ended(c.source.descriptor)
+    watched.fd = c.source.descriptor
+    watched.events = POLLRDHUP
+    watched.revents = 0
+    return poll(&watched, 1, 0) > 0
+
+
+cdef bint tls_in_handshake(const Connection* c) noexcept:
+    return uses_tls(c) and not (<_Session>sessions[c.source.descriptor]).established

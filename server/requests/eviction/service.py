@@ -1,0 +1,103 @@
+"""Eviction on one node: applies the settings to the native evictor, and has it work between commands."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.common.settings.memory_settings import MemoryLimit, limits_in
+from everwrite.server.common.util.cadence import BUSY_SECONDS, next_beat
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.eviction.evictor import Evictor
+
+__all__ = ["Eviction"]
+
+# As in Redis, these look at a key without using it.
+_INSPECTING: Final = frozenset(
+    {"exists", "type", "ttl", "pttl", "expiretime", "pexpiretime", "object", "memory", "ew.explain"}
+)
+# It replaces several values by one, also on behalf of a read.
+_SHRINKING: Final = frozenset({"ew.resolve"})
+# About what the evictions of one batch of confirmed victims take.
+_EVICTING_SECONDS: Final = 0.005
+
+
+class Eviction:
+    """The limits that hold on this node.
+
+    `wake` asks the frontend for a tick. `trims` tells whether the region trims. `read` reads stored keys from a quorum,
+    and returns those for which that has succeeded.
+
+    Attributes:
+        shared: The cluster's limit.
+        own: The limits of the databases that have their own, by number.
+        applied: Those, and the ones that databases which were taken over have inherited.
+    """
+
+    def __init__(
+        self,
+        evictor: Evictor,
+        wake: Callable[[], object],
+        trims: Callable[[], bool],
+        read: Callable[[Sequence[bytes]], Awaitable[Sequence[bytes]]],
+    ) -> None:
+        self.evictor = evictor
+        self.shared = MemoryLimit()
+        self.own: dict[int, MemoryLimit] = {}
+        self.applied: dict[int, MemoryLimit] = {}
+        self._wake, self._trims, self._read = wake, trims, read
+        self._changed = trio.Event()
+        rows = [(index, row) for index, row in enumerate(TABLE) if row.is_leaf]
+        evictor.classify_commands(
+            [index for index, row in rows if "denyoom" in row.flags and row.name not in _SHRINKING],
+            [index for index, row in rows if row.name.partition("|")[0] not in _INSPECTING],
+        )
+
+    def follow(self, settings: Mapping[str, object]) -> None:
+        """Apply the cluster settings."""
+        shared, own = limits_in(settings)
+        if (shared, own) != (self.shared, self.own):
+            self.shared, self.own = shared, own
+            self._poll(changed=True)
+            self._changed.set()
+
+    def statistics(self) -> dict[str, int]:
+        """Flat counters and gauges."""
+        pools = self.evictor.pools().values()
+        return {
+            "evicted_keys": self.evictor.evicted_keys,
+            "limited_bytes": sum(used for used, _, _ in pools),
+            "eviction_table_bytes": sum(table for _, _, table in pools),
+        }
+
+    async def run(self) -> None:
+        """Until cancelled. Without limits it never wakes."""
+        while True:
+            while self.evictor.active:
+                self._poll()
+                if not await self._confirm_victims():
+                    await next_beat(BUSY_SECONDS)
+            self._changed = trio.Event()
+            await self._changed.wait()
+
+    def _poll(self, *, changed: bool = False) -> None:
+        inherited = {alias: self.own[number] for alias, number in self.evictor.aliases().items() if number in self.own}
+        if changed or inherited | self.own != self.applied:
+            self.applied = inherited | self.own
+            self.evictor.configure(self.shared, self.applied)
+        if self.evictor.poll(trims=self._trims()):
+            self._wake()
+
+    async def _confirm_victims(self) -> bool:
+        """Let a leader that is catching up evict more keys. Returns whether it can."""
+        reviews, proposed = self.evictor.reviews, self.evictor.propose()
+        if not (proposed and (confirmed := await self._read(proposed))):
+            return False
+        self.evictor.confirm(confirmed, reviews)
+        self._poll()
+        await trio.sleep(_EVICTING_SECONDS)
+        return True

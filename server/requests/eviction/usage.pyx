@@ -1,0 +1,321 @@
+"""Counting live data; see usage.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
+from libc.stdlib cimport free
+from libc.string cimport memcpy, memset
+
+from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_number, reserved_range_of
+from everwrite.crdt.state cimport (
+    SPACE_USER, Collection, element_counts, element_decode, element_live, head_decode, head_free, head_init,
+    put_entry_key, put_expiry_key,
+)
+from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.size_log cimport (
+    SizeFlag, SizeRecord, describe_head, element_bytes, head_written_at, size_record_bytes,
+)
+from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES
+from everwrite.server.requests.connections.connection cimport KEPT_BUFFER_BYTES, monotonic_ns
+from everwrite.server.requests.eviction.key_table cimport (
+    KeyRecord, KeySlot, record_of, table_add, table_clear, table_find, table_prefetch, table_remove,
+)
+from everwrite.server.requests.routing.quorums cimport PARTITION_BITS_MAX
+from everwrite.storage.lsm cimport LsmIterator
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_slice, empty_slice, put_bytes, slice_compare, slice_of,
+)
+from everwrite.util.prefetch cimport prefetch_line
+from everwrite.util.status cimport Status, fault_corrupt
+
+import secrets
+
+cdef enum:
+    # Of a collection that the scan meets; the size of the others is extrapolated.
+    MEASURED_ELEMENTS_MAX = 4096
+    KEPT_QUEUE_BYTES = 16 * KEPT_BUFFER_BYTES
+    DRAINED_AT_ONCE = 16
+
+
+@cython.final
+cdef class Usage:
+    """The sizes and uses of the keys in `keys`. It counts nothing until `restart`."""
+
+    def __cinit__(self, Keyspace keys not None):
+        self.keys = keys
+        self.seed, self.random = secrets.randbits(64), secrets.randbits(64)
+        head_init(&self.head)
+
+    def __dealloc__(self):
+        cdef int i
+        for i in range(POOLS):
+            if self.pools[i] != NULL:
+                table_clear(&self.pools[i].table)
+                free(self.pools[i])
+        buffer_free(&self.cursor)
+        buffer_free(&self.expiry_cursor)
+        head_free(&self.head)
+
+    cdef void restart(self, const int* ids) noexcept nogil:
+        cdef Pool* pool
+        cdef int i
+        for i in range(POOLS):
+            if (pool := self.pools[i]) != NULL:
+                table_clear(&pool.table)
+                memset(pool.partitions, 0, sizeof(pool.partitions))
+                pool.in_scope.bytes = pool.in_scope.expiring = pool.debt = 0
+        memcpy(self.ids, ids, sizeof(self.ids))
+        with gil:
+            self.placement = self.keys.placement
+        buffer_free(&self.keys.sizes.records)
+        self.keys.sizes.databases = 0
+        for i in range(DATABASES):
+            self.keys.sizes.databases |= (self.by_number[i] != NULL) << database_number(ids[i])
+        self.scanning = self.keys.sizes.databases != 0
+        self.expired_until_ms = self.keys.clock.now_ms()
+        self.keys.sizes.lost = put_entry_key(&self.cursor, SPACE_USER, empty_slice()) != 0
+        self.keys.sizes.lost |= put_expiry_key(&self.expiry_cursor, self.expired_until_ms + 1, empty_slice()) != 0
+
+    # -- changes
+
+    cdef void drain(self) noexcept nogil:
+        cdef Buffer* queue = &self.keys.sizes.records
+        cdef const SizeRecord* changes[DRAINED_AT_ONCE]
+        cdef PoolKey places[DRAINED_AT_ONCE]
+        cdef const KeySlot* slot
+        cdef Slice key
+        cdef size_t at = 0, count, i
+        self.apply_uses()
+        while at < queue.size:
+            # In three passes, so that the cache misses of a follower's long queue overlap.
+            count = 0
+            while at < queue.size and count < DRAINED_AT_ONCE:
+                changes[count] = <const SizeRecord*>(queue.data + at)
+                at += size_record_bytes(changes[count])
+                key = slice_of(changes[count] + 1, changes[count].key_bytes)
+                places[count] = PoolKey(self.pool_of(key), self.hash_of(key))
+                if places[count].pool != NULL:
+                    table_prefetch(&places[count].pool.table, places[count].hash)
+                    count += 1
+            for i in range(count if count > 1 else 0):
+                if (slot := table_find(&places[i].pool.table, places[i].hash)) != NULL:
+                    prefetch_line(record_of(&places[i].pool.table, slot))
+                    prefetch_line(&places[i].pool.partitions[slot.partition])
+            for i in range(count):
+                self._apply(places[i].pool, places[i].hash, changes[i])
+        queue.size = 0
+        if queue.capacity > KEPT_QUEUE_BYTES:
+            buffer_free(queue)
+
+    cdef void _apply(self, Pool* pool, uint64_t key_hash, const SizeRecord* change) noexcept nogil:
+        cdef Slice key = slice_of(change + 1, change.key_bytes)
+        cdef bint own = change.flags & SizeFlag.SIZE_OWN
+        cdef KeySlot* slot = table_find(&pool.table, key_hash)
+        cdef int64_t before = pool.in_scope.bytes
+        if change.flags & SizeFlag.SIZE_EVICTED and change.flags & SizeFlag.SIZE_WAS_LIVE:
+            self.evicted[pool.number] += 1
+        if not change.flags & SizeFlag.SIZE_LIVE:
+            if slot != NULL:
+                self.forget(pool, slot)
+        elif slot != NULL:
+            if not own:     # else its command has been recorded
+                self._use(pool, slot, change.timestamp or self.now())
+            self._resize(pool, slot, change)
+        elif self.scanning and change.elements and change.flags & SizeFlag.SIZE_WAS_LIVE and (
+            slice_compare(key, slice_of(self.cursor.data + 1, self.cursor.size - 1)) >= 0
+        ):
+            pass            # the scan has yet to measure its other elements
+        elif (slot := self._add(pool, key_hash, key)) != NULL:
+            slot.used_at = self.now() if own or change.timestamp == 0 else change.timestamp
+            self._resize(pool, slot, change)
+        if own:
+            pool.debt += pool.in_scope.bytes - before
+        pool.debt = min(pool.debt, excess_of(pool)) if excess_of(pool) > 0 else 0
+
+    cdef void apply_uses(self) noexcept nogil:
+        cdef uint64_t wall = <uint64_t>self.keys.clock.now_ms() << 16
+        cdef KeySlot* slot
+        cdef int i
+        if self.last_use >> 16 != wall >> 16:
+            self.last_use = wall
+        for i in range(self.pending_count):
+            if (slot := table_find(&self.pending[i].pool.table, self.pending[i].hash)) != NULL:
+                self._use(self.pending[i].pool, slot, self.now())
+        self.pending_count = 0
+
+    cdef void _use(self, Pool* pool, KeySlot* slot, uint64_t timestamp) noexcept nogil:
+        cdef int counter
+        cdef uint64_t odds
+        if pool.ranking == Ranking.RANK_LFU:
+            # A Morris counter: the higher it is, the less likely is an increment.
+            counter = decayed_counter(slot, timestamp)
+            odds = max(counter - LFU_INITIAL, 0) * LFU_LOG_FACTOR + 1
+            if counter < 255 and self.draw() * odds >> 32 == 0:
+                counter += 1
+            slot.counter = <uint8_t>counter
+        slot.used_at = max(slot.used_at, timestamp)
+
+    cdef void forget(self, Pool* pool, KeySlot* slot) noexcept nogil:
+        self._tally(pool, slot.partition, -record_of(&pool.table, slot).bytes, -<int>slot.expires)
+        table_remove(&pool.table, slot)
+
+    cdef KeySlot* _add(self, Pool* pool, uint64_t key_hash, Slice key) noexcept nogil:
+        cdef KeySlot* slot = table_add(&pool.table, key_hash, key)
+        if slot == NULL:
+            self.keys.sizes.lost = True
+        else:
+            slot.partition = <uint16_t>self.placement.partition(key, PARTITION_BITS_MAX)
+            slot.counter = LFU_INITIAL
+        return slot
+
+    cdef void _resize(self, Pool* pool, KeySlot* slot, const SizeRecord* change) noexcept nogil:
+        cdef KeyRecord* record = record_of(&pool.table, slot)
+        cdef bint expires = change.deadline != 0
+        cdef int64_t size = (1 + change.elements) * (record.key_bytes + ENTRY_OVERHEAD_BYTES) + change.value_bytes
+        if change.flags & SizeFlag.SIZE_CLEARED:
+            record.element_bytes = 0
+        record.element_bytes = max(record.element_bytes + change.growth, <int64_t>0) if change.elements else 0
+        size += record.element_bytes
+        if expires and change.deadline <= self.expired_until_ms:
+            size, expires = 0, False
+        self._tally(pool, slot.partition, size - record.bytes, <int>expires - slot.expires)
+        record.bytes, record.deadline, slot.expires = size, change.deadline, expires
+        if size > pool.share:
+            pool.oversized = slot.hash
+
+    cdef void _tally(self, Pool* pool, int partition, int64_t size, int expiring) noexcept nogil:
+        pool.partitions[partition].bytes += size
+        pool.partitions[partition].expiring += expiring
+        if self.scope[partition]:
+            pool.in_scope.bytes += size
+            pool.in_scope.expiring += expiring
+
+    # -- expiry
+
+    cdef bint discount_expired(self, int64_t until_ns) noexcept nogil:
+        cdef LsmIterator* it = self.keys.lsm.iterator()
+        cdef Buffer* cursor = &self.expiry_cursor
+        cdef Slice entry
+        cdef size_t prefix
+        cdef int status
+        if it == NULL:
+            return True
+        status = self.keys.lsm.seek(it, buffer_slice(cursor))
+        self.expired_until_ms = self.keys.clock.now_ms()
+        self.keys.sizes.lost |= put_expiry_key(cursor, self.expired_until_ms + 1, empty_slice()) != 0
+        prefix = cursor.size
+        while status > 0 and slice_compare(self.keys.lsm.key(it), buffer_slice(cursor)) < 0:
+            entry = self.keys.lsm.key(it)
+            if monotonic_ns() > until_ns:
+                cursor.size = 0
+                self.keys.sizes.lost |= put_bytes(cursor, entry.data, entry.size) != 0
+                self.keys.lsm.iterator_free(it)
+                return False
+            self._discount(slice_of(entry.data + prefix, entry.size - prefix))
+            status = self.keys.lsm.next(it)
+        self.keys.lsm.iterator_free(it)
+        return True
+
+    cdef void _discount(self, Slice key) noexcept nogil:
+        cdef Pool* pool = self.pool_of(key)
+        cdef KeySlot* slot = table_find(&pool.table, self.hash_of(key)) if pool != NULL else NULL
+        cdef KeyRecord* record = record_of(&pool.table, slot) if slot != NULL else NULL
+        if slot == NULL or not slot.expires or record.deadline > self.expired_until_ms:
+            return      # the index has the TTLs of fields, too
+        if record.element_bytes == 0:
+            self.forget(pool, slot)
+        else:
+            # A later change of the key counts from these elements.
+            self._tally(pool, slot.partition, -record.bytes, -1)
+            record.bytes = slot.expires = 0
+
+    # -- the scan
+
+    cdef int scan(self, int64_t until_ns) noexcept nogil:
+        cdef LsmIterator* it = self.keys.lsm.iterator()
+        cdef uint8_t beyond[DATABASE_PREFIX_BYTES + 1]
+        cdef Slice key
+        cdef int number, status
+        if it == NULL:
+            return Status.ERR_MEMORY
+        memcpy(beyond, b"?\0ew.db\0", DATABASE_PREFIX_BYTES)
+        beyond[0] = SPACE_USER
+        status = self.keys.lsm.seek(it, buffer_slice(&self.cursor))
+        while status > 0 and self.keys.lsm.key(it).data[0] == SPACE_USER:
+            key = slice_of(self.keys.lsm.key(it).data + 1, self.keys.lsm.key(it).size - 1)
+            if monotonic_ns() > until_ns:
+                self.keys.sizes.lost |= put_entry_key(&self.cursor, SPACE_USER, key) != 0
+                self.keys.lsm.iterator_free(it)
+                return Status.OK
+            number = reserved_range_of(key)
+            if number == 0:
+                status = self.keys.lsm.next(it)
+            elif self.keys.sizes.databases >> max(number, 0) & 1:
+                status = self._count(key, self.keys.lsm.value(it)) or self.keys.lsm.next(it)
+            else:
+                # Skip a database that is not counted. The keys of database 0 lie on both sides of the others.
+                beyond[<int>DATABASE_PREFIX_BYTES] = key.data[DATABASE_PREFIX_BYTES - 1] + 1 if number > 0 else 1
+                if slice_compare(self.keys.lsm.key(it), slice_of(beyond, sizeof(beyond))) < 0:
+                    status = self.keys.lsm.seek(it, slice_of(beyond, sizeof(beyond)))
+                else:
+                    status = self.keys.lsm.next(it) if _precedes_instances(key) else 0
+        self.keys.lsm.iterator_free(it)
+        self.scanning = status < 0
+        return min(status, 0)
+
+    cdef int _count(self, Slice key, Slice stored) noexcept nogil:
+        """Add a key that the scan has met, unless a change has already."""
+        cdef Pool* pool = self.pool_of(key)
+        cdef uint64_t key_hash = self.hash_of(key)
+        cdef SizeRecord found = SizeRecord(0, 0, 0, 0, 0, 0, 0)
+        cdef KeySlot* slot
+        if pool == NULL or table_find(&pool.table, key_hash) != NULL:
+            return Status.OK
+        if head_decode(&self.head, stored) < 0:
+            return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
+        describe_head(&self.head, &found)
+        if not found.flags & SizeFlag.SIZE_LIVE:
+            return Status.OK
+        if found.elements:
+            found.growth = self._measure_elements(key)
+            if found.growth < 0:
+                return <int>found.growth
+        slot = self._add(pool, key_hash, key)
+        if slot == NULL:
+            return Status.ERR_MEMORY
+        slot.used_at = head_written_at(&self.head)
+        self._resize(pool, slot, &found)
+        return Status.OK
+
+    cdef int64_t _measure_elements(self, Slice key) noexcept nogil:
+        """The `element_bytes` of the key whose head is `head`, or a negative Status."""
+        cdef const Collection* held
+        cdef Walk walk
+        cdef Slice name
+        cdef int64_t total = 0, measured, count
+        cdef int i, status = self.keys.load(SPACE_USER, key)
+        for i in range(self.head.collection_count):
+            held = &self.head.collections[i]
+            if status < 0 or held.count == 0:
+                continue
+            measured = count = 0
+            status = self.keys.walk_elements(held.kind, &walk)
+            walk.now_ms = live_elements_view(held.kind)
+            while status >= 0 and count < min(<int64_t>held.count, <int64_t>MEASURED_ELEMENTS_MAX):
+                status = walk_next(&walk, self.keys.lsm, &name)
+                if status <= 0:
+                    break
+                if element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
+                    status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
+                elif element_live(&self.keys.element) and element_counts(held.kind, name):
+                    measured += element_bytes(&self.keys.element, name)
+                    count += 1
+            walk_free(&walk, self.keys.lsm)
+            total += <int64_t>(<double>measured * held.count / count) if count else 0
+        return status if status < 0 else total
+
+
+cdef inline bint _precedes_instances(Slice key) noexcept nogil:
+    """Whether a key of database 0 sorts before some database's prefix; few lie between two of them."""
+    return slice_compare(key, slice_of(b"\0ew.db\0\x20", DATABASE_PREFIX_BYTES)) < 0

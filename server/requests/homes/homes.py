@@ -1,0 +1,507 @@
+"""Buckets with a home region: their writes are carried out there, wherever they come from.
+
+So writes of one key never meet as concurrent ones of two regions, and nothing has to be resolved. Reads stay local. The
+node that answers for a key sends a write to a node of the home region (which passes it on within it, if need be), and
+joins what the key holds there afterwards, ahead of the log. Unless asked for at ONE, the write is answered once a
+majority of the key's replicas here and their leader have that, too: LOCAL_QUORUM reads here see it from then on.
+
+A home moves as home_table.py says. Writes wait meanwhile, and then go to the new one. Of a region that is drained all
+writes go to another one.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import database_of
+from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.replica.store import take_timestamp
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.util.cadence import beat_after
+from everwrite.server.replication.protocol.request_kinds import HOME, MOVE_HOME
+from everwrite.server.requests.homes.home_table import HomeTable, Move, database_with, name_of
+from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.remote import Remote
+
+__all__ = ["Homes"]
+
+# Of the time that is left, what the home region gets: it can say more than that it hasn't answered.
+THERE_PART: Final = 0.9
+# How often is looked for what others have written down of moves, and while writes wait for one.
+LOOK_SECONDS: Final = 1.0
+LOOK_SOON_SECONDS: Final = 0.05
+# For all nodes of a region to hear of a move.
+MOVE_SECONDS: Final = 10.0
+
+_POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
+
+
+class _Asked(msgspec.Struct, array_like=True, frozen=True):
+    """To a node of the region `home`: a request of kind `kind` that writes `keys`."""
+
+    home: str
+    keys: list[bytes]
+    kind: int
+    request: bytes
+
+
+class _Moving(msgspec.Struct, array_like=True, frozen=True):
+    """To a node of each region: go by a move, and have all nodes there do so. `force`: but for those that are away."""
+
+    move: Move
+    force: bool
+    passed_on: bool = False
+
+
+class Homes:
+    """See the module. `configured`: region by prefix.
+
+    `regions` gives the other ones with their nodes that can be reached, `neighbours` all other nodes of this one.
+    `changed` gets `HomeTable.routes`, `joined` is called after something was written or joined.
+    No write is forwarded to a region that is `tunnelled` through Kafka.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        arrivals: Arrivals,
+        coordination: Coordination,
+        remote: Remote,
+        *,
+        region: str,
+        configured: Mapping[bytes, str],
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        neighbours: Callable[[], Sequence[str]],
+        changed: Callable[[Mapping[bytes, int]], object],
+        joined: Callable[[], object],
+        tunnelled: Callable[[str], bool] = lambda _region: False,
+    ) -> None:
+        # By region, how many writes were sent there, in how many requests, and how many seconds they took altogether.
+        self.writes: Counter[str] = Counter()
+        self.round_trips: Counter[str] = Counter()
+        self.seconds: defaultdict[str, float] = defaultdict(float)
+        self._store = store
+        self._arrivals = arrivals
+        self._coordination = coordination
+        self._remote = remote
+        self._region = region
+        self._regions = regions
+        self._neighbours = neighbours
+        self._changed = changed
+        self._joined = joined
+        self._tunnelled = tunnelled
+        # What carries requests out, by kind, at whichever nodes of this region answer for their keys.
+        self.carriers: dict[int, Server] = {}
+        # Gives the voters of an automatic home; see `LeaseAgent.electorate`.
+        self.electorate: Callable[[], Awaitable[tuple[str, ...]]] | None = None
+        # Gets `HomeTable.lapsed_routes`, and the `time.monotonic_ns` from which they apply; 0: never.
+        self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
+        # Whether some of these keys are in a former generation of a regional database.
+        self.is_retired: Callable[[Sequence[bytes]], bool] = lambda _keys: False
+        self.is_regional: Callable[[int], bool] = lambda _database: False
+        # Raises unless the cluster supports sealed moves; with True, unless one can be completed now, for which it
+        # brings the configuration up to date.
+        self.check_sealing: Callable[[bool], Awaitable[None]] | None = None
+        self.table = HomeTable(store, region, configured, trio.current_time)
+        self.home_of = self.table.home_of
+        self.home_of_all = self.table.home_of_all
+        self.has_own = self.table.has_own
+        # How many writes wait for a home to be another one, what tells them, and the pause until `run` looks again.
+        self._waiting = 0
+        self._moved = trio.Event()
+        self._pause = trio.CancelScope()
+        remote.servers.update({HOME: self._serve, MOVE_HOME: self._serve_move})
+        changed(self.table.routes())
+
+    async def run(self) -> None:
+        """Follow moves, until cancelled."""
+        while True:
+            self.refresh()
+            with trio.move_on_at(beat_after(LOOK_SOON_SECONDS if self._waiting else LOOK_SECONDS)) as self._pause:
+                await self._arrivals.reach(*self.table.awaited())
+
+    def refresh(self) -> None:
+        """Apply what has changed in the table or the log."""
+        if self.table.refresh():
+            self._tell_changed()
+
+    def apply_stored(self) -> None:
+        """Apply and replicate what was written to the table or the store."""
+        self.table.refresh()
+        self._tell_changed()
+        self._joined()
+
+    async def table_changed(self) -> None:
+        """Wait for the next change of the table."""
+        await self._moved.wait()
+
+    def _tell_changed(self) -> None:
+        self._changed(self.table.routes())
+        until_ns = 0
+        if self.table.expires_at < math.inf:
+            # In this order a pause between the two readings shortens the lease.
+            until_ns = max(1, time.monotonic_ns() + int((self.table.expires_at - trio.current_time()) * 1e9))
+        self.leases_changed(self.table.lapsed_routes(), until_ns)
+        self._moved.set()
+        self._moved = trio.Event()
+
+    async def _wait_for_move(self) -> None:
+        """Wait until something has another home, or may be written there now."""
+        self._waiting += 1
+        self._pause.deadline = min(self._pause.deadline, trio.current_time() + LOOK_SOON_SECONDS)
+        try:
+            await self._moved.wait()
+        finally:
+            self._waiting -= 1
+
+    # -- writes -----------------------------------------------------------------------------------
+
+    def refuses(self, keys: Sequence[bytes]) -> bool:
+        """Whether a write that has waited for the move of a regional database would now land in its sealed keys."""
+        # The nodes of a drained region delete sealed keys through their stand-in.
+        return self.is_retired(keys) and self._region not in self.table.drained().values()
+
+    def question(self, keys: Sequence[bytes]) -> bytes:
+        """What goes with a request to another region: about what is here of the keys that it writes."""
+        return self._store.question(keys)
+
+    def beyond(self, question: bytes) -> list[bytes]:
+        """What goes back with the answer: states that the question doesn't cover, but for large ones."""
+        return self._store.answer_piece(question, 0, {})[0] if question else []
+
+    async def show(
+        self,
+        keys: Sequence[bytes],
+        states: list[bytes],
+        level: Level,
+        seconds: float,
+        transactions: Mapping[int, int] = {},
+    ) -> None:
+        """Show here what was written there: to whoever reads these keys at a quorum, unless the level is ONE.
+
+        The log must first bring the `transactions` of the states. Raises `WriteTimeout`: it isn't shown in time.
+        """
+        across, deadline = self._coordination.across, trio.current_time() + seconds
+        try:
+            await self._arrivals.reach_transactions(transactions, seconds)
+            if states:
+                self._store.join_states(states)
+                self._joined()
+            if level is not Level.ONE and across is not None:
+                # Also when nothing is new: the answer may rest on a write that is still being shown.
+                await across.publish(keys, max(0.0, deadline - trio.current_time()))
+        except (ReadTimeout, Unavailable) as error:
+            if level is Level.ONE:
+                return
+            received = error.received if isinstance(error, ReadTimeout) else error.alive
+            raise WriteTimeout(
+                "written in the home region of the key, but too few local replicas acknowledged it in time: others "
+                "may read the old value here until it has replicated "
+                f"(received {received}, required {error.required})",
+                received=received, required=error.required,
+            ) from None  # fmt: skip
+
+    async def write(self, keys: Sequence[bytes], kind: int, request: bytes, level: Level, seconds: float) -> bytes:
+        """Have a request carried out in the home region of the keys that it writes; the answer.
+
+        Raises `Unavailable` (nothing was done), also when too few replicas here are alive to `show` it at this level,
+        and `WriteTimeout` when it may have been done.
+        """
+        self._coordination.admit(keys, min(level, Level.LOCAL_QUORUM), writes=True)
+        deadline = trio.current_time() + seconds
+        while True:
+            home, left = self.home_of_all(keys), max(0.0, deadline - trio.current_time())
+            if home is None:
+                return await self.carriers[kind](request, left)
+            if home != self._region:
+                try:
+                    return await self._write_there(home, keys, kind, request, left)
+                except Unavailable:
+                    if self.home_of_all(keys) == home:
+                        raise
+            elif not left:
+                raise _refused(f"{self.table.obstacle(keys)}; nothing was done: try again (required 1, alive 0)")
+            else:
+                with trio.move_on_after(left):
+                    await self._wait_for_move()
+
+    async def _write_there(self, home: str, keys: Sequence[bytes], kind: int, request: bytes, seconds: float) -> bytes:
+        if self._tunnelled(home):
+            raise Unavailable(
+                f"a write needs a direct link to the home region of the key, but this node reaches {home} through "
+                f"Kafka; nothing was done: write it in {home} (required 1, alive 0)",
+                required=1, alive=0,
+            )  # fmt: skip
+        begun = trio.current_time()
+        asked = _Asked(home, list(keys), kind, request)
+
+        def nodes() -> Sequence[str]:
+            if self.home_of_all(keys) != home:
+                return ()
+            return self._remote.choice.in_order(trio.current_time(), self._regions().get(home, ()), keys[0])
+
+        try:
+            return await call_one(
+                Request(self._remote.ask, HOME, msgspec.msgpack.encode(asked), bytes),
+                nodes,
+                writes=True,
+                seconds=seconds,
+                lacking=f"the home region of the key, {home}, can't be reached",
+            )
+        finally:
+            self.writes[home] += 1
+            self.round_trips[home] += 1
+            self.seconds[home] += trio.current_time() - begun
+
+    async def _serve(self, payload: bytes, seconds: float) -> bytes:
+        """Carry out what a node of another region was asked for. Raises `Unavailable`: nothing was done."""
+        asked = msgspec.msgpack.decode(payload, type=_Asked)
+        if self.home_of_all(asked.keys) is not None:
+            self.refresh()
+        if (home := self.home_of_all(asked.keys)) == self._region:
+            raise _refused(self.table.obstacle(asked.keys))
+        if asked.home != self._region or home is not None:
+            raise Unavailable(
+                f"{self._region} isn't the home of the key, or not yet: all nodes need the same buckets",
+                required=1, alive=0,
+            )  # fmt: skip
+        return await self.carriers[asked.kind](asked.request, seconds * THERE_PART)
+
+    # -- moves ------------------------------------------------------------------------------------
+
+    def shown(self) -> list[dict[str, Any]]:
+        """The home of each bucket that has one, as /v1/homes shows it."""
+        self.refresh()
+        return [
+            {
+                "prefix": move.prefix.decode(errors="backslashreplace"),
+                "database": database_with(move.prefix),
+                "region": move.region or None,
+                "moved_ms": move.epoch >> 16 or None,
+                "failover": "automatic" if move.voters else "manual",
+                "moving": move.cut is None,
+                "sealing": self.table.lacks_seal(move),
+                "written_here": here,
+            }
+            for move, here in self.table.moves()
+        ]
+
+    def by_name(self) -> dict[str, str]:
+        """The home of each bucket and database that has one, by its `name_of`."""
+        self.refresh()
+        return {name_of(move.prefix): move.region for move, _ in self.table.moves() if move.region}
+
+    def assign(self, moves: Sequence[Move]) -> None:
+        """Replace `HomeTable.assigned`. A move without a cut makes the writes of its keys wait."""
+        self.table.assigned = {move.prefix: move for move in moves}
+        self.refresh()
+
+    def homed_prefixes(self) -> list[bytes]:
+        """The key prefixes that have a home region."""
+        self.refresh()
+        return [move.prefix for move, _ in self.table.moves() if move.region]
+
+    async def move(
+        self, prefix: bytes, region: str, *, force: bool = False, automatic: bool | None = None, seal: bool = False
+    ) -> None:
+        """Make a region the home of the keys that begin with `prefix`; an empty one: all are.
+
+        Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
+        then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
+        `automatic`: whether the home fails over by itself; None: as before. `seal`: keep the old home's late writes
+        apart, instead of merging them. Raises `ConfigError` if either is impossible, and for a regional database.
+        """
+        if region and self.is_regional(number := database_of(prefix)):
+            raise ConfigError(
+                f"database {number} is regional, so it cannot have a home: each region writes its own keys"
+            )
+        known = sorted({self._region, *self._regions()})
+        self.refresh()
+        if region:
+            self._check_region(region)
+        # Undoing a move renews the old home, so a node that may have missed a forced move must not begin one.
+        if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
+            raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
+        voters = await self._voters(prefix, region, force=force, automatic=automatic)
+        await self._check_seal(prefix, region, force=force, seal=seal, automatic=bool(voters))
+        before = self.table.newest(prefix)
+        epoch = max(take_timestamp(self._store), before.epoch + 1)
+        # In a database without a home, the homes of buckets apply again.
+        move = Move(prefix, epoch, self._store.store_id, region or (None if database_with(prefix) else ""))
+        if seal:
+            move = self.table.with_seal(move)
+        elif not (force and self.table.lacks_seal(before)):
+            # The new home, too, must not write to the sealed generation.
+            move = replace(move, seal_ms=before.seal_ms, former=before.former)
+        cut: dict[int, int] = {}
+        try:
+            await self._tell_all(move, known, cut, force=force)
+        except EverwriteError:
+            # Who can't be reached has heard of nothing, and goes on as it was. So may the others: no region but the
+            # old home has written these keys. That isn't known when somebody else's move wasn't finished.
+            if before.cut is not None:
+                undone = replace(before, epoch=move.epoch, by=move.by, acknowledged=False)
+                with trio.CancelScope(shield=True):
+                    await self._tell_all(undone, known, {}, force=True)
+            raise
+        # Only this step has voters: no election may begin while a node can still write under a manual move.
+        await self._tell_all(replace(move, cut=cut, voters=voters, acknowledged=not force), known, {}, force=True)
+        if self.table.newest(prefix).order[:2] != move.order[:2]:
+            raise _refused("the same home was moved concurrently")
+
+    async def _check_seal(self, prefix: bytes, region: str, *, force: bool, seal: bool, automatic: bool) -> None:
+        before, is_database = self.table.newest(prefix), database_with(prefix) is not None
+        if seal and not (is_database and force and region and before.region):
+            raise ConfigError("only the forced move of a whole database from one home to another can be sealed")
+        if not (region or force) and self.table.lacks_seal(before):
+            raise _refused(f"{name_of(prefix)} is being copied after its last move: try again, or add --force")
+        if self.check_sealing is None:
+            return
+        if seal or (is_database and automatic and not force):
+            await self.check_sealing(seal)
+        elif force and self.table.lacks_seal(before):
+            # This move gives up an unfinished seal, and with a stale configuration a finished one looks the same.
+            with suppress(EverwriteError):
+                await self.check_sealing(True)
+
+    async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
+        voters = self.table.newest(prefix).voters
+        if not (bool(voters and region) if automatic is None else automatic):
+            return ()
+        if not region or self.electorate is None:
+            raise ConfigError("automatic failover needs a home region")
+        if not force:
+            return await self.electorate()
+        if region not in voters:
+            raise ConfigError(
+                f"{region} does not vote on this home yet, and every node must acknowledge new voters: leave out "
+                "--force, or choose manual failover"
+            )
+        return voters
+
+    async def drain(self, region: str, to: str | None, *, force: bool = False) -> Move:
+        """Have all that clients of a region write carried out in the region `to` from now on; None: in their own again.
+
+        Every node of the region has to take part, with `force` those alone that can be reached. Returns the move by
+        which that is so. Raises `Unavailable`: then nothing is different.
+        """
+        self.check_drain(region, to)
+        before = self.table.drained().get(region)
+        move = Move(b"", take_timestamp(self._store), self._store.store_id, to, {}, region)
+        try:
+            await self._tell_all(move, [region], {}, force=force)
+            self.refresh()
+            if to is not None and to in self.table.drained():
+                raise _refused(f"{to} was drained concurrently")
+        except EverwriteError:
+            with trio.CancelScope(shield=True):
+                undone = replace(move, epoch=take_timestamp(self._store), region=before)
+                await self._tell_all(undone, [region], {}, force=True)
+            raise
+        # Whoever has asked for it sees it from now on, though the log has yet to bring it.
+        with suppress(Unavailable):  # there is a newer one
+            self.table.take(move)
+        self._tell_changed()
+        self._joined()
+        return move
+
+    def check_drain(self, region: str, to: str | None) -> None:
+        """Raise `Unavailable` when `drain` would refuse that, whoever can be reached."""
+        self.refresh()
+        if region not in (known := {self._region, *self._regions()}):
+            raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
+        if to is not None:
+            self._check_region(to)
+            here = sorted(name for name, home in self.by_name().items() if home == region)
+            if to == region or region in self.table.drained().values():
+                raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")
+            if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
+                raise _refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
+            if any(move.region == region and move.cut is not None for move in self.table.assigned.values()):
+                raise _refused(f"{region} serves a database of another region: see `everwrite database list`")
+            if here:
+                raise _refused(f"{region} is the home of {', '.join(here)}: move that first with `everwrite home move`")
+
+    def drained(self) -> dict[str, str]:
+        """The regions that are drained, each with the one that writes for it."""
+        self.refresh()
+        return self.table.drained()
+
+    def drain_of(self, region: str) -> Move | None:
+        """The move by which a region is drained, if it is."""
+        self.refresh()
+        return self.table.drain_of(region)
+
+    def has_ended(self, drain: Move) -> bool:
+        """See `HomeTable.has_ended`."""
+        self.refresh()
+        return self.table.has_ended(drain)
+
+    def _check_region(self, region: str) -> None:
+        """Raise `Unavailable` when a region can't write for others."""
+        if region not in (known := {self._region, *self._regions()}):
+            raise _refused(f"there is no region {region}: the regions are {', '.join(sorted(known))}")
+        if region in self.table.drained():
+            raise _refused(f"region {region} is drained: it writes nothing until `everwrite region restore {region}`")
+
+    async def _tell_all(self, move: Move, regions: Sequence[str], cut: dict[int, int], *, force: bool) -> None:
+        """Have all nodes of these regions go by a move; `cut` gets how far they have come."""
+        payload = msgspec.msgpack.encode(_Moving(move, force))
+        for region in regions:
+            try:
+                heard = await self.ask_region(region, MOVE_HOME, payload, MOVE_SECONDS)
+            except Unavailable as error:
+                if not force:
+                    raise _refused(f"all nodes must acknowledge the move, but {error}") from None
+            else:
+                cut |= merge(cut, _POSITIONS.decode(heard))
+
+    async def ask_region(self, region: str, kind: int, payload: bytes, seconds: float) -> bytes:
+        """What the first node of a region answers that does, each within so many seconds. Raises `Unavailable`."""
+        nodes = [self._coordination.node] if region == self._region else self._regions().get(region, ())
+        replies = await call_peers(Request(self._remote.ask, kind, payload, bytes, seconds), InTurn(lambda: nodes))
+        if replies.first is not None:
+            return replies.first
+        reasons = [failure.refused or f"{node} gives no answer" for node, failure in replies.failures.items()]
+        raise _refused(reasons[-1] if reasons else f"region {region} can't be reached")
+
+    async def _serve_move(self, payload: bytes, seconds: float) -> bytes:
+        """Go by a move, with all nodes of the region; how far they have come. Raises `Unavailable`."""
+        asked = msgspec.msgpack.decode(payload, type=_Moving)
+        # What runs later is refused: commands look at the home right before they write.
+        self.table.take(asked.move)
+        if asked.force and asked.move.cut is None:
+            self.table.forced.add(asked.move.prefix)
+        self.refresh()
+        self._tell_changed()
+        # A restart must not forget it.
+        self._store.commit()
+        self._joined()
+        applied = dict(self._store.applied)
+        passed_on = msgspec.msgpack.encode(replace(asked, passed_on=True))
+        request = Request(self._remote.ask, MOVE_HOME, passed_on, _POSITIONS.decode, seconds / 2)
+        replies = await call_peers(request, everybody(() if asked.passed_on else self._neighbours()))
+        if replies.failures and not asked.force:
+            node = min(replies.failures)
+            why = replies.failures[node].refused or "can't be reached"
+            raise _refused(f"{node} {why}")
+        return msgspec.msgpack.encode(merge(applied, *replies.answers.values()))
+
+
+def _refused(why: str) -> Unavailable:
+    return Unavailable(why, required=1, alive=0)

@@ -1,0 +1,131 @@
+"""Automatic failover of homes on one node: the I/O shell of lease_holder.py and lease_grantor.py."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from everwrite.errors import ConfigError, EverwriteError, Unavailable
+from everwrite.replica.store import take_timestamp
+from everwrite.server.common.util.cadence import beat_after
+from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
+from everwrite.server.requests.homes.home_table import Move, name_of
+from everwrite.server.requests.homes.lease_grantor import HomeGrantor, LeaseRequest, Vote
+from everwrite.server.requests.homes.lease_holder import ROUND_SECONDS, TICK_SECONDS, HomeHolder, Round, Standing
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.move_sync import MoveSync
+
+__all__ = ["LeaseAgent"]
+
+logger = logging.getLogger("everwrite.homes")
+
+VOTERS_MIN: Final = 3
+
+
+class LeaseAgent:
+    """Votes on home leases and, on a node that `stores` keys, holds them.
+
+    `data_nodes()` gives the data nodes of this region, and `living()` the other ones that are reachable.
+    `tunnelled(region)`: whether a region is reached through Kafka.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        homes: Homes,
+        broadcast: Broadcast,
+        sync: MoveSync,
+        *,
+        stores: bool,
+        data_nodes: Callable[[], Collection[str]],
+        living: Callable[[], Collection[str]],
+        tunnelled: Callable[[str], bool],
+    ) -> None:
+        self._store, self._homes, self._broadcast, self._sync = store, homes, broadcast, sync
+        self._stores, self._data_nodes, self._living, self._tunnelled = stores, data_nodes, living, tunnelled
+        self._grantor = HomeGrantor(store, homes.table, trio.current_time(), homes.apply_stored)
+        self._holder = HomeHolder(
+            store,
+            homes.table,
+            self._grantor,
+            region=broadcast.region,
+            timestamp=partial(take_timestamp, store),
+            changed=homes.refresh,
+            elected=_log_election,
+        )
+        homes.table.needs_leases = stores
+        homes.electorate = self.electorate
+        homes.refresh()
+        broadcast.handlers[LEASES] = self._vote
+
+    async def run(self) -> None:
+        """Renew leases and stand for election, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while self._stores:
+                active = bool(self._homes.table.automatic())
+                if active and (sent := self._holder.tick(trio.current_time(), self._standing())) is not None:
+                    payload = msgspec.msgpack.encode(sent.request)
+                    for region in sent.regions:
+                        nursery.start_soon(self._ask, sent, region, payload)
+                with trio.move_on_at(beat_after(TICK_SECONDS) if active else float("inf")):
+                    await self._homes.table_changed()
+
+    async def electorate(self) -> tuple[str, ...]:
+        """The regions that vote on a home which becomes automatic now.
+
+        Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
+        """
+        regions = sorted({self._broadcast.region, *self._broadcast.regions(None)})
+        if len(regions) < VOTERS_MIN:
+            raise ConfigError(
+                f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
+                f"there are only {', '.join(regions)}: choose manual failover"
+            )
+        for region in regions:
+            if region != self._broadcast.region and self._tunnelled(region):
+                raise ConfigError(f"automatic failover needs direct links, but {region} is reached through Kafka")
+            answers = await self._sync.fetch(region)
+            if answers is None or answers.silent:
+                who = f"region {region}" if answers is None else f"{region}/{answers.silent[0]}"
+                raise Unavailable(
+                    f"all nodes must acknowledge the move, but {who} is unreachable or runs an older release",
+                    required=1, alive=0,
+                )  # fmt: skip
+        return tuple(regions)
+
+    def _standing(self) -> Standing:
+        region, node = self._broadcast.region, self._broadcast.node
+        reachable = {name for name, nodes in self._broadcast.regions(None).items() if nodes}
+        living = sorted({node, *self._living()})
+        if 2 * len(living) > len(self._data_nodes()) and not self._store.read_only_because:
+            reachable.add(region)
+        return Standing(reachable, region not in self._homes.table.drained(), living.index(node))
+
+    async def _ask(self, sent: Round, region: str, payload: bytes) -> None:
+        if (answers := await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)) is None:
+            return
+        try:
+            votes = {node: msgspec.msgpack.decode(data, type=Vote) for node, data in answers.by_node.items()}
+            self._holder.receive(trio.current_time(), sent, region, votes)
+        except (EverwriteError, msgspec.MsgspecError) as error:
+            logger.warning("the votes of region %s were not counted: %s [event=home_votes_failed]", region, error)
+
+    def _vote(self, payload: bytes) -> bytes:
+        request = msgspec.msgpack.decode(payload, type=LeaseRequest)
+        members = sorted(self._data_nodes())
+        return msgspec.msgpack.encode(self._grantor.answer(trio.current_time(), request, members))
+
+
+def _log_election(move: Move) -> None:
+    logger.warning(
+        "%s takes over as the home of %s, whose lease has expired [event=home_failover epoch=%d]",
+        move.region, name_of(move.prefix), move.epoch,
+    )  # fmt: skip

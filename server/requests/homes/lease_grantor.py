@@ -1,0 +1,128 @@
+"""A voter's side of home leases. Sans-I/O; docs/internals/protocols/homes.md has the protocol.
+
+Invariants:
+- A prefix is promised to one region at a time. It passes to another once the promise has expired, or by a move that
+  every node has acknowledged.
+- A voter grants only the newest move that it knows, and has stored that move and the promise before it answers.
+- A restart extends a stored promise by a full lease. Without a stored promise, the voter grants nothing for as long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.requests.homes.home_table import HomeTable, Move, Order
+
+__all__ = ["LEASE_SECONDS", "HomeGrantor", "LeaseRequest", "Vote"]
+
+LEASE_SECONDS: Final = 5.0
+# A home that has waited for an earlier promise to expire gets this long to take its lease.
+FIRST_GRANT_SECONDS: Final = 2.0
+_PROMISES: Final = b"home-lease/"
+
+
+class LeaseRequest(msgspec.Struct, array_like=True, frozen=True):
+    """`wanted`: the moves to the sender's region; one without a cut is a claim, which gets no promise.
+
+    `polled`: the moves whose home the sender would replace.
+    """
+
+    wanted: list[Move]
+    polled: list[Move]
+
+
+class Vote(msgspec.Struct, array_like=True, frozen=True):
+    """The prefixes that a voter agrees to, and the moves that have superseded others.
+
+    `members`: the data nodes of its region. `applied`: its applied vector, if the request has a claim.
+    """
+
+    members: list[str]
+    granted: list[bytes] = []
+    newer: list[Move] = []
+    applied: dict[int, int] = {}
+
+
+@dataclass(slots=True)
+class _Promise:
+    move: Move | None  # None: unknown
+    expires_at: float
+
+
+class HomeGrantor:
+    """The promises of a node that starts at `now`. Times are seconds of a monotonic clock.
+
+    `changed()` is called after the table or the store has changed, and must apply the table before it returns.
+    """
+
+    def __init__(self, store: ReplicatedStore, table: HomeTable, now: float, changed: Callable[[], object]) -> None:
+        self._store, self._table, self._changed = store, table, changed
+        self._started_at = now
+        self._promises: dict[bytes, _Promise] = {}
+        self._stored: dict[bytes, Order] = {}
+        # By prefix: its newest move, and since when it is known.
+        self._seen: dict[bytes, tuple[Order, float]] = {}
+
+    def answer(self, now: float, request: LeaseRequest, members: Sequence[str]) -> Vote:
+        """Vote on a request. Raises what writing to the store raises."""
+        granted, newer = [], []
+        for move in (*request.wanted, *request.polled):
+            if (newest := self._table.newest(move.prefix)).order > move.order:
+                newer.append(newest)
+                continue
+            self.adopt(move)
+            vacant = now >= self.vacant_at(now, move)
+            if vacant if move in request.polled else self._grant(now, move):
+                granted.append(move.prefix)
+        claimed = any(move.cut is None for move in request.wanted)
+        return Vote(list(members), granted, newer, dict(self._store.applied) if claimed else {})
+
+    def adopt(self, move: Move) -> None:
+        """Store the newest move of a prefix durably. Raises what writing to the store raises."""
+        if self._stored.get(move.prefix) == move.order:
+            return
+        try:
+            self._table.learn([move])
+            self._table.take(move)
+            self._store.commit()
+        finally:
+            self._changed()
+        self._stored[move.prefix] = move.order
+
+    def vacant_at(self, now: float, move: Move) -> float:
+        """From when on the home of the newest move counts as failed, unless it renews its lease."""
+        if move.prefix not in self._seen or self._seen[move.prefix][0] != move.order:
+            self._seen[move.prefix] = move.order, now
+        promise = self._promise_of(move.prefix)
+        waiting = promise.move is None or promise.move.region != move.region
+        return max(promise.expires_at + waiting * FIRST_GRANT_SECONDS, self._seen[move.prefix][1] + LEASE_SECONDS)
+
+    def _grant(self, now: float, move: Move) -> bool:
+        promise = self._promise_of(move.prefix)
+        if now < promise.expires_at and not self._may_follow(promise.move, move):
+            return False
+        if move.cut is not None:
+            if promise.move != move:
+                self._store.system_set(self._name(move.prefix), msgspec.msgpack.encode(move))
+                self._store.commit()
+                self._changed()
+            self._promises[move.prefix] = _Promise(move, now + LEASE_SECONDS)
+        return True
+
+    def _may_follow(self, promised: Move | None, move: Move) -> bool:
+        return promised is not None and (promised.region == move.region or move.acknowledged)
+
+    def _promise_of(self, prefix: bytes) -> _Promise:
+        if prefix not in self._promises:
+            stored = self._store.system_get(self._name(prefix))
+            move = None if stored is None else msgspec.msgpack.decode(stored, type=Move)
+            self._promises[prefix] = _Promise(move, self._started_at + LEASE_SECONDS)
+        return self._promises[prefix]
+
+    def _name(self, prefix: bytes) -> bytes:
+        return _PROMISES + b"%012x/" % self._store.store_id + prefix

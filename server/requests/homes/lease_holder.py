@@ -1,0 +1,166 @@
+"""A data node's side of home leases: it renews those of its region, and takes over homes that have failed.
+
+Sans-I/O; docs/internals/protocols/homes.md has the protocol. A takeover has three rounds, each of which needs a
+majority of the move's `voters`: a poll, which changes nothing; a claim, which collects the cut; and the first lease.
+
+Invariant: a lease counts from the sending of its request, and ends before any voter's promise does.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from everwrite.crdt.clock import merge
+from everwrite.crdt.tokens import lack_of
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.requests.homes.home_table import HomeTable, Move
+from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, LeaseRequest, Vote
+
+__all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing"]
+
+# Allows for clocks whose rates differ by 8%.
+HELD_SECONDS: Final = 0.9 * LEASE_SECONDS
+RENEW_SECONDS: Final = 1.0
+TICK_SECONDS: Final = 0.25
+ROUND_SECONDS: Final = 2.0
+# After a partition heals, the home gets this long to renew before others stand for election.
+SETTLE_SECONDS: Final = 2.0
+# Between the turns of regions, so that they rarely compete.
+STAGGER_SECONDS: Final = 0.75
+# A home whose cut comes no closer for this long gives up its lease: the only region with those writes may have failed.
+STALL_SECONDS: Final = 10.0
+
+
+class Standing(NamedTuple):
+    """`reachable`: the regions that a node reaches, with its own only if that can execute writes.
+
+    `eligible`: its region may become a home. `rank`: its turn among the nodes of its region, from 0.
+    """
+
+    reachable: Collection[str]
+    eligible: bool = True
+    rank: int = 0
+
+
+@dataclass(slots=True)
+class Round:
+    """A request for all nodes of `regions`, with the votes so far."""
+
+    sent_at: float
+    request: LeaseRequest
+    regions: list[str]
+    agreed: defaultdict[bytes, set[str]] = field(default_factory=lambda: defaultdict(set))
+    applied: dict[int, int] = field(default_factory=dict)
+
+
+class HomeHolder:
+    """Keeps `table.leases`, on the table's clock. `timestamp()` gives a new timestamp of the store.
+
+    `changed()` is called after the table has changed, and `elected(move)` after this node has completed a takeover.
+    """
+
+    def __init__(
+        self,
+        store: ReplicatedStore,
+        table: HomeTable,
+        grantor: HomeGrantor,
+        *,
+        region: str,
+        timestamp: Callable[[], int],
+        changed: Callable[[], object],
+        elected: Callable[[Move], object],
+    ) -> None:
+        self._store, self._table, self._grantor, self._region = store, table, grantor, region
+        self._timestamp, self._changed, self._elected = timestamp, changed, elected
+        self._last = Round(-math.inf, LeaseRequest([], []), [])
+        # By prefix: since when a majority is reachable; what its cut lacks, and since when.
+        self._quorate_since: dict[bytes, float] = {}
+        self._lacks: dict[bytes, tuple[object, float]] = {}
+
+    def tick(self, now: float, standing: Standing) -> Round | None:
+        """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
+        request = LeaseRequest([], [])
+        for move in self._table.automatic():
+            vacant_at = self._grantor.vacant_at(now, move)
+            if self._region not in standing.reachable or not _is_majority(standing.reachable, move.voters):
+                # Renewals that cannot succeed would still keep the voters that they reach from electing another home.
+                self._quorate_since.pop(move.prefix, None)
+                continue
+            settled_at = self._quorate_since.setdefault(move.prefix, now) + SETTLE_SECONDS
+            if self._is_own(now, move):
+                request.wanted.append(move)
+            elif self._may_stand(move, standing) and now >= max(vacant_at, settled_at) + self._delay(move, standing):
+                request.polled.append(move)
+        if not (moves := [*request.wanted, *request.polled]):
+            return None
+        interval = RENEW_SECONDS if all(map(self._table.holds_lease, moves)) else TICK_SECONDS
+        if request == self._last.request and now < self._last.sent_at + interval - TICK_SECONDS / 2:
+            return None
+        self._last = Round(now, request, sorted({region for move in moves for region in move.voters}))
+        return self._last
+
+    def receive(self, now: float, sent: Round, region: str, votes: Mapping[str, Vote]) -> None:
+        """Count the votes of a region, by node. Raises what writing to the store raises."""
+        if newer := [move for vote in votes.values() for move in vote.newer]:
+            self._table.learn(newer)
+            self._changed()
+        sent.applied = merge(sent.applied, *(vote.applied for vote in votes.values()))
+        for move in (*sent.request.wanted, *sent.request.polled):
+            if not _region_agrees(votes, move.prefix):
+                continue
+            agreed = sent.agreed[move.prefix]
+            won_before = _is_majority(agreed, move.voters)
+            agreed.add(region)
+            if not won_before and _is_majority(agreed, move.voters) and self._table.newest(move.prefix) == move:
+                self._won(now, sent, move)
+
+    def _won(self, now: float, sent: Round, move: Move) -> None:
+        if move in sent.request.polled:
+            if now < sent.sent_at + ROUND_SECONDS:
+                epoch = max(self._timestamp(), move.epoch + 1)
+                claim = Move(move.prefix, epoch, self._store.store_id, self._region, voters=move.voters)
+                self._grantor.adopt(self._table.with_seal(claim))
+        elif move.cut is None:
+            self._grantor.adopt(complete := replace(move, cut=sent.applied))
+            self._elected(complete)
+        else:
+            lease = move.order, sent.sent_at + HELD_SECONDS
+            self._table.leases[move.prefix] = max(lease, self._table.leases.get(move.prefix, lease))
+            self._changed()
+
+    def _is_own(self, now: float, move: Move) -> bool:
+        if move.region != self._region:
+            return False
+        if move.cut is None:
+            # Only its author completes a claim, so that an epoch has one cut.
+            return move.by == self._store.store_id
+        if (lack := lack_of(self._store.applied, move.cut)) is None:
+            return True
+        progress = move.order, lack.origin, lack.held
+        if move.prefix not in self._lacks or self._lacks[move.prefix][0] != progress:
+            self._lacks[move.prefix] = progress, now
+        return now < self._lacks[move.prefix][1] + STALL_SECONDS
+
+    def _may_stand(self, move: Move, standing: Standing) -> bool:
+        return standing.eligible and self._region in move.voters
+
+    def _delay(self, move: Move, standing: Standing) -> float:
+        turns = sorted({*standing.reachable} & {*move.voters}, key=lambda region: (region == move.region, region))
+        return turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
+
+
+def _is_majority(present: Collection[str], members: Collection[str]) -> bool:
+    return 2 * sum(member in present for member in members) > len(members)
+
+
+def _region_agrees(votes: Mapping[str, Vote], prefix: bytes) -> bool:
+    """Whether a majority of a region's data nodes agrees, by every view of them: its ring may be changing."""
+    agreeing = {node for node, vote in votes.items() if prefix in vote.granted}
+    views = [vote.members for vote in votes.values() if vote.members]
+    return bool(views) and all(_is_majority(agreeing, members) for members in views)

@@ -1,0 +1,144 @@
+"""Fetches the moves that a node has missed, ahead of the log: when it starts, and when a region becomes reachable.
+
+A forced move skips the nodes that are down. A node that starts therefore executes no write as a home until its table
+is *confirmed*: by a confirmed data node of its region, by all other regions, or after PATIENCE_SECONDS by a majority of
+the regions. Regions that have never run do not count toward that majority, so a cluster's first region can start alone.
+
+The home of a bucket does not depend on other regions being up. It resumes without confirmation once the regions that
+have not answered have proved unreachable, and at the latest after BUCKET_PATIENCE_SECONDS.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.requests.homes.broadcast import MOVES, Answers, Broadcast
+from everwrite.server.requests.homes.home_table import Move
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.homes.homes import Homes
+
+__all__ = ["MoveSync"]
+
+logger = logging.getLogger("everwrite.homes")
+
+PATIENCE_SECONDS: Final = 3.0
+BUCKET_PATIENCE_SECONDS: Final = 5.0
+ASK_SECONDS: Final = 2.0
+POLL_SECONDS: Final = 1.0
+POLL_SOON_SECONDS: Final = 0.05
+
+
+class _Known(msgspec.Struct, array_like=True, frozen=True):
+    """A node's newest moves and drains. `vouches`: it is a data node with a confirmed table."""
+
+    moves: list[Move]
+    vouches: bool
+
+
+class MoveSync:
+    """Confirms the table of `homes`. `met()` gives the regions that have ever run, as far as this node knows.
+
+    `dialled()`: whether the first dial of every peer has succeeded or failed. A node that `stores` no keys executes no
+    writes, so it needs no confirmation.
+    """
+
+    def __init__(
+        self,
+        homes: Homes,
+        broadcast: Broadcast,
+        *,
+        met: Callable[[], Collection[str]],
+        dialled: Callable[[], bool],
+        stores: bool,
+    ) -> None:
+        self._homes, self._table, self._broadcast = homes, homes.table, broadcast
+        self._met, self._dialled, self._stores = met, dialled, stores
+        # The regions that have answered since the start, and since they last became reachable.
+        self._heard: set[str] = set()
+        self._current: set[str] = set()
+        self._asking: set[str] = set()
+        # Whether this region's nodes were asked after all links had their chance to come up.
+        self._asked_neighbours = False
+        self._began = trio.current_time()
+        broadcast.handlers[MOVES] = self._answer
+        self._table.confirmed = not (stores and broadcast.regions(None))
+        homes.refresh()
+
+    def ready_reasons(self) -> list[str]:
+        """Why the node is not ready."""
+        waits = not self._table.buckets_resumed and self._table.is_fenced()
+        return ["asking the other regions whether a home was moved"] * waits
+
+    async def run(self) -> None:
+        """Ask the regions that may know more, until cancelled."""
+        self._began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            while True:
+                linked = {region for region, nodes in self._broadcast.regions(None).items() if nodes}
+                self._current &= linked
+                own = set() if self._table.confirmed else {self._broadcast.region}
+                for region in sorted((linked - self._current | own) - self._asking):
+                    self._asking.add(region)
+                    nursery.start_soon(self._sync, region)
+                self._review()
+                starting = trio.current_time() < self._began + BUCKET_PATIENCE_SECONDS
+                await next_beat(POLL_SOON_SECONDS if starting and self._table.is_fenced() else POLL_SECONDS)
+
+    async def fetch(self, region: str) -> Answers | None:
+        """Learn the moves that the nodes of a region know. None if the region does not answer."""
+        answers = await self._broadcast.ask(region, MOVES, b"", ASK_SECONDS)
+        if answers is not None:
+            known = [msgspec.msgpack.decode(each, type=_Known) for each in answers.by_node.values()]
+            self._table.learn(move for each in known for move in each.moves)
+            vouched = any(each.vouches for each in known)
+            if region == self._broadcast.region:
+                self._table.confirmed |= vouched
+            elif vouched or len(known) > len(answers.silent):
+                self._note_heard(region)
+            self._homes.refresh()
+        return answers
+
+    async def _sync(self, region: str) -> None:
+        dialled = self._dialled()
+        try:
+            if self._broadcast.relays(region):
+                await self.fetch(region)
+                self._asked_neighbours |= dialled and region == self._broadcast.region
+            elif self._broadcast.regions(None).get(region):
+                self._note_heard(region)  # an earlier release tells its moves only by the log
+        except msgspec.MsgspecError as error:
+            logger.warning("region %s sent malformed home moves: %s [event=illegal_message]", region, error)
+        finally:
+            self._asking.discard(region)
+        self._review()
+
+    def _note_heard(self, region: str) -> None:
+        self._heard.add(region)
+        self._current.add(region)
+
+    def _review(self) -> None:
+        if self._table.confirmed:
+            return
+        regions = self._broadcast.regions(None)
+        others = {*regions}
+        missing = others - self._heard
+        unreachable = self._asked_neighbours and not any(regions[each] for each in missing)
+        if unreachable or trio.current_time() >= self._began + BUCKET_PATIENCE_SECONDS:
+            self._table.buckets_resumed = True
+            self._homes.refresh()
+        if missing and trio.current_time() < self._began + PATIENCE_SECONDS:
+            return
+        if len(missing.intersection(self._met())) <= len(others & self._heard):
+            self._table.confirmed = True
+            self._homes.refresh()
+
+    def _answer(self, _payload: bytes) -> bytes:
+        self._homes.refresh()
+        return msgspec.msgpack.encode(_Known(self._table.known(), self._stores and self._table.confirmed))

@@ -1,0 +1,415 @@
+"""Regional databases on one node: which instance each database number selects, and changes of a database's scope.
+
+Each region writes only its own instance, so the instances replicate like any other keys and never conflict. A change
+of scope moves no keys. It is therefore allowed only after every node has stopped writing the database, and has
+confirmed that it is empty.
+
+Home regions do the fencing: an instance that was taken over has its holder as its home, and keys that nobody may write
+have a home whose move is unfinished.
+
+A global database whose home was sealed has generations too. A node selects the new one only when it has the whole copy,
+and so have the nodes of its region to which it may forward reads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from everwrite.bindings import access
+from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    database_of,
+    database_prefix,
+    instance_id,
+    instances_prefix,
+    is_regional_id,
+    without_generation,
+)
+from everwrite.crdt.tokens import lack_of
+from everwrite.errors import ConfigError, PeerError, Unavailable
+from everwrite.server.common.settings.global_settings import Settings, changed, regional_in
+from everwrite.server.common.settings.instance_settings import Instance, database_ids, instance_in, instances_in
+from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
+from everwrite.server.requests.homes.home_table import Move
+from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.replication.protocol.messages import Hello
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["Findings", "RegionalDatabases", "check_peer"]
+
+SURVEY_SECONDS: Final = 3.0
+# Of the time for a survey, the part that a node gives itself and its neighbours.
+RELAYED_PART: Final = 0.8
+# Longer than a survey and a change of the configuration together.
+FENCE_SECONDS: Final = 15.0
+RETRY_SECONDS: Final = 0.05
+
+
+class _Survey(msgspec.Struct, array_like=True, frozen=True):
+    """To a node of each region, which passes it on. A node answers once it has applied the configuration `version`.
+
+    The `changed` databases are to get their scope in `regional`; with `refused`, they keep the old one after all.
+    `watched`: the database ids whose use the nodes report. `positions`: what data nodes wait to have applied.
+    """
+
+    changed: list[int] = []
+    regional: list[int] = []
+    refused: bool = False
+    version: int = 0
+    watched: list[int] = []
+    passed_on: bool = False
+    positions: dict[int, int] = {}
+
+
+class Findings(msgspec.Struct, array_like=True, frozen=True):
+    """The answers to a survey. Nodes are named REGION/NODE.
+
+    `silent`: the nodes and regions that did not answer. `applied`: how far the others had applied each log.
+    `selected` and `stored`: the nodes at which a watched database id has clients, and keys. `behind`: those that
+    lack the survey's positions. `holding`: the regions in which every partition has a replica with these positions.
+    """
+
+    objections: list[str] = []
+    silent: list[str] = []
+    applied: dict[int, int] = {}
+    selected: list[tuple[int, str]] = []
+    stored: list[tuple[int, str]] = []
+    behind: list[str] = []
+    holding: list[str] = []
+
+
+_FINDINGS: Final = msgspec.msgpack.Decoder(Findings)
+
+
+class RegionalDatabases:
+    """Applies the settings `databases.N.scope` and `instances` to a node, and checks changes of scope.
+
+    `regions(kind)` gives the other regions with their reachable nodes, with a `kind` only those that answer it.
+    `neighbours()` gives the other nodes of this region, and `version()` that of the configuration. `stores`: this is a
+    data node. `covers(nodes)`: whether every partition has a reachable replica other than these nodes.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        frontend: Frontend,
+        remote: Remote,
+        homes: Homes,
+        arrivals: Arrivals,
+        *,
+        place: tuple[str, str],
+        regions: Callable[[int | None], Mapping[str, Sequence[str]]],
+        neighbours: Callable[[], Sequence[str]],
+        version: Callable[[], int],
+        stores: bool,
+        covers: Callable[[Collection[str]], bool],
+    ) -> None:
+        self._store, self._frontend, self._remote, self._homes = store, frontend, remote, homes
+        self._region, self._node = place
+        self._regions, self._neighbours, self._version = regions, neighbours, version
+        self._arrivals, self._stores, self._covers = arrivals, stores, covers
+        # Whether a global database has sealed generations.
+        self.has_seals: Callable[[int], bool] = lambda _number: False
+        self._settings: Settings = {}
+        # The global databases whose copies are on their way, and the current ids of instances by their first ones.
+        self._awaited: list[Instance] = []
+        self._current: dict[int, int] = {}
+        # By number, the `copied` that this region is known to have. None until the first settings.
+        self._arrived: dict[int, str] | None = None
+        self._paused = False
+        # By key prefix, until when a change of scope keeps this node from writing it.
+        self._fences: dict[bytes, float] = {}
+        self._changed = trio.Event()
+        remote.servers[DATABASE_SCOPE] = self._serve
+
+    async def run(self) -> None:
+        """Lift the fences of scope changes in time, and select copies that have arrived, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._select_copies)
+            await self._lift_fences()
+
+    async def _select_copies(self) -> None:
+        while True:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_after, self._changed, nursery.cancel_scope)
+                for each in self._awaited:
+                    nursery.start_soon(self._select_copy, each)
+
+    async def _select_copy(self, instance: Instance) -> None:
+        if self._stores:
+            await self._arrivals.reach(instance.copy_positions)
+        while True:
+            found = await self.survey_logs([self._region], instance.copy_positions)
+            # The home's leaders wrote the copy, and a slow follower must not keep the database read-only.
+            is_home = self._homes.table.newest(database_prefix(instance.number)).region == self._region
+            if is_home or not (found.behind or self._region in found.silent):
+                break
+            await trio.sleep(RETRY_SECONDS)
+        self._arrived = (self._arrived or {}) | {instance.number: instance.copied}
+        self.follow(self._settings)
+
+    async def _lift_fences(self) -> None:
+        while True:
+            with trio.move_on_at(min(self._fences.values(), default=math.inf)):
+                await self._changed.wait()
+            self._lift([prefix for prefix, until in self._fences.items() if until <= trio.current_time()])
+
+    def follow(self, settings: Settings) -> None:
+        """Apply the settings. Clients are disconnected if their database number selects other keys from now on."""
+        before, self._settings = self._settings, settings
+        ids = database_ids(self._follow_generations(settings), self._region)
+        self._current = {without_generation(each.id): each.id for each in instances_in(settings) if not each.is_global}
+        if ids != self._frontend.databases:
+            self._frontend.databases = ids
+            # Their watched keys, queued commands and blocking commands belong to the former keys.
+            for client in self._frontend.clients():
+                if client.database not in ids:
+                    self._frontend.close_client(client.id)
+        # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
+        for prefix in self._abandoned_prefixes(_survey_of(settings, before)):
+            self._fences.pop(prefix, None)
+        self._assign_homes()
+
+    def _follow_generations(self, settings: Settings) -> Settings:
+        """Tell the homes of the global databases' generations. Returns the settings with those that are usable here."""
+        table, regional, applied = self._homes.table, regional_in(settings), self._store.applied
+        table.generations, table.copying, self._awaited = {}, set(), []
+        if self._arrived is None:
+            # A restart must not return to a generation that may have been discarded long ago.
+            self._arrived = {each.number: each.copied for each in instances_in(settings) if each.is_global}
+        for each in instances_in(settings):
+            if not each.is_global or each.number in regional:
+                continue
+            table.generations[each.number] = each
+            is_new = each.copied != self._arrived.get(each.number, "")
+            if is_new or (self._stores and lack_of(applied, each.copy_positions)):
+                self._awaited.append(each)
+                table.copying.add(each.number)
+                table.generations[each.number] = each._replace(generation=each.previous)
+                settings = changed(settings, table.generations[each.number].changes())
+        return settings
+
+    def is_sealing(self, number: int) -> bool:
+        """Whether the last move of a database's home still waits for its seal."""
+        return self._homes.table.lacks_seal(self._homes.table.newest(database_prefix(number)))
+
+    def is_retired(self, keys: Sequence[bytes]) -> bool:
+        """Whether one of these keys is in a former generation of a regional instance."""
+        return any(self._current.get(without_generation(each), each) != each for each in map(database_of, keys))
+
+    def pause(self, paused: bool) -> None:
+        """Make writes to the instances that this region serves wait, or let them go on."""
+        self._paused = paused
+        self._assign_homes()
+
+    def is_regional(self, number: int) -> bool:
+        """Whether the database with this number is regional."""
+        return number in regional_in(self._settings)
+
+    def info(self) -> dict[str, str]:
+        """The fields of INFO: the regional databases, and this node's keys of all their instances and generations."""
+        regional, sizes = regional_in(self._settings), access.database_key_counts(self._store)
+        return {
+            "regional_databases": ",".join(map(str, regional)),
+            "regional_stored_keys": ",".join(f"db{number}={sizes[number]}" for number in regional),
+        }
+
+    def _assign_homes(self) -> None:
+        homes = {
+            database_prefix(each.id): (each.writer, each.moving)
+            for each in instances_in(self._settings)
+            if (each.holder or each.moving) and not each.is_global
+        }
+        if self._paused:
+            homes = {
+                database_prefix(each): (self._region, True) for each in self._frontend.databases if is_regional_id(each)
+            } | {prefix: home for prefix, home in homes.items() if home[0] != self._region}
+        homes |= dict.fromkeys(self._fences, (self._region, True))
+        self._homes.assign(
+            [Move(prefix, 0, 0, home, None if fenced else {}) for prefix, (home, fenced) in homes.items()]
+        )
+        self._changed.set()
+        self._changed = trio.Event()
+
+    def _lift(self, prefixes: Collection[bytes]) -> None:
+        if [prefix for prefix in prefixes if self._fences.pop(prefix, None) is not None]:
+            self._assign_homes()
+
+    # -- changes of scope -------------------------------------------------------------------------
+
+    async def check(self, before: Settings, after: Settings) -> None:
+        """Raise `ConfigError` if a database may not change its scope, or `Unavailable` if a node does not answer."""
+        if not (survey := _survey_of(before, after)).changed:
+            return
+        path = ", ".join(f"databases.{number}.scope" for number in survey.changed)
+        if obstacle := next(self._obstacles(survey), None):
+            raise ConfigError(f"{path} was not changed: {obstacle}")
+        findings = await self._ask_all(survey)
+        if findings.objections or findings.silent:
+            await self._ask_all(replace(survey, refused=True))
+        if findings.objections:
+            raise ConfigError(f"{path} was not changed: {findings.objections[0]}")
+        if findings.silent:
+            raise Unavailable(
+                f"{path} was not changed: every node must confirm that the database is empty, but "
+                f"{findings.silent[0]} is unreachable from {self._region}/{self._node} or runs an older release "
+                "(required 1, alive 0)",
+                required=1, alive=0,
+            )  # fmt: skip
+
+    async def confirm(self, before: Settings, after: Settings) -> None:
+        """Wait a bounded time until all nodes have applied a change of scope, so that clients can start at once."""
+        if _survey_of(before, after).changed:
+            await self.survey()
+
+    def _obstacles(self, survey: _Survey) -> Iterator[str]:
+        for each in instances_in(self._settings):
+            if (each.holder or each.moving) and not each.is_global and {each.number, each.alias} & {*survey.changed}:
+                yield f"{each} is taken over: run `everwrite database hand-back {each.number} {each.region}` first"
+        current, tags = self._regions(DATABASE_SCOPE), {instance_id(1, self._region): self._region}
+        for region, nodes in self._regions(None).items():
+            for node in sorted({*nodes} - {*current.get(region, ())}):
+                yield f"{node} runs an older release, which has no regional databases: upgrade it first"
+            if (other := tags.setdefault(instance_id(1, region), region)) != region:
+                yield f"the names of the regions {other} and {region} have the same hash, so they would share keys"
+
+    def _objections(self, survey: _Survey) -> Iterator[str]:
+        for number, prefix in zip(survey.changed, self._abandoned_prefixes(survey), strict=True):
+            to_regional = number in survey.regional
+            if self._has_keys(prefix):
+                # The key is not named: a user may change settings without the right to read it.
+                more = "" if to_regional else " in every region, discard what `everwrite database list` shows as sealed"
+                yield (
+                    f"database {number} is not empty at {self._region}/{self._node}: stop its clients, run FLUSHDB"
+                    f"{more}, and try again"
+                )
+            if to_regional and any(database_of(each) == number for each in self._homes.homed_prefixes()):
+                yield f"keys of database {number} have a home region of their own: remove it first"
+            if to_regional and self.has_seals(number):
+                yield f"database {number} has sealed keys: run `everwrite database discard {number}` first"
+
+    def _abandoned_prefixes(self, survey: _Survey) -> list[bytes]:
+        """The prefix that the keys of each changed database have before the change."""
+        return [
+            database_prefix(instance_in(self._settings, each, ALL_REGIONS).id)
+            if each in survey.regional
+            else instances_prefix(each)
+            for each in survey.changed
+        ]
+
+    def _has_keys(self, prefix: bytes) -> bool:
+        return any(key.startswith(prefix) for key, _ in access.keys(self._store, prefix, 1))
+
+    # -- surveys ----------------------------------------------------------------------------------
+
+    async def survey(self, *watched: int) -> Findings:
+        """Ask every node, once it has applied this node's configuration, how it uses these database ids."""
+        return await self._ask_all(_Survey(version=self._version(), watched=[*watched]))
+
+    async def survey_logs(self, regions: Collection[str], positions: Mapping[int, int]) -> Findings:
+        """Ask the nodes of some regions how far they have applied the logs. They wait briefly for `positions`."""
+        return await self._ask_all(_Survey(positions=dict(positions)), regions)
+
+    async def _ask_all(self, survey: _Survey, only: Collection[str] | None = None) -> Findings:
+        request = Request(
+            self._remote.ask, DATABASE_SCOPE, msgspec.msgpack.encode(survey), _FINDINGS.decode, SURVEY_SECONDS
+        )
+        found: dict[str, Findings] = {}
+
+        async def ask(region: str, nodes: Sequence[str]) -> None:
+            first = (await call_peers(request, InTurn(lambda: nodes))).first
+            found[region] = Findings(silent=[region]) if first is None else first
+
+        async with trio.open_nursery() as nursery:
+            for region, nodes in {**self._regions(DATABASE_SCOPE), self._region: [self._node]}.items():
+                if only is None or region in only:
+                    nursery.start_soon(ask, region, nodes)
+        return _combined([findings for _, findings in sorted(found.items())])
+
+    async def _serve(self, payload: bytes, seconds: float) -> bytes:
+        survey, seconds = msgspec.msgpack.decode(payload, type=_Survey), seconds * RELAYED_PART
+        passed_on = msgspec.msgpack.encode(replace(survey, passed_on=True))
+        request = Request(self._remote.ask, DATABASE_SCOPE, passed_on, _FINDINGS.decode, seconds)
+        deadline = trio.current_time() + seconds
+        replies = await call_peers(request, everybody(() if survey.passed_on else self._neighbours()))
+        with trio.move_on_at(deadline):
+            while self._version() < survey.version:
+                await self._changed.wait()
+            if self._stores:
+                await self._arrivals.reach(survey.positions)
+        silent = Findings(silent=[f"{self._region}/{node}" for node in sorted(replies.failures)])
+        found = _combined([self._findings(survey), silent, *replies.answers.values()])
+        if not survey.passed_on and self._covers({name.partition("/")[2] for name in (*found.silent, *found.behind)}):
+            found = replace(found, holding=[self._region])
+        return msgspec.msgpack.encode(found)
+
+    def _findings(self, survey: _Survey) -> Findings:
+        name = f"{self._region}/{self._node}"
+        if self._version() < survey.version:
+            return Findings(silent=[name])
+        if survey.refused:
+            self._lift(self._abandoned_prefixes(survey))
+            return Findings()
+        if objections := list(self._objections(survey)):
+            return Findings(objections)
+        if survey.changed:
+            # A key that was written from now on would be hidden by the change.
+            self._fences |= dict.fromkeys(self._abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
+            self._assign_homes()
+        selected = {client.database for client in self._frontend.clients()} if survey.watched else set()
+        selected |= {each._replace(generation=each.previous).id for each in self._awaited}
+        return Findings(
+            applied=dict(self._store.applied),
+            selected=[(each, name) for each in survey.watched if each in selected],
+            stored=[(each, name) for each in survey.watched if self._has_keys(database_prefix(each))],
+            behind=[name] if self._stores and lack_of(self._store.applied, survey.positions) else [],
+        )
+
+
+def check_peer(hello: Hello, settings: Settings) -> None:
+    """Raise `PeerError` for a node that would select the wrong keys of a regional or sealed database."""
+    if answers(hello, DATABASE_SCOPE):
+        return
+    reasons = [f"database {number} is regional" for number in regional_in(settings)]
+    reasons += [f"{each} was sealed" for each in instances_in(settings) if each.is_global and each.generation]
+    if reasons:
+        raise PeerError(
+            f"peer {hello.region}/{hello.node} runs a release without regional databases, and {reasons[0]}: upgrade "
+            "the peer",
+            cause="release_too_old",
+        )
+
+
+async def _cancel_after(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
+    scope.cancel()
+
+
+def _survey_of(before: Settings, after: Settings) -> _Survey:
+    regional = regional_in(after)
+    return _Survey(sorted({*regional} ^ {*regional_in(before)}), regional)
+
+
+def _combined(parts: Sequence[Findings]) -> Findings:
+    return Findings(
+        [each for part in parts for each in part.objections],
+        [each for part in parts for each in part.silent],
+        dict(merge({}, *(part.applied for part in parts))),
+        [each for part in parts for each in part.selected],
+        [each for part in parts for each in part.stored],
+        [each for part in parts for each in part.behind],
+        [each for part in parts for each in part.holding],
+    )

@@ -1,0 +1,115 @@
+"""CLIENT TRACKING at the leader: reports the keys that change in its log, whichever region wrote them."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from hashlib import blake2b, sha1
+from typing import TYPE_CHECKING, Final
+
+from everwrite.bindings import access
+from everwrite.errors import LogCutError
+from everwrite.replica.key_stream import KeyStream
+from everwrite.server.requests.pubsub.notifications import split_database
+from everwrite.server.requests.pubsub.topics import FLUSH, TRACKING, Publication
+
+if TYPE_CHECKING:
+    from everwrite.replica.store import Store
+    from everwrite.server.requests.reactor.events import Events
+
+__all__ = ["ALL_KEYS", "WITH_COMMANDS", "Changes", "fingerprint", "script_name"]
+
+# The topics of tracking clients. Those with NOLOOP also need the command that made each change.
+ALL_KEYS: Final = (TRACKING, b"")
+WITH_COMMANDS: Final = (TRACKING, b"noloop")
+COMMANDS_MAX: Final = 65536
+EXPIRED_MAX: Final = 16384
+SCRIPT_NAME_BYTES_MAX: Final = 128
+_RECORD_PREFIX: Final = b"\0ew.once\0"
+
+
+def fingerprint(words: Sequence[bytes]) -> bytes:
+    """Identifies a command both at the client's node and at the leader, where its keys have their stored form."""
+    digest = blake2b(digest_size=12)
+    for each in words:
+        each = split_database(each)[1]
+        digest.update(b"%d:" % len(each))
+        digest.update(each)
+    return digest.digest()
+
+
+def script_name(words: Sequence[bytes]) -> bytes:
+    """Identifies the script or function that a command runs, whatever its arguments."""
+    if words[0].lower() in (b"eval", b"eval_ro"):
+        return sha1(words[1], usedforsecurity=False).hexdigest().encode()
+    return words[1][:SCRIPT_NAME_BYTES_MAX].lower()
+
+
+class Changes:
+    """Follows the log of `store` while it is `open`."""
+
+    def __init__(self, store: Store, events: Events) -> None:
+        self._store = store
+        self._events = events
+        self._stream: KeyStream | None = None
+        # Commands that the stream has not reached: the timestamps before and after each, and its fingerprint.
+        self._commands: deque[tuple[int, int, bytes]] = deque(maxlen=COMMANDS_MAX)
+        # Keys whose expiry was reported, and that have not changed since.
+        self._expired: OrderedDict[bytes, None] = OrderedDict()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether changes are being reported."""
+        return self._stream is not None
+
+    def open(self) -> None:
+        """Report changes from now on."""
+        if self._stream is None:
+            self._stream = KeyStream(self._store)
+
+    def close(self) -> None:
+        """Stop reporting changes."""
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+            self._commands.clear()
+            self._expired.clear()
+
+    def note_command(self, words: Sequence[bytes], before: int, after: int) -> None:
+        """A command has made this node's changes with timestamps above `before`, up to `after`."""
+        self._commands.append((before, after, fingerprint(words)))
+
+    def note_expired(self, key: bytes) -> None:
+        """The expiry of a stored key has been reported, so its removal need not be."""
+        self._expired[key] = None
+        if len(self._expired) > EXPIRED_MAX:
+            self._expired.popitem(last=False)
+
+    def _is_removal_of_expired(self, key: bytes) -> bool:
+        if key not in self._expired:
+            return False
+        del self._expired[key]
+        return access.kind(self._store, key) == "none"
+
+    def next_messages(self) -> list[Publication] | None:
+        """The messages for the next part of the log; None at its end."""
+        if self._stream is None:
+            return None
+        try:
+            changes = self._stream.next_changes()
+        except LogCutError:
+            self.close()
+            self.open()
+            return [(FLUSH, b"", b"")]
+        if not changes:
+            return None
+        leads, commands = self._events.leads, self._commands
+        # One message for each key and command.
+        messages: dict[tuple[bytes, int], Publication] = {}
+        for key, timestamp in changes:
+            while commands and commands[0][1] < timestamp:
+                commands.popleft()
+            _, end, command = commands[0] if commands and commands[0][0] < timestamp else (0, 0, b"")
+            if leads(key) and not (key.startswith(_RECORD_PREFIX) or self._is_removal_of_expired(key)):
+                messages[key, end] = TRACKING, split_database(key)[1], command
+        return list(messages.values())

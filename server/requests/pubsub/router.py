@@ -1,0 +1,333 @@
+"""Carries subscriptions and messages between nodes. Sans-I/O; the replicator passes it the links' events.
+
+Subscriptions travel from the node that dialled a link, messages towards it. Within a region every node knows the
+subscriber counts of all others. A node that follows a node of another region, as its gateway, tells it the topics of
+the whole region; each message crosses to one gateway, which fans it out.
+
+Invariants:
+- A message takes one path to each node, and links keep its order. Only `recover` sends one again.
+- The confirmation of a subscription change follows every message that was sent under the old subscriptions.
+- A link has at most WINDOW_BYTES in flight and BACKLOG_BYTES waiting, each plus one frame. The rest is dropped.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from everwrite.errors import PeerError
+from everwrite.server.replication.protocol.effects import Effect, PubSubReceived, SendFrame
+from everwrite.server.replication.protocol.features import Feature
+from everwrite.server.replication.protocol.membership import Link
+from everwrite.server.replication.protocol.messages import (
+    Message,
+    Published,
+    PublishedAck,
+    Subscriptions,
+    SubscriptionsAck,
+)
+from everwrite.server.replication.protocol.protocol import Role
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.requests.pubsub.recovered import Duplicates
+from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, Interest, Publication, Topic
+
+__all__ = ["Router"]
+
+FRAME_BYTES: Final = 256 << 10
+WINDOW_BYTES: Final = 2 << 20
+BACKLOG_BYTES: Final = 32 << 20
+SUBSCRIPTION_FRAMES_MAX: Final = 8
+# A path has at most two hubs.
+HOPS_MAX: Final = 2
+# Of `SendFrame`; those of forwarded requests and their answers are far closer to zero.
+SERIES: Final = -(1 << 62)
+ITEM_BYTES: Final = 16
+_LOST: Final[Publication] = (FLUSH, b"", b"")
+
+
+@dataclass(slots=True)
+class _Inlet:
+    """A link on which this node subscribes. `dirty`: the topics whose counts the peer has not been sent."""
+
+    session: Session
+    node: str
+    origin: int
+    near: bool
+    acked: int
+    dirty: dict[Topic, None]
+    setting_dirty: bool
+    in_flight: int = 0
+    lagging: bool = False  # confirmations do not wait for it
+
+
+@dataclass(slots=True)
+class _Outlet:
+    """A link on which this node publishes. `backlog`: frames, each with the size that it takes of the window."""
+
+    session: Session
+    region: str
+    origin: int
+    interest: Interest = field(default_factory=Interest)
+    backlog: deque[tuple[bytes, int]] = field(default_factory=deque)
+    backlog_bytes: int = 0
+    in_flight: int = 0
+    gap: bool = False  # messages were dropped, and the peer has not been told
+
+
+class Router:
+    """One node's part. Methods that return effects want them performed in order.
+
+    `hubs()` gives, for each region that is reached through another one, that other region. `region` holds the
+    subscriptions of this node's whole region. `setting` is the newest cluster-wide value of notify-keyspace-events with
+    its time (Unix milliseconds), or time 0 if none was set.
+    """
+
+    def __init__(self, region: str, hubs: Callable[[], Mapping[str, str]] = dict) -> None:
+        self.region = Interest()
+        self.setting = (0, "")
+        self.version = 0  # counts this node's changes of subscriptions and of the setting
+        self.sent = self.received = self.dropped = 0
+        self._name = region
+        self._hubs = hubs
+        self._own = Interest()
+        self._duplicates = Duplicates()
+        self._inlets: dict[int, _Inlet] = {}
+        self._outlets: dict[int, _Outlet] = {}
+        self._effects: list[Effect] = []
+
+    # -- for the node
+
+    def subscribe(self, topic: Topic, change: int) -> None:
+        """Change the number of this node's subscriptions to a topic. `flush` has to follow."""
+        self.version += 1
+        self._own.add(topic, change)
+        self._count(topic, change)
+        for inlet in self._inlets.values():
+            if inlet.near:
+                inlet.dirty[topic] = None
+
+    def configure(self, now_ms: int, value: str) -> None:
+        """Set notify-keyspace-events for the cluster. `flush` has to follow."""
+        self._adopt((max(now_ms, self.setting[0] + 1), value))
+
+    def flush(self) -> list[Effect]:
+        """Send the subscription changes."""
+        for inlet in self._inlets.values():
+            while (inlet.dirty or inlet.setting_dirty) and inlet.in_flight < SUBSCRIPTION_FRAMES_MAX:
+                self._send_subscriptions(inlet)
+        effects, self._effects = self._effects, []
+        return effects
+
+    def publish(self, messages: Sequence[Publication]) -> list[Effect]:
+        """Send messages of this node to the other nodes that have subscribers for them."""
+        if self._outlets:
+            self._fan_out(messages)
+            if crossing := [message for message in messages if message[0] in (CHANNEL, SHARD)]:
+                gateways = self._gateways()
+                for outlet in gateways.values():
+                    self._send_matching(outlet, crossing)
+                for region in self._hubs():
+                    if region not in gateways:
+                        self._relay(crossing, region, 0)
+        return self.flush()
+
+    def recover(self, leader: int, messages: list[Publication]) -> list[Effect]:
+        """Send messages to the region, this node included, in place of the failed leader with this origin."""
+        for outlet in self._outlets.values():
+            if outlet.region == self._name and outlet.origin != leader:
+                self._send_matching(outlet, messages, leader)
+        self._effects.append(PubSubReceived(self._duplicates.recovered_for(leader, messages)))
+        return self.flush()
+
+    def confirmed(self) -> int:
+        """The `version` that all connected nodes of the region know, except for those that lag."""
+        waited_for = (inlet.acked for inlet in self._inlets.values() if inlet.near and not inlet.lagging)
+        return min(waited_for, default=self.version)
+
+    def give_up(self, version: int) -> None:
+        """Stop waiting for the nodes that have not confirmed `version`, until they have caught up."""
+        for inlet in self._inlets.values():
+            inlet.lagging |= inlet.acked < version
+
+    def hears(self, nodes: Collection[str]) -> bool:
+        """Whether all of these nodes of the region can send messages to this one."""
+        return {inlet.node for inlet in self._inlets.values() if inlet.near and not inlet.lagging}.issuperset(nodes)
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the messages that wait for slow peers."""
+        return sum(outlet.backlog_bytes for outlet in self._outlets.values())
+
+    # -- for the replicator
+
+    def greeted(self, link: Link) -> list[Effect]:
+        """Start to use a link whose hello was accepted, unless the peer's release lacks pub/sub."""
+        session, hello = link.session, link.session.hello
+        if hello is None or not hello.features & Feature.PUBSUB:
+            return []
+        near = hello.region == self._name
+        if session.role is Role.SENDER:
+            self._outlets[session.connection] = _Outlet(session, hello.region, hello.origin)
+            return []
+        dirty = dict.fromkeys(self._own if near else (topic for topic in self.region if topic[0] != TRACKING))
+        has_setting = self.setting[0] > 0
+        acked = 0 if dirty or has_setting else self.version
+        self._inlets[session.connection] = _Inlet(session, hello.node, hello.origin, near, acked, dirty, has_setting)
+        return self.flush()
+
+    def link_lost(self, link: Link) -> list[Effect]:
+        """Forget a link, and the subscriptions that came on it."""
+        inlet = self._inlets.pop(link.session.connection, None)
+        outlet = self._outlets.pop(link.session.connection, None)
+        if inlet is not None and inlet.near:
+            self._effects.append(PubSubReceived([_LOST]))
+        if outlet is not None and outlet.region == self._name:
+            for topic in outlet.interest:
+                self._count(topic, -outlet.interest.count(topic))
+            self._effects.append(PubSubReceived([]))
+        return self.flush()
+
+    def handle(self, link: Link, message: Message) -> list[Effect]:
+        """Take a pub/sub message. Raises `PeerError` if it is out of place."""
+        inlet, outlet = self._inlets.get(link.session.connection), self._outlets.get(link.session.connection)
+        if isinstance(message, Published) and inlet is not None:
+            self._take_messages(inlet, message)
+        elif isinstance(message, SubscriptionsAck) and inlet is not None and inlet.in_flight:
+            inlet.in_flight -= 1
+            inlet.acked = max(inlet.acked, message.version)
+            inlet.lagging &= bool(inlet.in_flight or inlet.dirty)
+            self._effects.append(PubSubReceived([]))
+        elif isinstance(message, Subscriptions) and outlet is not None:
+            self._take_subscriptions(outlet, message)
+        elif isinstance(message, PublishedAck) and outlet is not None and message.size <= outlet.in_flight:
+            outlet.in_flight -= message.size
+            self._pump(outlet)
+        else:
+            raise PeerError(f"{link.session.who} sent an unexpected {type(message).__name__}", cause="illegal_message")
+        return self.flush()
+
+    # -- subscriptions
+
+    def _count(self, topic: Topic, change: int) -> None:
+        count = self.region.add(topic, change)
+        if count in (0, change) and topic[0] != TRACKING:
+            for inlet in self._inlets.values():
+                if not inlet.near:
+                    inlet.dirty[topic] = None
+
+    def _adopt(self, setting: tuple[int, str]) -> None:
+        self.setting = setting
+        self.version += 1
+        for inlet in self._inlets.values():
+            inlet.setting_dirty = True
+
+    def _send_subscriptions(self, inlet: _Inlet) -> None:
+        interest = self._own if inlet.near else self.region
+        counts, size = [], 0
+        while inlet.dirty and size < FRAME_BYTES:
+            topic, _ = inlet.dirty.popitem()
+            counts.append((*topic, interest.count(topic)))
+            size += len(topic[1]) + ITEM_BYTES
+        message = Subscriptions(0 if inlet.dirty else self.version, counts, *self.setting)
+        inlet.setting_dirty = False
+        inlet.in_flight += 1
+        self._emit(inlet.session, inlet.session.encode(message))
+
+    def _take_subscriptions(self, outlet: _Outlet, message: Subscriptions) -> None:
+        for kind, name, count in message.counts:
+            if change := count - outlet.interest.count((kind, name)):
+                outlet.interest.add((kind, name), change)
+                if outlet.region == self._name:
+                    self._count((kind, name), change)
+        if (setting := (message.setting_ms, message.setting)) > self.setting:
+            self._adopt(setting)
+        self._queue(outlet, SubscriptionsAck(message.version), 0)
+        self._effects.append(PubSubReceived([]))
+
+    # -- messages
+
+    def _take_messages(self, inlet: _Inlet, message: Published) -> None:
+        self._emit(inlet.session, inlet.session.encode(PublishedAck(_size(message.messages))))
+        if message.region:
+            self._relay(message.messages, message.region, message.hops)
+            return
+        self.received += len(message.messages)
+        messages = message.messages
+        if not inlet.near:
+            self._fan_out(messages)
+        elif message.leader:
+            messages = self._duplicates.recovered_for(message.leader, messages)
+        else:
+            messages = self._duplicates.sent_by(inlet.origin, messages)
+        self._effects.append(PubSubReceived(messages))
+
+    def _fan_out(self, messages: Sequence[Publication]) -> None:
+        for outlet in self._outlets.values():
+            if outlet.region == self._name:
+                self._send_matching(outlet, messages)
+
+    def _gateways(self) -> dict[str, _Outlet]:
+        """The link to each other region. It is the oldest one, because a change of path could reorder messages."""
+        return {outlet.region: outlet for outlet in reversed(self._outlets.values()) if outlet.region != self._name}
+
+    def _relay(self, messages: Sequence[Publication], region: str, hops: int) -> None:
+        """Send messages towards a region: directly if there is a link, else to its hub, which knows its topics."""
+        gateways = self._gateways()
+        if region in gateways:
+            self._send_matching(gateways[region], messages)
+        elif hops < HOPS_MAX and (hub := gateways.get(self._hubs().get(region, ""))) is not None:
+            self._send(hub, messages, region, hops + 1)
+
+    def _send_matching(self, outlet: _Outlet, messages: Sequence[Publication], leader: int = 0) -> None:
+        if any(outlet.interest.counts):
+            receivers = outlet.interest.receivers
+            self._send(outlet, [message for message in messages if receivers(message[0], message[1])], leader=leader)
+
+    def _send(
+        self, outlet: _Outlet, messages: Sequence[Publication], region: str = "", hops: int = 0, leader: int = 0
+    ) -> None:
+        for batch, size in _batches(messages):
+            if outlet.backlog_bytes >= BACKLOG_BYTES:
+                self.dropped += len(batch)
+                outlet.gap = outlet.region == self._name
+            else:
+                self.sent += len(batch)
+                self._queue(outlet, Published(batch, region, hops, leader), size)
+
+    def _queue(self, outlet: _Outlet, message: Published | SubscriptionsAck, size: int) -> None:
+        outlet.backlog.append((outlet.session.encode(message), size))
+        outlet.backlog_bytes += size
+        self._pump(outlet)
+
+    def _pump(self, outlet: _Outlet) -> None:
+        while outlet.backlog and outlet.in_flight < WINDOW_BYTES:
+            frame, size = outlet.backlog.popleft()
+            outlet.backlog_bytes -= size
+            outlet.in_flight += size
+            self._emit(outlet.session, frame)
+        if outlet.gap and outlet.backlog_bytes < BACKLOG_BYTES:
+            # Invalidations may have been among the dropped messages.
+            outlet.gap = False
+            self._queue(outlet, Published([_LOST]), _size([_LOST]))
+
+    def _emit(self, session: Session, frame: bytes) -> None:
+        self._effects.append(SendFrame(session.connection, frame, urgent=True, series=SERIES))
+
+
+def _size(messages: Sequence[Publication]) -> int:
+    return sum([len(channel) + len(payload) + ITEM_BYTES for _, channel, payload in messages])
+
+
+def _batches(messages: Sequence[Publication]) -> Iterator[tuple[list[Publication], int]]:
+    """Split messages into lists of about FRAME_BYTES, each with its `_size`."""
+    batch, size = [], 0
+    for message in messages:
+        batch.append(message)
+        size += len(message[1]) + len(message[2]) + ITEM_BYTES
+        if size >= FRAME_BYTES:
+            yield batch, size
+            batch, size = [], 0
+    if batch:
+        yield batch, size

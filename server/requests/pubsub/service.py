@@ -1,0 +1,360 @@
+"""Pub/sub on one node: connects the frontend's clients and events with the other nodes."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.resp.arguments import LATER
+from everwrite.server.commands.resp.glob import matches
+from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
+from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, PubSubReceived
+from everwrite.server.requests.pubsub.changes import WITH_COMMANDS, Changes, script_name
+from everwrite.server.requests.pubsub.channels import Channels
+from everwrite.server.requests.pubsub.notifications import KeyState, Notifications, split_database
+from everwrite.server.requests.pubsub.pushes import OutputLimit, Pushes
+from everwrite.server.requests.pubsub.recovered import decode_record, encode_record
+from everwrite.server.requests.pubsub.router import Router
+from everwrite.server.requests.pubsub.topics import (
+    CHANNEL,
+    FLUSH,
+    PATTERN,
+    REGIONAL,
+    REGIONAL_SHARD,
+    SCRIPT_READ,
+    SCRIPT_READS,
+    SHARD,
+    TRACKING,
+    Publication,
+)
+from everwrite.server.requests.pubsub.tracking import Tracking
+
+if TYPE_CHECKING:
+    from everwrite.replica.store import Store
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["PubSub"]
+
+# How long a subscription waits for a node of the region that is connected but does not answer.
+CONFIRM_SECONDS: Final = 1.0
+EXPIRY_SECONDS: Final = 0.02
+# While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
+BLIND_SECONDS: Final = 1.0
+_FLUSHES: Final = frozenset(index for index, row in enumerate(TABLE) if row.name in ("flushall", "flushdb"))
+_SCRIPTS: Final = frozenset(index for index, row in enumerate(TABLE) if "@scripting" in row.categories and row.keys)
+
+
+class _Confirmation(NamedTuple):
+    version: int
+    deadline: float
+    finish: Callable[[], bytes]
+
+
+class PubSub:
+    """A node's channels, keyspace notifications and client tracking; the listener of `frontend.events`.
+
+    `perform` carries out the effects of `router`. `data_nodes()` gives the other data nodes of the region.
+    `commands` has the handlers for `Control`. Everything runs in the thread of the trio loop.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        frontend: Frontend,
+        config: NodeConfig,
+        router: Router,
+        perform: Callable[[list[Effect]], object] = lambda effects: None,
+        data_nodes: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        self.router = router
+        limit = config.pubsub_buffer_bytes, config.pubsub_soft_buffer_bytes, config.pubsub_soft_buffer_seconds
+        self.pushes = Pushes(frontend, OutputLimit(*limit))
+        self.channels = Channels(router, self.pushes, self._confirm)
+        self.tracking = Tracking(frontend, router, self.pushes, self._confirm, config.tracking_table_max_keys)
+        subscribing = {name: partial(self._chain, run) for name, run in self.channels.commands.items()}
+        self.commands = subscribing | self.tracking.commands
+        self._frontend = frontend
+        self._events = frontend.events
+        self._perform = perform
+        self._data_nodes = data_nodes
+        self._notifications = Notifications(lambda: frontend.databases)
+        self._changes = Changes(store, self._events)
+        self._configured_events = config.notify_keyspace_events
+        self._mode: tuple[str, bool, bool, bool] | None = None
+        self._script_reads: list[Publication] = []
+        self._notes_commands = False
+        self._watches_expiry = False
+        self._confirmations: dict[Client, _Confirmation] = {}  # oldest first
+        self._leaders = LeadersChanged()
+        self._published = 0
+        self._polling = False
+        self.watches_log = False
+        # Takes (request, index, timestamp, record), to keep beside the reply of a forwarded command.
+        self.record_messages: Callable[[int, int, int, bytes], None] | None = None
+        self._timer = trio.CancelScope()
+        self._events.listen(self)
+        self._arrange()
+
+    # -- for command handlers
+
+    def publish(self, channel: bytes, payload: bytes, *, shard: bool = False, regional: bool = False) -> int:
+        """Stage a message of the running command; a `regional` one stays here. Returns its receivers in the region."""
+        kind = (REGIONAL_SHARD if shard else REGIONAL) if regional else (SHARD if shard else CHANNEL)
+        self._published += 1
+        self._events.stage((kind, channel, payload))
+        return self.router.region.receivers(kind, channel)
+
+    def notify(self, kind: str, event: str, stored: bytes) -> None:
+        """Add a keyspace event of class `kind` to those that derive from the running command's row."""
+        self._notifications.add_side_effect(kind, event, stored)
+
+    def mark(self) -> int:
+        """The position among the running command's messages and events, for `truncate`."""
+        return len(self._events.staged)
+
+    def truncate(self, mark: int) -> None:
+        """Drop what was staged since `mark`, because its writes were rolled back."""
+        del self._events.staged[mark:]
+
+    def channels_matching(self, pattern: bytes, *, shard: bool = False) -> list[bytes]:
+        """The channels that have subscribers in the region."""
+        return [name for name in self.router.region.counts[SHARD if shard else CHANNEL] if matches(pattern, name)]
+
+    def subscribers(self, channel: bytes, *, shard: bool = False) -> int:
+        """The number of a channel's subscribers in the region, without those to patterns."""
+        return self.router.region.count((SHARD if shard else CHANNEL, channel))
+
+    def pattern_count(self) -> int:
+        """The number of different patterns that have subscribers in the region."""
+        return len(self.router.region.counts[PATTERN])
+
+    def reset(self, client: Client) -> None:
+        """End a client's subscriptions and its tracking."""
+        self.channels.forget(client)
+        self.tracking.forget(client)
+        self._events.request_delivery()
+
+    def client_fields(self, client: Client) -> dict[str, object]:
+        """A client's fields of CLIENT LIST."""
+        counts = self.channels.counts(client)
+        return {
+            "flags": "P" * client.subscribed + self.tracking.flags(client),
+            "sub": counts[CHANNEL],
+            "psub": counts[PATTERN],
+            "ssub": counts[SHARD],
+            "redir": self.tracking.redirection(client),
+        }
+
+    @property
+    def keyspace_events(self) -> str:
+        """The value of notify-keyspace-events. Setting it reaches all nodes, and raises ValueError for a bad flag."""
+        set_at, flags = self.router.setting
+        return flags if set_at else self._configured_events
+
+    @keyspace_events.setter
+    def keyspace_events(self, flags: str) -> None:
+        self.router.configure(time.time_ns() // 1_000_000, normalize_keyspace_events(flags))
+        self._advance()
+
+    def statistics(self) -> dict[str, int]:
+        """Gauges and counters, by their names in INFO. The numbers of channels and patterns are the region's."""
+        router = self.router
+        return {
+            "pubsub_clients": len(self.channels),
+            "pubsub_channels": len(router.region.counts[CHANNEL]),
+            "pubsub_patterns": len(router.region.counts[PATTERN]),
+            "pubsubshard_channels": len(router.region.counts[SHARD]),
+            "pubsub_published": self._published,
+            "pubsub_delivered": self.channels.delivered,
+            "pubsub_unacknowledged": self._events.dropped,
+            "pubsub_peer_sent": router.sent,
+            "pubsub_peer_received": router.received,
+            "pubsub_peer_dropped": router.dropped,
+            "pubsub_peer_backlog_bytes": router.backlog_bytes,
+            "client_output_buffer_limit_disconnections": self.pushes.disconnections,
+            **self.tracking.statistics(),
+        }
+
+    # -- for the frontend
+
+    def deliver(self, messages: Sequence[Publication], departed: Sequence[Client]) -> None:
+        """Send this node's messages everywhere, and forget clients that have disconnected."""
+        for client in departed:
+            self.channels.forget(client)
+            self.tracking.forget(client)
+        if self._script_reads:
+            # First, so that no report of a later change overtakes them.
+            messages, self._script_reads = [*self._script_reads, *messages], []
+        if messages:
+            self._perform(self.router.publish(messages))
+            self._deliver_here(messages)
+        self._advance()
+
+    def staged_for(self, request: int, index: int, timestamp: int, messages: Sequence[Publication]) -> None:
+        """Command `index` of another node's request has run at `timestamp`, and its messages wait for the commit."""
+        if self.record_messages is not None and (record := encode_record(messages, self.router.region)):
+            self.record_messages(request, index, timestamp, record)
+
+    def observed(
+        self, index: int, words: list[bytes], keys: list[KeyState], reply: bytes, before: int, after: int
+    ) -> None:
+        """A command has written, or missed a key. `before` and `after`: the store's last timestamp around it."""
+        if index in _FLUSHES and self._changes.is_open:
+            self._events.stage((FLUSH, b"", b""))
+        if self._notes_commands and after != before:
+            self._changes.note_command(words, before, after)
+        for message in self._notifications.of_command(index, words, keys, reply, changed=after != before):
+            self._events.stage(message)
+
+    def expired(self, key: bytes) -> list[Publication]:
+        """The messages for a stored key whose expiry time has come."""
+        messages = self._notifications.of_expiry(key)
+        if not self._changes.is_open:
+            return messages
+        self._changes.note_expired(key)
+        return [*messages, (TRACKING, split_database(key)[1], b"")]
+
+    def evicted(self, key: bytes) -> list[Publication]:
+        """The messages for a stored key that this node has evicted. Tracking finds it in the log."""
+        return self._notifications.of_eviction(key)
+
+    def script_read(self, words: list[bytes], keys: Collection[bytes]) -> None:
+        """The script of a command that begins with `words` has read these stored keys without declaring them."""
+        name = script_name(words)
+        self._script_reads += [(SCRIPT_READ, split_database(key)[1], name) for key in keys]
+        self._events.request_delivery()
+
+    def tracked(self, client: Client, commands: bytes, waits: bool) -> None:
+        """A connection with tracking has run or forwarded these commands. `waits`: the last one may block."""
+        self.tracking.note_commands(client, commands, waits=waits)
+
+    def attempted(self, client: Client, retried: bool, waits: bool) -> None:
+        """The blocking command of a connection with tracking has taken a step; see `Tracking.note_attempt`."""
+        self.tracking.note_attempt(client, retried=retried, waits=waits)
+
+    # -- for the node
+
+    def received(self, effect: PubSubReceived) -> None:
+        """Take an effect of the router."""
+        self._deliver_here(effect.messages)
+        self._advance()
+
+    def recover(self, leader: int, record: bytes) -> None:
+        """Publish the recorded messages of a committed command whose leader, with this origin, has failed."""
+        self._perform(self.router.recover(leader, decode_record(record)))
+
+    def announce(self, channel: bytes, payload: bytes) -> None:
+        """Publish an event of this node to its own subscribers only."""
+        self.channels.deliver([(CHANNEL, channel, payload)])
+        self.pushes.flush()
+
+    def log_grew(self) -> None:
+        """The store may have committed changes."""
+        if self._polling or not self._changes.is_open:
+            return
+        self._polling = True
+        try:
+            while (messages := self._changes.next_messages()) is not None:
+                self.deliver(messages, ())
+        finally:
+            self._polling = False
+
+    def leaders_changed(self, shown: LeadersChanged) -> None:
+        """Take an effect of the lease machine. Changes go unreported between two leaders, so caches are dropped."""
+        before, self._leaders = self._leaders, shown
+        if (shown.tenure, shown.leaders, shown.relays) != (before.tenure, before.leaders, before.relays):
+            self.tracking.invalidate_all()
+
+    def reported_expiry_ms(self) -> float:
+        """The latest expiry time (Unix milliseconds) of keys that may be removed without losing their events."""
+        if not self._watches_expiry:
+            return math.inf
+        return self._events.expired_until_ms
+
+    async def run(self) -> None:
+        """Announce expired keys and end overdue confirmations, until cancelled."""
+        flushed_at = trio.current_time()
+        try:
+            while True:
+                busy = self._watches_expiry or self._confirmations
+                self._timer = trio.move_on_after(EXPIRY_SECONDS if busy else math.inf)
+                with self._timer:
+                    await trio.sleep_forever()
+                while self._events.poll_expiry():
+                    await trio.lowlevel.checkpoint()
+                oldest = next(iter(self._confirmations.values()), None)
+                if oldest is not None and oldest.deadline <= time.monotonic():
+                    self.router.give_up(oldest.version)
+                    self._advance()
+                if self.tracking and trio.current_time() >= flushed_at + BLIND_SECONDS and not self._hears_leaders():
+                    flushed_at = trio.current_time()
+                    self.tracking.invalidate_all()
+        finally:
+            self._changes.close()
+
+    # -- internals
+
+    def _deliver_here(self, messages: Sequence[Publication]) -> None:
+        self.channels.deliver(messages)
+        self.tracking.deliver(messages)
+
+    def _chain(self, run: Callable[[Client, list[bytes]], object], client: Client, args: list[bytes]) -> object:
+        """Run a subscription command, which may follow an unconfirmed one; see connections/subscriptions.pxd."""
+        if (earlier := self._confirmations.get(client)) is not None:
+            earlier.finish()
+        return run(client, args)
+
+    def _confirm(self, client: Client, finish: Callable[[], bytes]) -> object:
+        earlier = self._confirmations.get(client)
+        deadline = time.monotonic() + CONFIRM_SECONDS if earlier is None else earlier.deadline
+        self._confirmations[client] = _Confirmation(self.router.version, deadline, finish)
+        self._events.request_delivery()
+        return LATER
+
+    def _advance(self) -> None:
+        """Act on changed subscriptions and settings, complete the commands that waited for them, and send pushes."""
+        self._arrange()
+        if effects := self.router.flush():
+            self._perform(effects)
+        confirmed = self.router.confirmed() if self._confirmations else 0
+        for client, confirmation in list(self._confirmations.items()):
+            # A reply can run further commands, which change the confirmations.
+            if confirmation.version <= confirmed and self._confirmations.get(client) is confirmation:
+                del self._confirmations[client]
+                reply = confirmation.finish()
+                self.pushes.flush()
+                self._frontend.reply(client.id, reply)
+        self.pushes.flush()
+        if (self._confirmations or self._watches_expiry) and self._timer.deadline == math.inf:
+            self._timer.cancel()
+
+    def _arrange(self) -> None:
+        """Observe commands, expiry and the log only while somebody needs it."""
+        tracked = self.router.region.counts[TRACKING]
+        mode = self.keyspace_events, bool(tracked), WITH_COMMANDS[1] in tracked, SCRIPT_READS[1] in tracked
+        if mode == self._mode:
+            return
+        self._mode = flags, tracks, self._notes_commands, tracks_reads = mode
+        notifications = self._notifications
+        notifications.configure(flags)
+        writes, misses = notifications.wants("g$lshztn") or self._notes_commands, notifications.wants("m")
+        watched = {index for index, row in enumerate(TABLE) if row.is_leaf and (writes if row.writes else misses)}
+        self._events.watch_commands(watched | _FLUSHES if tracks else watched, _SCRIPTS if tracks_reads else ())
+        self._events.watches_evictions = notifications.wants("e")
+        self._watches_expiry = tracks or notifications.wants("x")
+        self._events.watch_expiry(self._watches_expiry)
+        (self._changes.open if tracks else self._changes.close)()
+        self.watches_log = self._changes.is_open
+
+    def _hears_leaders(self) -> bool:
+        shown = self._leaders
+        sources = [node for node, _ in shown.leaders] if shown.leased else self._data_nodes()
+        return not shown.relays and self.router.hears(sources)

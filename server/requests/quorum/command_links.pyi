@@ -1,0 +1,34 @@
+from collections.abc import Callable
+from typing import Protocol, TypeAlias, final
+
+from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
+from everwrite.server.replication.protocol.messages import Forward
+from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["CommandLinks"]
+
+_Effect: TypeAlias = ForwardReceived | ForwardAnswered | ForwardLost
+_Target: TypeAlias = Callable[[bytes, bool, str, int], object] | tuple[int, int]
+
+class _Carrier(Protocol):
+    @property
+    def forward(self) -> Callable[[str, Forward], None]: ...
+    @property
+    def answer(self) -> Callable[[int, int, bytes, bool, str], None]: ...
+    def refuse(self, connection: int, reason: str) -> None: ...
+
+@final
+class CommandLinks:
+    serving: dict[int, _Target]
+    forwarded: dict[str, int]
+    request_base: int
+    def __init__(
+        self,
+        frontend: Frontend,
+        carrier: _Carrier,
+        name_of: Callable[[int], str],
+        other: Callable[[_Effect], object],
+    ) -> None: ...
+    def next_token(self) -> int: ...
+    def handle(self, effect: _Effect) -> None: ...
+    def serve(self, token: int, forward: Forward, target: _Target) -> None: ...

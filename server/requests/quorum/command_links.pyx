@@ -1,0 +1,85 @@
+"""Carries the reactor's batches of commands, and their replies, between it and the peer links."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint64_t
+
+import secrets
+
+from everwrite.errors import ProtocolError
+from everwrite.server.replication.protocol import effects, messages, request_kinds
+from everwrite.server.replication.protocol import request_flags
+from everwrite.server.requests.quorum import pending_calls
+
+__all__ = ["CommandLinks"]
+
+cdef object COMMANDS = request_kinds.COMMANDS, FIRST_CALL = pending_calls.FIRST_CALL, Forward = messages.Forward
+cdef object ForwardAnswered = effects.ForwardAnswered, ForwardReceived = effects.ForwardReceived
+cdef int BLOCKING = request_flags.BLOCKING
+
+
+@cython.final
+cdef class CommandLinks:
+    """`carrier` is a `Transport`, `name_of` gives a member's name by its number, `other(effect)` gets what is not ours.
+
+    `serving` says by token where replies go: to a callable of (replies, more, refused, wrote_at), or to the request
+    (connection, number) of another node. `forwarded` counts the commands that were sent, by node.
+    """
+
+    cdef readonly dict serving, forwarded
+    cdef object _frontend, _carrier, _name_of, _other
+    cdef uint64_t _tokens
+    cdef readonly uint64_t request_base     # a batch's number plus this is its id in the region
+
+    def __init__(self, frontend, carrier, name_of, other):
+        self.serving, self.forwarded = {}, {}
+        self.request_base = secrets.randbits(62)
+        self._frontend, self._carrier, self._name_of, self._other = frontend, carrier, name_of, other
+        frontend.set_forwarding(self._send_batch, self._served)
+
+    cpdef uint64_t next_token(self) noexcept:
+        """A token for `Frontend.serve_forward`."""
+        self._tokens += 1
+        return self._tokens
+
+    def handle(self, effect):
+        """Take what replication says of requests between nodes."""
+        if type(effect) is ForwardReceived:
+            forward = effect.forward
+            if forward.kind == COMMANDS and not <int>forward.flags & BLOCKING:
+                self.serve(self.next_token(), forward, (effect.connection, forward.number))
+                return
+        elif type(effect) is ForwardAnswered and (answer := effect.answer).number < FIRST_CALL:
+            try:
+                self._frontend.forwarded(answer.number, answer.replies, more=answer.more, refused=answer.refused)
+            except ProtocolError as error:
+                self._carrier.refuse(effect.connection, str(error))
+            return
+        self._other(effect)
+
+    cpdef serve(self, token, forward, target):
+        """Run the commands of a `Forward`; their replies go to `target`, as in `serving`."""
+        self.serving[token] = target
+        if not self._frontend.is_draining and self._frontend.serve_forward(
+            token, forward.level, forward.protocol, <int64_t>forward.timeout_ms * 1_000_000, forward.requests,
+            flags=forward.flags, expires=True, request_id=forward.request_id, tenure=forward.tenure,
+        ):
+            # At once, even in a write stall, which could outlast the deadline.
+            self._frontend.serve()
+        else:
+            self._served(token, b"", False, "this node accepts no requests now", 0)
+
+    def _served(self, token, replies, more, refused, wrote_at):
+        target = self.serving[token] if more else self.serving.pop(token)
+        if type(target) is tuple:
+            self._carrier.answer((<tuple>target)[0], (<tuple>target)[1], replies, more, refused)
+        else:
+            target(replies, more, refused, wrote_at)
+
+    def _send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, flags, tenure=0):
+        cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))
+        node = self._name_of(member)
+        self.forwarded[node] = self.forwarded.get(node, 0) + count
+        request_id = self.request_base + <uint64_t>number if tenure else 0
+        self._carrier.forward(
+            node, Forward(number, COMMANDS, level, protocol, timeout_ms, count, text, flags, 0, request_id, tenure)
+        )

@@ -1,0 +1,65 @@
+"""Redis error replies as exceptions, and the reverse."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everwrite.client.replies import error_of
+from everwrite.errors import (
+    Behind,
+    EverwriteError,
+    ReadTimeout,
+    Recovering,
+    ServerError,
+    Stale,
+    StorageError,
+    Unavailable,
+    WriteTimeout,
+)
+from everwrite.server.commands.resp.resp import Error, encode
+
+__all__ = ["ClockAhead", "Overloaded", "error_reply", "exception_of"]
+
+
+class ClockAhead(Unavailable):
+    """The node that would run the write refuses it, because its clock is ahead."""
+
+
+class Overloaded(Unavailable):
+    """The node that would run the command lacks the time or the memory."""
+
+
+# Replies that the server tells apart, and the Python client does not.
+_REFUSALS: Final = {
+    "UNAVAILABLE this node's clock is ahead": ClockAhead,
+    "LOADING ": Recovering,
+    "OVERLOADED ": Overloaded,
+    "ERR the node's memory for requests is used up": Overloaded,
+}
+
+
+def exception_of(text: str) -> EverwriteError:
+    """The exception for the text of an error reply; `StorageError` if no other fits."""
+    message = text.partition(" ")[2]
+    for prefix, refusal in _REFUSALS.items():
+        if text.startswith(prefix):
+            return refusal(message)
+    error, _ = error_of(text)
+    if isinstance(error, ServerError):
+        return StorageError(message)
+    error.args = (message,)
+    return error
+
+
+def error_reply(error: EverwriteError) -> bytes:
+    """The error reply of Redis's protocol that tells of an exception."""
+    codes: tuple[tuple[type[EverwriteError], str], ...] = (
+        (Behind, "BEHIND"),
+        (Stale, "STALE"),
+        (Recovering, "LOADING"),
+        (Unavailable, "UNAVAILABLE"),
+        (WriteTimeout, "WRITETIMEOUT"),
+        (ReadTimeout, "READTIMEOUT"),
+    )
+    code = next((code for kind, code in codes if isinstance(error, kind)), "ERR")
+    return encode(Error(f"{code} {error}"))

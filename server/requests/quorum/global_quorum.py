@@ -1,0 +1,587 @@
+"""GLOBAL_QUORUM: operations in which a majority of the regions takes part, each with a majority of the key's replicas.
+
+The two phases of a multi-writer register (Attiya, Bar-Noy and Dolev, *Sharing memory robustly in message-passing
+systems*, J. ACM 42, 1995; Lynch and Shvartsman, FTCS 1997), with joins instead of maxima. First a majority of the
+regions tells what it has of the key, and that is joined here. A write then runs, with a timestamp above all that was
+told, and is answered once a majority of the regions holds it. A read is answered at once when they told the same,
+else once a majority holds what it has read: not what has come since, so that it ends however often a key is written.
+
+States go to the regions directly, ahead of the log, which brings the same later. What a region tells it holds: each
+state in an answer is with a majority of the key's replicas there before the answer leaves. So any two majorities of
+regions have a replica in common that connects them. A region that takes a written state also has its leader fetch it
+before it answers, since LOCAL_QUORUM reads ask no other replica. A state that includes a transaction is joined only
+once the log has brought that; see replicator/state_gate.py.
+
+A write may skip the first phase, and turn out to be *overtaken*: so many regions had something newer that every
+majority has one of them. It runs again, with a newer timestamp, if no read has returned it or ever will: then it does
+as if it were invoked only now. That is so when in each of these regions a majority of the replicas, when asked, had a
+newer value and hadn't shown (`Shown`) the one in question. For assume that a read returns it. All that the read's store
+had of the key is held by a majority of the regions, one of which is one of those, and there one of the replicas that
+hold it was asked about the write. Either that replica held it when the read began: whatever else it had came with its
+answer, and the read would have found a newer value, too. So it was the newest there, and was shown: not before the
+replica was asked, and not after that, when it had a newer one. Or the read has brought it, and named it. Then it was
+shown, too, if the replica was asked later; else the replica denies it, and the read begins anew. Reads at other levels,
+SERIAL included, and commands that write what depends on what they read, may see the first attempt.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+
+import msgspec
+import trio
+
+from everwrite.crdt.tokens import positions_in
+from everwrite.errors import (
+    EverwriteError,
+    ReadTimeout,
+    TooLargeError,
+    Unavailable,
+    WriteTimeout,
+    WrongTypeError,
+    shown_key,
+)
+from everwrite.replica.read_repair import question_about
+from everwrite.replica.store import take_timestamp
+from everwrite.server.commands.handlers.windowed import newest_register
+from everwrite.server.common.placement.ring import quorum_of
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.requests.quorum.read_tracker import SHOWN_SECONDS, Shown
+from everwrite.server.requests.quorum.region_calls import (
+    KeyStates,
+    Reach,
+    RegionCalls,
+    StatesReply,
+    majorities,
+    required_regions,
+)
+from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+
+__all__ = ["GlobalQuorum", "LocalQuorum"]
+
+# A frame has room for it and what surrounds it.
+STATE_BYTES_MAX: Final = 144 << 20
+# Who writes a key that was written elsewhere so long ago asks first: another write may be under way.
+DISPUTE_MS: Final = 1000
+
+# Ends what a replica answers: no read gets from it what was asked about (no state is empty).
+UNSEEN: Final = b""
+# The same: it has called unseen what a read wants to return.
+DENIED: Final = b"\0"
+# About as much of several keys goes to a replica at once.
+HELD_BYTES: Final = 4 << 20
+
+T = TypeVar("T")
+
+
+class _Written(NamedTuple):
+    """What the store `origin` has written after the timestamp `since`."""
+
+    origin: int
+    since: int
+
+
+class _Asked(msgspec.Struct, array_like=True, frozen=True):
+    """To a region: join these states of a key, if there are any, and tell what it has that `question` doesn't cover
+    (empty: nothing is wanted). `passed_on`: from another node of the region that is asked. `written`: of these states,
+    tell whether reads can have seen it. `read`: a read returns this write of them (timestamp and origin), unless that
+    is denied. `back`: who asks has begun less than so many seconds before it has the answer."""
+
+    key: bytes
+    question: bytes = b""
+    states: list[bytes] = []
+    passed_on: bool = False
+    written: _Written | None = None
+    read: tuple[int, int] | None = None
+    back: float = SHOWN_SECONDS
+    transactions: dict[int, int] = {}
+
+
+class _Told(msgspec.Struct, array_like=True, frozen=True):
+    """From a region: what it had more, and a question that says what a majority of the replicas there has now.
+
+    `unseen`: no read gets from there what was `written`, and none has. `denied`: that was said of what was `read`.
+    """
+
+    states: list[bytes]
+    question: bytes
+    unseen: bool = False
+    denied: bool = False
+    transactions: dict[int, int] = {}
+
+
+class _Held(msgspec.Struct, array_like=True, frozen=True):
+    """To a replica of the region: join these states of a key, and tell what it had more than `question` covers (empty:
+    nothing is wanted). The rest is as in `_Asked`. `others`: keys that have states there, too."""
+
+    key: bytes
+    states: list[bytes]
+    question: bytes
+    written: _Written | None = None
+    read: tuple[int, int] | None = None
+    back: float = SHOWN_SECONDS
+    others: list[bytes] = []
+    transactions: dict[int, int] | None = None  # None: from a release that cannot decode a `StatesReply`
+
+
+class LocalQuorum(Protocol):
+    """What this node knows of its own region, and does there: a `LocalReplicas`."""
+
+    @property
+    def node(self) -> str: ...
+    def serves(self, key: bytes) -> bool: ...
+    def stores(self, key: bytes) -> bool: ...
+    def write_sets(self, key: bytes) -> Sequence[Sequence[str]]: ...
+    def note_joined(self, keys: Sequence[bytes]) -> None: ...
+    async def read_quorum(self, keys: Sequence[bytes], seconds: float) -> None: ...
+    async def include_leader(self, keys: Sequence[bytes], seconds: float) -> None: ...
+
+
+class _Unread(NamedTuple):
+    """Of a key that was written without being read: what this node knew of it (a vector), and what was written, after
+    which timestamp, and when that was taken."""
+
+    seen: Mapping[int, int]
+    value: bytes
+    since: int
+    begun: float
+
+
+class _Found(NamedTuple):
+    """What a read has found of a key: the regions that hold it, and what others are asked to."""
+
+    holding: frozenset[str]
+    asked: Mapping[str, _Asked]
+
+
+class GlobalQuorum:
+    """See the module.
+
+    `joined` is called after states were joined. For acknowledgements nobody waits longer than `patience` seconds,
+    whatever a client says: a replica that is filled anew counts on that.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        local: LocalQuorum,
+        reach: Reach,
+        *,
+        joined: Callable[[], object],
+        patience: float,
+        dispute_ms: int = DISPUTE_MS,
+    ) -> None:
+        self._store = store
+        self._local = local
+        self._own_region, self._regions, self._call, *_, self._tunnelled, self._reach_transactions = reach
+        self._states = KeyStates(store, joined)
+        self._patience = patience
+        self._dispute_ms = dispute_ms
+        self._shown = Shown(SHOWN_SECONDS)
+        self._calls = RegionCalls(
+            REGION,
+            _Asked,
+            _Told,
+            reach,
+            serves=local.serves,
+            carry_out=self._carry_out,
+            learn=self._learn,
+        )
+        self.serve = self._calls.serve
+
+    def ring_changed(self) -> None:
+        """This node may answer for keys from now on that others have shown before."""
+        self._shown.forget()
+
+    # -- operations -------------------------------------------------------------------------------
+
+    def admit(self) -> None:
+        """Raise `Unavailable` when fewer than a majority of the regions can be reached."""
+        required_regions(self._regions(), self._tunnelled)
+
+    async def before(self, keys: Sequence[bytes], seconds: float) -> None:
+        """Bring what a majority of the regions has of these keys into the store, before they are written.
+
+        Raises `Unavailable`, `ReadTimeout` and what the own region's quorum raises; nothing was done then.
+        """
+        self.admit()
+        deadline = trio.current_time() + seconds
+        await _each(keys, lambda key: self._gather(key, deadline))
+
+    async def read(self, keys: Sequence[bytes], seconds: float, action: Callable[[float], Awaitable[T]]) -> T:
+        """The result of an `action` that reads these keys and is given how many seconds are left.
+
+        A majority of the regions holds what it has read when this returns. Raises what `before` raises.
+        """
+        self.admit()
+        deadline = trio.current_time() + seconds
+        while True:
+            begun = trio.current_time()
+            until = min(deadline, begun + SHOWN_SECONDS)
+            told = await _each(keys, lambda key: self._gather(key, deadline))
+            while True:
+                held = self._store.question(keys)
+                found = {key: self._find(key, each, until - begun) for key, each in told.items()}
+                result = await action(max(0.0, deadline - trio.current_time()))
+                # Else it may show what has come since, or what is older than that.
+                if self._store.question(keys) == held:
+                    break
+                self._check_time(deadline)
+            written_back = await _each(keys, partial(self._write_back, found=found, deadline=until))
+            if all(written_back.values()):
+                await self._local.include_leader(keys, deadline - trio.current_time())
+                return result
+            self._check_time(deadline)
+
+    async def after(
+        self, keys: Sequence[bytes], seconds: float, unread: Mapping[bytes, _Unread] | None = None
+    ) -> WriteTimeout | None:
+        """Have a majority of the regions hold what this store has of these keys; this region does by now.
+
+        `unread`: `before` wasn't called, since what was written doesn't depend on what was there. Then a region that
+        knew more counts only if what was written is what shows all the same: the rest may be of before this operation.
+        Raises `WriteTimeout`: whether the update survives, or was ever seen, is unknown then. Returns it when all of it
+        was overtaken and nobody has seen any: then it may run again.
+        """
+        deadline = trio.current_time() + min(seconds, self._patience)
+        overtaken = await _each(keys, lambda key: self._spread(key, deadline, None if unread is None else unread[key]))
+        errors = [error for error in overtaken.values() if error is not None]
+        if errors and len(errors) < len(overtaken):
+            raise errors[0]
+        return errors[0] if errors else None
+
+    async def run(
+        self,
+        keys: Sequence[bytes],
+        seconds: float,
+        command: Callable[[Level, float], Awaitable[bytes | None]],
+        *,
+        writes: bool,
+        overwrites: Mapping[bytes, bytes] | None,
+    ) -> bytes | None:
+        """Carry out a command of Redis, and give its reply.
+
+        `command(level, seconds)` runs it in this region; its reply is an error, or none, when nothing was done.
+        `overwrites`: what it writes, if it does the same, and answers the same, whatever the keys hold. Raises what
+        `before` and `after` raise.
+        """
+        if not writes:
+            return await self.read(keys, seconds, lambda left: command(Level.ONE, left))
+        deadline = trio.current_time() + seconds
+        unread: dict[bytes, _Unread] | None = None
+        if overwrites and self._undisputed(keys):
+            self.admit()
+            await self._local.read_quorum(keys, seconds)
+            seen = {key: positions_in(self._store.question([key])) for key in keys}
+            begun = trio.current_time()
+            since = take_timestamp(self._store)
+            unread = {key: _Unread(seen[key], value, since, begun) for key, value in overwrites.items()}
+        else:
+            await self.before(keys, seconds)
+
+        def left() -> float:
+            return max(0.0, deadline - trio.current_time())
+
+        reply = await command(Level.LOCAL_QUORUM, left())
+        if not reply or reply.startswith(b"-"):
+            return reply
+        overtaken = await self.after(keys, left(), unread)
+        if overtaken is None:
+            return reply
+        try:
+            again = await self.run(keys, left(), command, writes=True, overwrites=None)
+        except EverwriteError as error:
+            raise overtaken from error
+        if not again or again.startswith(b"-"):
+            raise overtaken
+        return again
+
+    def _undisputed(self, keys: Sequence[bytes]) -> bool:
+        """Whether a write may do without `before`: as far as is known, only this node has written these keys lately."""
+        own, lately = self._store.origin, (self._store.now_ms() - self._dispute_ms) << 16
+        written = positions_in(self._store.question(keys))
+        return all(origin == own or timestamp < lately for origin, timestamp in written.items())
+
+    # -- one key ----------------------------------------------------------------------------------
+
+    async def _gather(self, key: bytes, deadline: float) -> dict[str, _Told]:
+        """Join what a majority of the regions has of a key, this region among them; what each told."""
+        asked = _Asked(key, self._store.question([key]))
+        names = [self._own_region, *self._regions()]
+        told = await self._calls.ask(dict.fromkeys(names, asked), quorum_of(len(names)), deadline)
+        self._check_told(told, names)
+        return told
+
+    def _find(self, key: bytes, told: Mapping[str, _Told], back: float) -> _Found:
+        """What is here of a key now, for a read that began less than `back` seconds before it is written back."""
+        lacks = {name: self._states.beyond(each.question) for name, each in told.items()}
+        # What they have more is wanted, too: then a read that begins anew knows what hides what it has found.
+        asked = _Asked(key, self._store.question([key]), read=newest_register(self._store, key), back=back)
+        return _Found(
+            frozenset(name for name, states in lacks.items() if not states),
+            {name: self._with_states(asked, states) for name, states in lacks.items() if states},
+        )
+
+    async def _write_back(self, key: bytes, *, found: Mapping[bytes, _Found], deadline: float) -> bool:
+        """Have a majority of the regions, this one among them, hold what a read has found; whether it may be returned.
+
+        Raises what the own region's quorum raises.
+        """
+        names = [self._own_region, *self._regions()]
+        required = quorum_of(len(names))
+        holding, asked, denied = {*found[key].holding}, found[key].asked, False
+
+        def counts(told: _Told) -> bool:
+            nonlocal denied
+            denied = denied or told.denied
+            # This process may have stood still: what is older counts no more.
+            return not told.denied and trio.current_time() < deadline
+
+        while len(holding) < required or self._own_region not in holding:
+            holding |= (await self._calls.ask(asked, max(1, required - len(holding)), deadline, counts)).keys()
+            if len(holding) >= required and self._own_region in holding:
+                break
+            if denied or trio.current_time() >= deadline:
+                return False
+            await trio.sleep(RETRY_SECONDS)
+            # One that has told something may be gone. Others get all that is here, which has what was read.
+            again = self._with_states(next(iter(found[key].asked.values())), self._whole(key))
+            asked = {name: found[key].asked.get(name, again) for name in names if name not in holding}
+        return True
+
+    async def _spread(self, key: bytes, deadline: float, unread: _Unread | None) -> WriteTimeout | None:
+        """Have a majority of the regions hold a key. Raises, and returns, what `after` does."""
+        names = [self._own_region, *self._regions()]
+        required, held, question = quorum_of(len(names)), 0, b""
+        written, back = None, SHOWN_SECONDS
+        unseen = 0
+
+        def counts(told: _Told) -> bool:
+            nonlocal unseen
+            if unread is None or not told.states or self._shows(key, unread):
+                return True
+            # This process may have stood still: what a replica remembers doesn't reach back for ever.
+            unseen += told.unseen and trio.current_time() < deadline
+            return False
+
+        if unread is not None:
+            # Nothing of others is in what was answered, and this region holds what was written.
+            held = 1
+            question = question_about(key, {**unread.seen, self._store.origin: self._store.last_timestamp})
+            written, back = _Written(self._store.origin, unread.since), deadline - unread.begun
+        regions = names[held:]
+        # It is written: whatever fails now, the outcome is unknown.
+        try:
+            asked = self._with_states(_Asked(key, question, written=written, back=back), self._whole(key))
+            told = await self._calls.ask(dict.fromkeys(regions, asked), required - held, deadline, counts)
+        except EverwriteError:
+            told = {}
+        if len(told) < required - held or (not held and self._own_region not in told):
+            missing = ", ".join(sorted(set(regions) - told.keys()))
+            error = WriteTimeout(
+                f"written in this region, but not acknowledged by {missing} in time, or overtaken by a write there: it "
+                "still spreads, but whether it survives is unknown "
+                f"(received {len(told) + held}, required {required})",
+                received=len(told) + held, required=required,
+            )  # fmt: skip
+            # Of the regions that are left there is no majority.
+            if len(names) - unseen < required:
+                return error
+            raise error
+        return None
+
+    def _check_told(self, told: Mapping[str, _Told], names: Sequence[str]) -> None:
+        required = quorum_of(len(names))
+        if len(told) < required or self._own_region not in told:
+            missing = ", ".join(sorted(set(names) - told.keys()))
+            raise ReadTimeout(
+                f"too few regions answered in time, {missing} didn't; nothing was done: try again "
+                f"(received {len(told)}, required {required})",
+                received=len(told), required=required,
+            )  # fmt: skip
+
+    def _check_time(self, deadline: float) -> None:
+        if trio.current_time() >= deadline:
+            raise ReadTimeout(
+                "read repair reached too few regions in time, or the key kept changing; nothing was done: "
+                "try again (received 0, required 1)",
+                received=0, required=1,
+            )  # fmt: skip
+
+    def _whole(self, key: bytes) -> list[bytes]:
+        """All that this store has of a key. Raises TooLargeError when that is more than may travel at once."""
+        states = self._states.beyond(question_about(key, {}))
+        if (size := sum(map(len, states))) > STATE_BYTES_MAX:
+            raise TooLargeError(
+                f"the state of {shown_key(key)} has {size} bytes, and at most {STATE_BYTES_MAX} may go to other "
+                "regions at once: use the level LOCAL_QUORUM"
+            )
+        return states
+
+    def _with_states(self, asked: _Asked, states: list[bytes]) -> _Asked:
+        return msgspec.structs.replace(asked, states=states, transactions=self._store.transaction_positions(states))
+
+    async def _learn(self, told: _Told, seconds: float) -> None:
+        """Take what another region has told. Raises when that can't be understood, or joined."""
+        self._store.renew_question(told.question)
+        await self._reach_transactions(told.transactions, seconds)
+        self._states.join(told.states)
+
+    def _shows(self, key: bytes, unread: _Unread) -> bool:
+        """Whether what this node has written is what shows; the same value by somebody else isn't it."""
+        try:
+            return any(
+                each.value == unread.value and each.origin == self._store.origin and each.timestamp > unread.since
+                for each in self._store.siblings(key).values
+            )
+        except WrongTypeError:
+            return False
+
+    def _judge(self, asked: _Asked | _Held) -> list[bytes]:
+        """Note what reads may get of a key from here, and whether it is so: `UNSEEN`, `DENIED`, or neither."""
+        key, newest, now = asked.key, newest_register(self._store, asked.key), trio.current_time()
+        if asked.read is not None:
+            self._shown.note(key, *asked.read, now)
+            return [DENIED] if self._shown.is_denied(key, asked.read, newest, asked.back, now) else []
+        if asked.written is None:
+            self._shown.note(key, *newest, now)
+            return []
+        origin, since = asked.written
+        unseen = self._shown.is_unseen(key, origin, since, asked.back, now)
+        # It was joined: so another one is newer.
+        if not unseen or newest[1] == origin or newest[0] <= since:
+            return []
+        self._shown.deny(key, origin, since, newest, now)
+        return [UNSEEN]
+
+    async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:
+        await self._reach_transactions(asked.transactions, deadline - trio.current_time())
+        if not asked.states:
+            await self._local.read_quorum([asked.key], deadline - trio.current_time())
+        states = self._states.beyond(asked.question) if asked.question else []
+        self._states.join(asked.states)
+        # What is told is what is held. More may come meanwhile, of which nobody knows yet who has it.
+        question, whole = self._store.question([asked.key]), self._whole(asked.key)
+        verdicts = [self._judge(asked)]
+        wanted = asked.question if asked.states else question
+        answers = await self._hold(
+            _Held(asked.key, whole, wanted, written=asked.written, read=asked.read, back=asked.back), deadline
+        )
+        more = [state for answer in answers for state in answer if state not in (UNSEEN, DENIED)]
+        self._states.join(more)
+        verdicts += answers
+        if asked.states:
+            await self._local.include_leader([asked.key], deadline - trio.current_time())
+        return _Told(
+            states + more,
+            question,
+            unseen=all(UNSEEN in each for each in verdicts),
+            denied=any(DENIED in each for each in verdicts),
+            transactions=self._store.transaction_positions(states + more),
+        )
+
+    # -- replicas of this region ------------------------------------------------------------------
+
+    async def hold(self, keys: Sequence[bytes], seconds: float, *, large: bool = False) -> None:
+        """Have a majority of the replicas of each key in this region hold what this store has of it.
+
+        Unless `large`, large states are left out: the log brings those. Raises `ReadTimeout`.
+        """
+        deadline = trio.current_time() + seconds
+        together: defaultdict[Sequence[Sequence[str]], list[_Held]] = defaultdict(list)
+        sizes: Counter[bytes] = Counter()
+        for key in dict.fromkeys(keys):
+            states = self._store.answer_piece(question_about(key, {}), 0, None if large else {})[0]
+            pieces = together[self._write_sets([key])]
+            if not pieces or sizes[pieces[-1].key] > HELD_BYTES:
+                pieces.append(_Held(key, [], b""))
+            else:
+                pieces[-1].others.append(key)
+            pieces[-1].states.extend(states)
+            sizes[pieces[-1].key] += sum(map(len, states))
+        pieces_by_key = {held.key: held for pieces in together.values() for held in pieces}
+        await _each(list(pieces_by_key), lambda key: self._hold(pieces_by_key[key], deadline))
+
+    async def publish(self, keys: Sequence[bytes], seconds: float) -> None:
+        """As `hold`, and have LOCAL_QUORUM reads see it. Raises `ReadTimeout` or `Unavailable`."""
+        deadline = trio.current_time() + seconds
+        await self.hold(keys, seconds)
+        await self._local.include_leader(keys, deadline - trio.current_time())
+
+    def _write_sets(self, keys: Iterable[bytes]) -> tuple[tuple[str, ...], ...]:
+        """The sets of nodes of each of which a majority has to hold these keys."""
+        return tuple(dict.fromkeys(tuple(names) for key in keys for names in self._local.write_sets(key)))
+
+    async def _hold(self, held: _Held, deadline: float) -> list[list[bytes]]:
+        """Have a majority of the keys' replicas in this region hold states, which this node does.
+
+        What each of the others has answered.
+        """
+        if not held.states:
+            return []
+        keys, own = [held.key, *held.others], self._local.node
+        self._local.note_joined(keys)
+        held = msgspec.structs.replace(held, transactions=self._store.transaction_positions(held.states))
+        request = Request(self._call, HOLD, msgspec.msgpack.encode(held), StatesReply.decode, accept=self._await_reply)
+
+        def thresholds() -> list[Threshold]:
+            # The ring may change meanwhile.
+            return [
+                Threshold({*names} - {own}, count - (own in names))
+                for names, count in majorities(self._write_sets(keys))
+            ]
+
+        quorum = Quorum(thresholds, retry=True)
+        replies = await call_peers(request, quorum, min(deadline, trio.current_time() + self._patience))
+        if not quorum.is_met(replies):
+            received = len(replies.answers) + 1
+            raise ReadTimeout(
+                "too few replicas of this region acknowledged the key's state in time "
+                f"(received {received}, required {received + 1})",
+                received=received, required=received + 1,
+            )  # fmt: skip
+        return [reply.states for reply in replies.answers.values()]
+
+    async def _await_reply(self, reply: StatesReply, seconds: float) -> None:
+        await self._reach_transactions(reply.transactions, seconds)
+
+    async def take(self, payload: bytes, seconds: float) -> bytes:
+        """Hold states for another replica. Raises `Unavailable` when this node isn't one."""
+        held = msgspec.msgpack.decode(payload, type=_Held)
+        await self._reach_transactions(held.transactions or {}, seconds)
+        if not all(self._local.stores(key) for key in (held.key, *held.others)):
+            raise Unavailable("this node doesn't hold the key", required=1, alive=0)
+        states = self._states.beyond(held.question) if held.question else []
+        transactions = self._store.transaction_positions(states)
+        self._states.join_soon(held.states)
+        # Before anything else can come that would hide what reads get.
+        states += self._judge(held)
+        self._local.note_joined([held.key, *held.others])
+        await self._states.kept()
+        return msgspec.msgpack.encode(states if held.transactions is None else StatesReply(states, transactions))
+
+
+async def _each(keys: Sequence[bytes], action: Callable[[bytes], Awaitable[T]]) -> dict[bytes, T]:
+    """Do something about several keys at once; the results. Raises the first error once all are over."""
+    done: dict[bytes, T] = {}
+    errors: list[EverwriteError] = []
+
+    async def run(key: bytes) -> None:
+        try:
+            done[key] = await action(key)
+        except EverwriteError as error:
+            errors.append(error)
+
+    async with trio.open_nursery() as nursery:
+        for key in dict.fromkeys(keys):
+            nursery.start_soon(run, key)
+    if errors:
+        raise errors[0]
+    return done

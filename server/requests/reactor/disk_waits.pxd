@@ -1,0 +1,33 @@
+"""Parks the connections whose next command waits for the disk, so that the other clients go on.
+
+The kernel reads the blocks into its page cache and reports no completion, so a parked command is dispatched again at
+growing intervals. Like one that waits for a quorum read, its connection is `asking`, and nothing of it has run.
+"""
+
+cimport cython
+from libc.stdint cimport int64_t, uint64_t
+
+from everwrite.server.commands.resp.dispatch cimport Command
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.reactor.readahead cimport Readahead
+from everwrite.util.coding cimport Buffer, Slice
+
+
+cdef struct ParkedCommand:
+    Connection* connection
+    int64_t due_ns                      # monotonic
+
+
+@cython.final
+cdef class DiskWaits:
+    cdef Connections connections
+    cdef Readahead readahead
+    cdef Buffer parked                  # of ParkedCommand
+    cdef int64_t due_ns                 # the earliest of them; 0: there are none
+    cdef uint64_t commands_parked
+
+    # Whether the parsed command has to wait. `following`: the input behind it. Needs the store's lock.
+    cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil
+    # Make the connections ready that are due.
+    cdef void resume(self) noexcept nogil

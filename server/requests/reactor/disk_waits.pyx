@@ -1,0 +1,72 @@
+"""Connections that wait for the disk; see disk_waits.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Command
+from everwrite.server.requests.connections.connection cimport Connection, monotonic_ns
+from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.reactor.readahead cimport Readahead
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_bytes
+
+cdef enum DiskWaitTuning:
+    DISK_POLL_NS_MIN = 100_000
+    DISK_POLL_NS_EACH = 10_000          # per parked command, which bounds the CPU that polls take
+    DISK_POLL_DIVISOR = 4               # a poll comes at most this part of the wait too late
+    # Then the command reads for itself. A failed read looks like a slow one, and only a blocking read gets its error.
+    DISK_WAIT_NS_MAX = 1_000_000_000
+    # Shared by the parked commands. Starting a read blocks once the device's queue is full.
+    DISK_READS_MAX = 64
+
+
+@cython.final
+cdef class DiskWaits:
+    """The parked commands of `connections`, which run on `store`."""
+
+    def __cinit__(self, Store store, Connections connections):
+        self.connections = connections
+        self.readahead = Readahead(store)
+        buffer_init(&self.parked)
+
+    def __dealloc__(self):
+        buffer_free(&self.parked)
+
+    cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil:
+        cdef ParkedCommand parked
+        cdef int64_t now, waited, interval
+        cdef int others = self.parked.size // sizeof(ParkedCommand)
+        cdef int reads_max = max(DISK_READS_MAX // (others + 1), 1)
+        if not self.readahead.start(command, c.parser.args, c.parser.count, reads_max):
+            return False
+        now = monotonic_ns()
+        if c.disk_wait_ns == 0:
+            c.disk_wait_ns = now
+            self.commands_parked += 1
+            if c.database == 0:
+                self.readahead.start_pipeline(following.data, following.size)
+        waited = now - c.disk_wait_ns
+        interval = max(waited // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH, <int64_t>DISK_POLL_NS_MIN)
+        parked = ParkedCommand(c, now + interval)
+        if waited > DISK_WAIT_NS_MAX or put_bytes(&self.parked, &parked, sizeof(parked)) < 0:
+            return False
+        c.asking = True
+        self.due_ns = min(self.due_ns, parked.due_ns) if self.due_ns else parked.due_ns
+        return True
+
+    cdef void resume(self) noexcept nogil:
+        cdef ParkedCommand* parked = <ParkedCommand*>self.parked.data
+        cdef int64_t now = monotonic_ns()
+        cdef size_t i, kept = 0
+        if now < self.due_ns:
+            return
+        self.due_ns = 0
+        for i in range(self.parked.size // sizeof(ParkedCommand)):
+            if parked[i].due_ns <= now:
+                parked[i].connection.asking = False
+                self.connections.make_ready(parked[i].connection)
+                continue
+            self.due_ns = min(self.due_ns, parked[i].due_ns) if kept else parked[i].due_ns
+            parked[kept] = parked[i]
+            kept += 1
+        self.parked.size = kept * sizeof(ParkedCommand)

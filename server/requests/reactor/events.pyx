@@ -1,0 +1,445 @@
+"""What commands announce; see events.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint64_t
+from libc.stdio cimport snprintf
+from libc.string cimport strcmp
+
+from everwrite.crdt.state cimport SPACE_EXPIRY, SPACE_USER, head_deadline, head_kind, put_expiry_key
+from everwrite.keys.expiry cimport reap_due
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.once_commands cimport is_record
+from everwrite.server.commands.resp.dispatch cimport (
+    COMMANDS_MAX, FAMILY_CONNECTION, FAMILY_READ, KEY_BYTES_MAX, Call, Command, KeyWalk, arity_fits, keys_begin,
+    keys_next,
+)
+from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_error
+from everwrite.server.requests.connections.connection cimport (
+    AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, ConnectionState, monotonic_ns,
+)
+from everwrite.server.requests.routing.held_replies cimport HeldReplies
+from everwrite.server.requests.routing.leaders cimport ROLE_NONE
+from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY
+from everwrite.storage.lsm cimport LsmIterator
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport (
+    Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, put_u8, slice_equal, slice_of,
+)
+
+import logging
+from collections import deque
+
+cdef enum:
+    EXPIRED_KEYS_MAX = 1000     # per call
+    DECLARED_KEYS_MAX = 64      # of a script, that a read is compared with; later ones count as undeclared
+    EXPIRY_PREFIX_BYTES = 9     # of an entry of the expiry index: the space and the time
+
+cdef const char* UNTRACKED = (
+    b"ERR the script has run, but its reply is withheld: the keys that it read could not be reported to client "
+    b"tracking; see the node's log"
+)
+
+cdef object logger = logging.getLogger("everwrite.frontend")
+
+
+cdef bint _is_for_subscribers(const char* name) noexcept nogil:
+    cdef const char* word = name + 1 if name[0] == c'p' or name[0] == c's' else name
+    return not (
+        strcmp(name, b"subscribe") and strcmp(word, b"subscribe") and strcmp(word, b"unsubscribe")
+        and strcmp(name, b"quit") and strcmp(name, b"reset")
+    )
+
+
+cdef bint _declares(const Call* script, Slice key) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(script.command, script.args, script.count)
+    while walk.found < DECLARED_KEYS_MAX and keys_next(&walk) and walk.position:
+        if slice_equal(walk.key, key):
+            return True
+    return False
+
+
+cdef void _prepare(void* events, Store _store, Call* call, size_t _start, bint _changed) noexcept nogil:
+    (<Events>events).before_command(call)
+
+
+cdef void _observe(void* events, Store _store, Call* call, size_t start, bint changed) noexcept nogil:
+    (<Events>events).after_command(call, start, changed)
+
+
+@cython.final
+cdef class _Pending:
+    """The messages of one command, which wait for this node's writes up to `timestamp`."""
+
+    cdef list messages
+    cdef uint64_t client
+    cdef uint64_t timestamp
+    cdef int level
+    cdef int partition
+    cdef bint changed
+    cdef int64_t deadline_ns
+
+
+@cython.final
+cdef class Events:
+    """Passes what the commands of a frontend announce to a `pubsub.service.PubSub`."""
+
+    def __cinit__(self, HeldReplies replies not None):
+        self.store = replies.store
+        self.connections = replies.connections
+        self.replies = replies
+        self.staged = []
+        self.ready = []
+        self.pending = deque()
+        self.pending_by_client = {}
+        self.undeclared = set()
+        buffer_init(&self.existed)
+        buffer_init(&self.expiry_cursor)
+
+    def __dealloc__(self):
+        buffer_free(&self.existed)
+        buffer_free(&self.expiry_cursor)
+
+    # -- for the listener
+
+    def listen(self, listener):
+        """Set the object that is called with messages, observed commands, expired keys and tracked commands."""
+        self.listener = listener
+
+    def stage(self, message):
+        """From a handler or an observer: announce a message if the outermost command stands."""
+        self.staged.append(message)
+        self.has_staged = True
+
+    def request_delivery(self):
+        """Have `listener.deliver` called soon, also without messages."""
+        if not self.requested:
+            self.requested = True
+            if not (self.connections.ticking or self.releasing):
+                self.connections.wake_up()
+
+    def watch_commands(self, indexes, scripts):
+        """Report these rows of the command table to `listener.observed` when they write or miss a key.
+
+        The keys that the rows `scripts` read without declaring them go to `listener.script_read`.
+        """
+        cdef int index
+        for index in range(COMMANDS_MAX):
+            self.watched[index] = index in indexes
+            self.scripts[index] = index in scripts
+        self.call.observer = <void*>self
+        self.call.prepare = self.call.observe = NULL
+        if indexes or scripts:
+            self.call.prepare = _prepare
+            self.call.observe = _observe
+
+    def watch_expiry(self, bint on):
+        """Report the keys that expire from now on to `listener.expired`, or stop to."""
+        if on and not self.watches_expiry:
+            self.expired_until_ms = self.store.clock.now_ms()
+            self.expiry_cursor.size = 0
+        self.watches_expiry = on
+
+    def poll_expiry(self):
+        """Look for expired keys now. Returns whether more are due."""
+        cdef int64_t now = self.store.clock.now_ms()
+        if not self.watches_expiry or self.store.errors.closed:
+            return False
+        with nogil:
+            self.store.lock()
+            self.report_expired()
+            self.store.unlock()
+        self.release()
+        return self.expired_until_ms < now and self.expiry_cursor.size > 0
+
+    def leads(self, bytes key not None):
+        """Whether this node is the one in its region that announces what happens to a stored key."""
+        return self._leads(bytes_slice(key))
+
+    @property
+    def waiting(self):
+        """The number of commands whose messages wait for acknowledgements."""
+        return len(self.pending)
+
+    cdef bint _leads(self, Slice key) noexcept nogil:
+        if self.replies.quorums.members == 1:
+            return True
+        return self.replies.leaders.leased and (
+            self.replies.leaders.roles[self.replies.quorums.ring_partition(key)] != ROLE_NONE
+        )
+
+    # -- messages
+
+    cdef void settle(self, Connection* c, const Call* call, int level, size_t start, bint changed) noexcept with gil:
+        cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
+        cdef int partition = self.replies.quorums.partition_of(walk.key) if keys_next(&walk) else PARTITION_ANY
+        cdef list messages = self.staged
+        self.staged = []
+        self.has_staged = False
+        if not changed and (call.aborted or start >= c.output.size or c.output.data[start] == c'-'):
+            return
+        if call.command.family != FAMILY_CONNECTION:
+            if c.request_id and messages:
+                self.listener.staged_for(c.request_id, c.commands - 1, self.store.keyspace.last_timestamp(), messages)
+            self._enqueue(messages, c.id, self.store.keyspace.last_timestamp(), level, partition, changed)
+            return
+        if self.pending:
+            # A message must not overtake those of a command that has been answered.
+            self._take_pending()
+        if self.pending_by_client and c.id in self.pending_by_client:
+            self._enqueue(messages, c.id, 0, 0, partition, True)
+        else:
+            self.ready += messages
+
+    cdef int _enqueue(self, list messages, uint64_t client, uint64_t timestamp, int level, int partition,
+                      bint changed) except -1:
+        cdef _Pending entry = _Pending.__new__(_Pending)
+        entry.messages = messages
+        entry.client = client
+        entry.timestamp = timestamp
+        entry.level = min(level, LEVEL_ALL)
+        entry.partition = partition
+        entry.changed = changed
+        entry.deadline_ns = monotonic_ns() + self.replies.levels.timeout_ns
+        self.pending.append(entry)
+        self.pending_by_client[client] = self.pending_by_client.get(client, 0) + 1
+        return 0
+
+    cdef int _take_pending(self) except -1:
+        cdef _Pending entry
+        cdef int64_t now = monotonic_ns()
+        cdef bint failed = self.replies.store_failed or self.store.errors.refused != 0, synced
+        while self.pending:
+            entry = self.pending[0]
+            synced = entry.timestamp <= self.replies.synced
+            if failed and entry.changed and entry.timestamp:
+                self.dropped += len(entry.messages)
+            elif synced and (
+                entry.level <= LEVEL_ONE or self.replies.quorums.reached(entry.partition, entry.level, entry.timestamp)
+            ):
+                self.ready += entry.messages
+            elif synced and now >= self.replies.levels.watchdog.deferred(
+                entry.deadline_ns, entry.deadline_ns + self.replies.levels.watchdog.limit_ns
+            ):
+                self.dropped += len(entry.messages)
+            else:
+                break
+            self.pending.popleft()
+            left = self.pending_by_client.pop(entry.client) - 1
+            if left:
+                self.pending_by_client[entry.client] = left
+        return 0
+
+    cdef int release(self) except -1:
+        if self.releasing or self.listener is None:
+            return 0
+        self.releasing = True
+        try:
+            while True:
+                if self.pending_by_client:
+                    self._take_pending()
+                if not (self.ready or self.requested or self.connections.departed):
+                    return 0
+                messages, self.ready = self.ready, []
+                departed, self.connections.departed = self.connections.departed, []
+                self.requested = False
+                self.listener.deliver(messages, departed)
+        finally:
+            self.releasing = False
+
+    cdef int depose(self) except -1:
+        cdef _Pending entry
+        for entry in self.pending:
+            if not entry.changed:
+                self.dropped += len(entry.messages)
+                entry.messages = []
+        return 0
+
+    # -- subscribers and tracking
+
+    cdef bint answer_subscriber(self, Connection* c, const Command* command) noexcept nogil:
+        cdef char text[200]
+        cdef Reply* reply
+        cdef bint ping
+        if command == NULL or not arity_fits(command, c.parser.count) or _is_for_subscribers(command.text):
+            return False
+        ping = strcmp(command.text, b"ping") == 0
+        if ping and c.parser.count > 2:
+            return False
+        reply = self.connections.begin_reply(c)
+        c.commands += 1
+        c.replies += 1
+        if ping:
+            reply_array(reply, 2)
+            reply_bulk(reply, slice_of(b"pong", 4))
+            reply_bulk(reply, c.parser.args[1] if c.parser.count == 2 else empty_slice())
+        else:
+            snprintf(
+                text, sizeof(text), b"ERR Can't execute '%s': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
+                b"RESET are allowed in this context", command.text,
+            )
+            reply_error(reply, text)
+        if reply.failed:
+            self.connections.drop(c)
+        return True
+
+    cdef void track(self, Connection* c, Slice commands) noexcept with gil:
+        try:
+            self.listener.tracked(self.connections.client_of(c), slice_bytes(commands), c.awaits == AWAITS_ATTEMPT)
+        except Exception:
+            logger.exception("tracking the keys of a client failed")
+            # Its cache would go stale.
+            self.connections.drop(c)
+
+    cdef void track_blocked(self, Connection* c, bint retried) noexcept with gil:
+        try:
+            if c.state == ConnectionState.CONNECTION_OPEN:
+                self.listener.attempted(self.connections.client_of(c), retried, c.awaits == AWAITS_ATTEMPT)
+        except Exception:
+            logger.exception("tracking the keys of a blocked client failed")
+            self.connections.drop(c)
+
+    # -- observation
+
+    cdef bint _exists(self, Slice key) noexcept nogil:
+        return key.size <= KEY_BYTES_MAX and self.store.keyspace.begin(key) > 0
+
+    cdef void before_command(self, Call* call) noexcept nogil:
+        cdef KeyWalk walk
+        if self.scripts[call.command.index]:
+            self.script = call
+        if not self.watched[call.command.index] or call.internal:
+            return
+        self.timestamp_before = self.store.keyspace.last_timestamp()
+        self.misses_before = call.misses
+        self.existed.size = 0
+        walk = keys_begin(call.command, call.args, call.count)
+        while keys_next(&walk) and walk.position:
+            put_u8(&self.existed, self._exists(walk.key))
+
+    cdef void after_command(self, Call* call, size_t start, bint changed) noexcept nogil:
+        if self.script != NULL:
+            self._after_script_command(call, start)
+        if not self.watched[call.command.index] or call.internal or call.reply.failed:
+            return
+        if (changed or call.misses != self.misses_before) and start < call.reply.out.size:
+            if call.reply.out.data[start] != c'-':
+                self._tell_command(call, start)
+        if self.existed.capacity > KEPT_BUFFER_BYTES:
+            buffer_free(&self.existed)
+
+    cdef void _tell_command(self, Call* call, size_t start) noexcept with gil:
+        cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
+        cdef size_t i
+        try:
+            keys = []
+            while keys_next(&walk) and walk.position and walk.found <= self.existed.size:
+                keys.append((slice_bytes(walk.key), self.existed.data[walk.found - 1] != 0, self._exists(walk.key)))
+            words = []
+            for i in range(call.count):
+                words.append(slice_bytes(call.args[i]))
+            reply = slice_bytes(slice_of(call.reply.out.data + start, call.reply.out.size - start))
+            self.listener.observed(
+                call.command.index, words, keys, reply, self.timestamp_before, self.store.keyspace.last_timestamp()
+            )
+        except Exception:
+            logger.exception("announcing the events of a command failed")
+
+    cdef void _after_script_command(self, const Call* call, size_t start) noexcept nogil:
+        cdef KeyWalk walk
+        if call == self.script:
+            self.script = NULL
+            if self.has_undeclared and not self._tell_undeclared(call):
+                # Its client, which may be at another node, would cache a result that nothing invalidates.
+                call.reply.out.size = start
+                reply_error(call.reply, UNTRACKED)
+        elif call.command.family == FAMILY_READ and not call.internal:
+            walk = keys_begin(call.command, call.args, call.count)
+            while keys_next(&walk) and walk.position:
+                if not _declares(self.script, walk.key):
+                    self._note_undeclared(walk.key)
+
+    cdef void _note_undeclared(self, Slice key) noexcept with gil:
+        self.has_undeclared = True
+        try:
+            self.undeclared.add(slice_bytes(key))
+        except MemoryError:
+            self.lacks_undeclared = True
+
+    cdef bint _tell_undeclared(self, const Call* script) noexcept with gil:
+        """Returns whether all of the keys were reported."""
+        cdef bint complete = not self.lacks_undeclared
+        self.has_undeclared = self.lacks_undeclared = False
+        try:
+            keys, self.undeclared = self.undeclared, set()
+            self.listener.script_read([slice_bytes(script.args[0]), slice_bytes(script.args[1])], keys)
+        except Exception:
+            logger.exception("reporting the keys that a script has read failed")
+            return False
+        return complete
+
+    # -- eviction and expiry
+
+    cdef void tell_evicted(self, Slice key) noexcept with gil:
+        cdef int level = LEVEL_LOCAL_QUORUM if self.replies.quorums.members > 1 else 0
+        try:
+            messages, timestamp = self.listener.evicted(slice_bytes(key)), self.store.keyspace.last_timestamp()
+            self._enqueue(messages, 0, timestamp, level, self.replies.quorums.partition_of(key), True)
+        except Exception:
+            logger.exception("announcing an evicted key failed")
+
+    cdef void report_expired(self) noexcept nogil:
+        cdef int64_t now = self.store.clock.now_ms(), deadline = 0
+        cdef LsmIterator* it
+        cdef Slice stored, key
+        cdef int status = 0, looked = 0
+        if now <= self.expired_until_ms or self.store.errors.failed:
+            return
+        if not reap_due(self.store.keyspace):
+            self.expired_until_ms = now
+            self.expiry_cursor.size = 0
+            return
+        if self.expiry_cursor.size == 0:
+            status = put_expiry_key(&self.expiry_cursor, self.expired_until_ms + 1, empty_slice())
+        it = self.store.keyspace.lsm.iterator() if status == 0 else NULL
+        if it == NULL:
+            return
+        status = self.store.keyspace.lsm.seek(it, buffer_slice(&self.expiry_cursor))
+        self.expiry_cursor.size = 0
+        while status > 0:
+            stored = self.store.keyspace.lsm.key(it)
+            deadline = _indexed_expiry(stored)
+            if deadline == 0 or deadline > now:
+                break
+            if looked == EXPIRED_KEYS_MAX:
+                put_bytes(&self.expiry_cursor, stored.data, stored.size)
+                now = deadline - 1
+                break
+            looked += 1
+            key = slice_of(stored.data + EXPIRY_PREFIX_BYTES, stored.size - EXPIRY_PREFIX_BYTES)
+            if not is_record(key) and self._leads(key) and _expires_at(self.store.keyspace, key, deadline):
+                self._tell_expired(key)
+            status = self.store.keyspace.lsm.next(it)
+        self.store.keyspace.lsm.iterator_free(it)
+        self.expired_until_ms = now
+
+    cdef void _tell_expired(self, Slice key) noexcept with gil:
+        try:
+            self._enqueue(self.listener.expired(slice_bytes(key)), 0, 0, 0, PARTITION_ANY, True)
+        except Exception:
+            logger.exception("announcing an expired key failed")
+
+
+cdef int64_t _indexed_expiry(Slice stored) noexcept nogil:
+    """The time in an entry of the expiry index; 0 for any other entry."""
+    cdef int64_t deadline = 0
+    cdef int i
+    if stored.size >= EXPIRY_PREFIX_BYTES and stored.data[0] == SPACE_EXPIRY:
+        for i in range(1, <int>EXPIRY_PREFIX_BYTES):
+            deadline = deadline << 8 | stored.data[i]
+    return deadline
+
+
+cdef bint _expires_at(Keyspace keys, Slice key, int64_t deadline) noexcept nogil:
+    """Whether a key holds a value with this expiry time. The index also has entries of deleted keys and older TTLs."""
+    return keys.load(SPACE_USER, key) > 0 and head_deadline(&keys.head) == deadline and head_kind(&keys.head) != 0

@@ -1,0 +1,113 @@
+"""Reads ahead in a client's input; see pipelined.pxd."""
+
+cimport cython
+from libc.string cimport memset
+
+from everwrite.server.commands.auth.policy cimport ALLOWED
+from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Command, KeyWalk, command_of, keys_begin, keys_next
+from everwrite.server.commands.resp.resp cimport (
+    Parsed, ReplyScan, parser_free, parser_init, parser_next, parser_restart, reply_scan,
+)
+from everwrite.server.requests.connections.access cimport judge_command
+from everwrite.server.requests.connections.client cimport Client
+from everwrite.server.requests.connections.connection cimport (
+    Connection, ConnectionState, Muting, has_sequel, input_drop, input_waiting,
+)
+from everwrite.server.requests.connections.databases cimport store_keys
+from everwrite.server.requests.reactor.executor cimport Executor
+from everwrite.server.requests.routing.levels cimport is_data_command
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport Slice, slice_of
+
+__all__ = ["Pipelined", "split_replies"]
+
+
+@cython.final
+cdef class Pipelined:
+    """The input of clients that are owed a reply."""
+
+    def __cinit__(self, Executor executor not None):
+        self.executor = executor
+        parser_init(&self.parser)
+
+    def __dealloc__(self):
+        parser_free(&self.parser)
+
+    def peek(self, Client client not None, Py_ssize_t count_max, size_t bytes_max):
+        """The client's next commands, as long as they are allowed, do not block, and have only keys of other homes.
+
+        Returns a list of (words with stored keys, offset of the command's end). The input stays as it is.
+        """
+        cdef Connection* c = client.connection
+        cdef size_t at = 0, consumed = 0, i
+        cdef Slice waiting
+        cdef list found = []
+        if c == NULL or c.state != ConnectionState.CONNECTION_OPEN or not c.deferred or c.token:
+            return found
+        if c.awaits or has_sequel(c) or c.in_session or c.across or c.tracking or c.subscribed or c.readmitted:
+            return found
+        if c.muted > Muting.MUTE_ALL or self.executor.connections.pause:
+            return found    # the executor has to see the next command
+        waiting = input_waiting(c)
+        waiting.size = min(waiting.size, bytes_max)
+        try:
+            while at < waiting.size and len(found) < count_max:
+                if parser_next(&self.parser, waiting.data + at, waiting.size - at, &consumed) != Parsed.PARSE_COMMAND:
+                    break
+                if not self._may_join(c):
+                    break
+                at += consumed
+                words = []
+                for i in range(self.parser.count):
+                    words.append(slice_bytes(self.parser.args[i]))
+                found.append((words, at))
+        finally:
+            parser_restart(&self.parser)
+        return found
+
+    cdef bint _may_join(self, Connection* c) noexcept:
+        cdef Executor executor = self.executor
+        cdef const Command* command = command_of(self.parser.args, self.parser.count)
+        cdef KeyWalk walk
+        if not is_data_command(command, &self.parser) or executor.blocking.may_block[command.index]:
+            return False
+        if executor.transactions.concerns(c, command):
+            return False
+        if judge_command(executor.policy, c, command, &self.parser).verdict != ALLOWED:
+            return False
+        if store_keys(&self.parser, c.database, executor.levels.databases, &command) != NULL:
+            return False
+        walk = keys_begin(command, self.parser.args, self.parser.count)
+        while keys_next(&walk):
+            if walk.position == 0 or walk.key.size > KEY_BYTES_MAX or not executor.levels.is_away(walk.key):
+                return False
+        return not executor.forwarder.routes.crosses_sets(command, &self.parser)
+
+    def consume(self, Client client not None, size_t count, size_t end):
+        """Remove `count` commands that `peek` has returned, up to the offset `end`. The owed reply includes theirs."""
+        cdef Connection* c = client.connection
+        if c == NULL or c.state == ConnectionState.CONNECTION_DEAD:
+            return
+        if end > input_waiting(c).size:
+            # The input was discarded, so the replies no longer match it.
+            self.executor.connections.drop(c)
+            return
+        self.executor.stats.show(c, slice_of(input_waiting(c).data, end))
+        self.executor.counters.commands_processed += count
+        c.commands += count
+        input_drop(c, end)
+
+
+def split_replies(bytes replies not None):
+    """The complete replies at the start of `replies`, each encoded as it came."""
+    cdef Slice text = bytes_slice(replies)
+    cdef size_t at = 0
+    cdef ReplyScan scan
+    found = []
+    while at < text.size:
+        memset(&scan, 0, sizeof(scan))
+        if reply_scan(&scan, text.data + at, text.size - at) != Parsed.PARSE_COMMAND:
+            break
+        found.append(replies[at : at + scan.at])
+        at += scan.at
+    return found

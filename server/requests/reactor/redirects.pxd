@@ -1,0 +1,33 @@
+"""Decides which commands of Redis Cluster clients get MOVED.
+
+A redirect is only an optimization, because every node can forward. So a command is redirected only if its client can
+follow: all of its keys have one slot, that slot places them, and another node that this one reaches leads it.
+"""
+
+cimport cython
+
+from everwrite.server.commands.resp.dispatch cimport Command
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.routes cimport Routes
+
+cdef enum:
+    REDIRECT_ADDRESS_BYTES = 300
+    MOVED_BYTES = 320
+
+
+cdef struct RedirectTarget:
+    char address[REDIRECT_ADDRESS_BYTES]
+
+
+@cython.final
+cdef class Redirects:
+    cdef Routes routes
+    cdef bytes memory                   # of `targets`
+    cdef const RedirectTarget* targets
+    cdef bytes numbered                 # the memory of `numbers`
+    cdef const unsigned char* numbers   # by partition: 1 + the index of its target; 0: it has none
+    cdef int partitions
+    cdef char error[MOVED_BYTES]        # the reply, after `moves` has returned true
+
+    # Whether the parsed command is to be answered with `error`. Its keys must not be in stored form yet.
+    cdef bint moves(self, const Connection* c, const Command* command) noexcept nogil

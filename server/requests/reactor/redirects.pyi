@@ -1,0 +1,11 @@
+from collections.abc import Sequence
+from typing import Self, final
+
+from everwrite.server.requests.routing.routes import Routes
+
+__all__ = ["Redirects"]
+
+@final
+class Redirects:
+    def __new__(cls, routes: Routes) -> Self: ...
+    def assign(self, addresses: Sequence[str]) -> None: ...

@@ -1,0 +1,64 @@
+"""MOVED for Redis Cluster clients; see redirects.pxd."""
+
+cimport cython
+from libc.stdio cimport snprintf
+
+from everwrite.crdt.placement cimport CLUSTER_SLOT_BITS, cluster_slot
+from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, KeyWalk, arity_fits, keys_begin, keys_next
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.leaders cimport NO_MEMBER
+from everwrite.server.requests.routing.routes cimport Routes
+
+__all__ = ["Redirects"]
+
+
+@cython.final
+cdef class Redirects:
+    """The addresses to which a node sends cluster clients. It redirects nothing until `assign` has given some."""
+
+    def __cinit__(self, Routes routes not None):
+        self.routes = routes
+
+    def assign(self, addresses):
+        """Set `HOST:PORT` of each partition's leader, or "" to redirect none of its commands.
+
+        Raises ValueError for an address that is too long, or more than 255 different ones.
+        """
+        targets = [address.encode() for address in sorted(set(addresses) - {""})]
+        if any([len(target) >= REDIRECT_ADDRESS_BYTES for target in targets]):
+            raise ValueError(f"an address has fewer than {REDIRECT_ADDRESS_BYTES} bytes")
+        numbers = {target.decode(): number for number, target in enumerate(targets, 1)}
+        self.numbered = bytes([numbers.get(address, 0) for address in addresses])
+        self.memory = b"".join([target.ljust(sizeof(RedirectTarget), b"\0") for target in targets])
+        self.targets = <const RedirectTarget*><const char*>self.memory
+        self.numbers = self.numbered
+        self.partitions = len(self.numbered)
+
+    cdef bint moves(self, const Connection* c, const Command* command) noexcept nogil:
+        cdef KeyWalk walk
+        cdef int slot, partition, member, bits = self.routes.quorums.ring_bits
+        # A database and a session belong to the connection, so another node would not have them.
+        if command == NULL or not command.keyed or c.database or c.in_session or self.partitions != 1 << bits:
+            return False
+        if not arity_fits(command, c.parser.count):
+            return False
+        walk = keys_begin(command, c.parser.args, c.parser.count)
+        if not keys_next(&walk) or walk.key.size == 0:
+            return False
+        slot = cluster_slot(walk.key)
+        partition = slot >> (CLUSTER_SLOT_BITS - bits)
+        member = self.routes.leaders.members[partition]
+        if self.numbers[partition] == 0 or member == NO_MEMBER:
+            return False
+        if not (self.routes.reachable & ~self.routes.leaders.relays) >> member & 1:
+            return False
+        if c.reads_replicas and command.family == FAMILY_READ and self.routes.quorums.coordinates(partition):
+            return False
+        while True:
+            # A pin can place a key apart from its slot.
+            if cluster_slot(walk.key) != slot or self.routes.quorums.ring_partition(walk.key) != partition:
+                return False
+            if not keys_next(&walk):
+                break
+        snprintf(self.error, MOVED_BYTES, b"MOVED %d %s", slot, self.targets[self.numbers[partition] - 1].address)
+        return True

@@ -1,0 +1,351 @@
+"""Rounds of the tick; see rounds.pxd."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdio cimport snprintf
+from libc.stdlib cimport free, malloc
+from posix.unistd cimport read
+
+from everwrite.server.commands.resp.replies cimport reply_status
+from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX
+from everwrite.server.common.util.poller cimport POLL_EVENTS_MAX, Interest, poller_pause, poller_take
+from everwrite.server.requests.connections.connection cimport (
+    LINGER_BYTES_MAX, RECEIVE_BYTES, Connection, ConnectionState, Source, SourceKind, connection_receive, input_waiting,
+    monotonic_ns, must_wait, output_waiting, socket_broken,
+)
+from everwrite.server.requests.connections.subscriptions cimport may_chain
+from everwrite.server.requests.connections.tls cimport SOURCE_TLS_CLIENT, peer_closed, tls_receive, uses_tls
+from everwrite.server.requests.reactor.executor cimport Executor
+from everwrite.util.coding cimport buffer_reserve, put_bytes
+from everwrite.util.status cimport Status
+
+cdef enum:
+    # A client that was just answered asks again at once, or not at all. Waiting here for this long costs less
+    # than the outer loop's turn, which takes about as much of the processor as five requests.
+    PAUSE_NS = 50000
+    GATHERS_MAX = 4
+    BLOCKED_INPUT_BYTES_MAX = 1 << 20
+    # A client whose input is full, and which reads no reply for so long, is taken to be stuck in its send.
+    FULL_SECONDS_MAX = 5
+    FULL_RECHECK_NS = 500_000_000
+    # What a round runs commands for, and as long again as a commit has just taken, but not more than so long; then its
+    # replies go out.
+    ROUND_NS_MAX = 2000000
+    COMMIT_NS_MAX = 50000000
+    # How long work for other nodes is gathered before they get it, so that they work while this node does. Writes
+    # cost an fsync per batch there, so their batches are larger.
+    SHARE_READS_NS = 250000
+    SHARE_WRITES_NS = 1000000
+    # With this many forwarded commands in flight, a batch of reads does not wait for more clients.
+    AMPLE_COMMANDS = 128
+
+
+cdef inline int64_t _read(Connection* c, void* data) noexcept nogil:
+    return tls_receive(c, data, RECEIVE_BYTES) if uses_tls(c) else connection_receive(c, data, RECEIVE_BYTES)
+
+
+@cython.final
+cdef class Rounds:
+    """Feeds `executor` from its connections' sockets."""
+
+    def __cinit__(self, Executor executor):
+        self.executor = executor
+        self.connections = executor.connections
+        self.replies = executor.replies
+        self.round_ns = ROUND_NS_MAX
+        self.received = <uint8_t*>malloc(RECEIVE_BYTES)
+        if self.received == NULL:
+            raise MemoryError("out of memory")
+
+    def __dealloc__(self):
+        free(self.received)
+
+    cdef bint run(self, int* left) noexcept nogil:
+        cdef bint more = self._run(left)
+        if self.replies.wants_sync and self.replies.syncer is not None:
+            self.replies.wants_sync = False
+            self.replies.syncer.request()
+        return more
+
+    cdef bint _run(self, int* left) noexcept nogil:
+        """An fsync, or a message to another node, costs as much as dozens of requests. So these wait a moment for the
+        clients that were just answered, which are likely to ask again, but for no others."""
+        cdef int64_t start = monotonic_ns()
+        cdef bint served = False
+        while left[0] > 0:
+            left[0] -= 1
+            if self._round() == 0:
+                if self.connections.draining:
+                    self.connections.drop_idle()
+                    return False
+                if not served or self.connections.served.size:
+                    return False
+                if self._has_pending() and not self.connections.returning:
+                    return False
+                if self.connections.slots_waiting >= AMPLE_COMMANDS and self._share_ns() == SHARE_READS_NS:
+                    return False
+                if not poller_pause(self.connections.poller, PAUSE_NS):
+                    self.connections.returning = 0
+                    return False
+                served = False
+                continue
+            served = True
+            if self.connections.handed.size or self.connections.now_ns - start > TICK_NS_MAX:
+                return True
+            self.round_ns = self._share_ns()
+            if self.round_ns < ROUND_NS_MAX and monotonic_ns() - start > self.round_ns:
+                left[0] = 0
+        return True
+
+    cdef int64_t _share_ns(self) noexcept nogil:
+        if self.executor.quorums.members == 1 or not self._has_pending():
+            return ROUND_NS_MAX
+        return SHARE_WRITES_NS if self.wrote or self.executor.forwarder.gathered_writes else SHARE_READS_NS
+
+    cdef bint _has_pending(self) noexcept nogil:
+        return self.replies.wants_sync or self.connections.held.size or (
+            self.executor.quorums.members > 1
+            and (self.wrote or self.connections.asking.size or self.connections.slots_waiting)
+        )
+
+    cdef int _round(self) noexcept nogil:
+        """Receive, execute, commit, send. Returns how many sources had work."""
+        cdef int count, more, gathered = 0
+        cdef size_t r, resumed
+        cdef Connection* c
+        if self.executor.disk_waits.due_ns:
+            self.executor.disk_waits.resume()
+        count = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
+        count = max(count, 0)
+        resumed = self.connections.ready.size
+        if count == 0 and resumed == 0 and not self.executor.evictor.due:
+            return 0
+        self.count += 1
+        self.connections.now_ns = monotonic_ns()
+        self.executor.begin_round(
+            self.connections.now_ns + self.round_ns + min(self.commit_ns, COMMIT_NS_MAX)
+        )
+        # Those that become ready again in this round are for a later one, behind those that it has no time for.
+        for r in range(resumed):
+            if self.executor.is_over():
+                resumed = r
+                break
+            c = self.connections.ready.items[r]
+            c.ready = False
+            if c.state == ConnectionState.CONNECTION_OPEN and (not must_wait(c) or may_chain(c)):
+                self.executor.run_waiting(c)
+        if resumed:
+            for r in range(resumed, self.connections.ready.size):
+                self.connections.ready.items[r - resumed] = self.connections.ready.items[r]
+            self.connections.ready.size -= resumed
+        self._serve(count)
+        # A commit costs far more than a look at the poller: let those join it that have become ready meanwhile.
+        while gathered < GATHERS_MAX and self.executor.wrote() and not self.executor.over:
+            more = poller_take(self.connections.poller, self.events, POLL_EVENTS_MAX)
+            if more <= 0:
+                break
+            self._serve(more)
+            count += more
+            gathered += 1
+        if self.executor.evictor.due:
+            self.executor.enforce_limits()
+            count += 1
+        self._finish_round()
+        return count + <int>resumed
+
+    cdef void _serve(self, int count) noexcept nogil:
+        """Handle the first `count` events that the poller reported."""
+        cdef int i
+        cdef Source* source
+        cdef Connection* c
+        cdef char drained[64]
+        for i in range(count):
+            source = <Source*>self.events[i].owner
+            if source.kind == SourceKind.SOURCE_CLIENT or source.kind == SOURCE_TLS_CLIENT:
+                c = <Connection*>source
+                if self.events[i].broken and c.each_ns:
+                    self.connections.drop(c)  # its client has given up what is left to read, and sent it elsewhere
+                if self.events[i].writable:
+                    self.connections.touch(c)
+                if self.events[i].readable:
+                    self._receive(c)
+            elif source.kind == SourceKind.SOURCE_LISTENER:
+                self.connections.accept(source)
+            elif source.kind == SourceKind.SOURCE_SYNCER:
+                self.replies.take_sync()
+                self.synced = True
+            else:
+                while read(source.descriptor, drained, sizeof(drained)) == <ssize_t>sizeof(drained):
+                    pass
+
+    cdef int _commit(self) noexcept nogil:
+        """End the round and commit what it wrote, or have the syncer do so. A Status."""
+        cdef bint wrote = self.executor.wrote()
+        cdef int64_t began
+        cdef int status
+        if wrote and self.replies.syncer is not None:
+            # So that replication can read it during the fsync. The commit reports a failure.
+            self.executor.store.log.wal.flush()
+        self.executor.end_round()
+        self.commit_ns = 0
+        self.wrote |= wrote
+        self.commits += wrote
+        if self.replies.syncer is not None:
+            self.replies.wants_sync |= wrote
+            return Status.OK
+        if not wrote:
+            return Status.OK
+        began = monotonic_ns()
+        status = self.executor.store.committer.commit()
+        self.commit_ns = monotonic_ns() - began
+        if status < 0:
+            self.replies.commit_failed()
+            return Status.ERR_FAILED
+        return Status.OK
+
+    cdef void _finish_round(self) noexcept nogil:
+        """Commit what the round wrote, then send the replies that need not wait."""
+        cdef size_t i
+        cdef uint64_t _n
+        cdef int status = self._commit()
+        cdef int64_t now = monotonic_ns()
+        cdef Connection* c
+        for i in range(self.connections.touched.size):
+            c = self.connections.touched.items[i]
+            c.touched = False
+            if c.state == ConnectionState.CONNECTION_DEAD:
+                continue
+            if status < 0 and c.replies:
+                # Reads of this round may have seen what is not durable: none of its replies goes out.
+                c.output.size = c.mark
+                self.connections.reply_writer.out = &c.output
+                self.connections.reply_writer.failed = 0
+                self.connections.reply_writer.limit = c.output.size + REPLY_BYTES_MAX
+                self.executor.counters.commands_failed += c.replies
+                for _n in range(c.replies):
+                    reply_status(&self.connections.reply_writer, status)
+                self.replies.let_go(c)
+                if self.connections.reply_writer.failed:
+                    self.connections.drop(c)
+                    continue
+            self.replies.hold(c)
+            if not c.held:
+                self.connections.note_latency(c, now)
+            self.connections.flush(c)
+        self.connections.touched.size = 0
+        if self.synced:
+            self.synced = False
+            self.wrote = True
+            self.replies.release()
+
+    cdef void _receive_paused(self, Connection* c) noexcept nogil:
+        """Keep the commands of a client that is not reading its replies: it may read only after it has sent them all.
+
+        One client gets a quarter of the memory for buffers, and none grows once half of that memory is in use.
+        """
+        cdef size_t waiting = input_waiting(c).size, limit = self.connections.buffer_bytes_max // 4
+        cdef int64_t count = -1, now_ns = self.connections.now_ns
+        cdef char error[256]
+        if waiting < limit and (waiting < BLOCKED_INPUT_BYTES_MAX or self.connections.buffer_bytes < 2 * limit or (
+            c.input.size + RECEIVE_BYTES <= c.input.capacity
+        )):
+            c.full_ns = 0
+            count = _read(c, self.received)
+        elif c.full_ns == 0 or now_ns - c.full_ns < <int64_t>FULL_SECONDS_MAX * 1000000000 or must_wait(c):
+            # Back pressure is enough for a client that reads while it sends.
+            c.full_ns = c.full_ns or now_ns
+            self.connections.recheck_ns = self.connections.recheck_ns or now_ns + FULL_RECHECK_NS
+        else:
+            snprintf(
+                error, sizeof(error), b"ERR the pipeline is too long: %zu bytes of commands wait for the client to "
+                b"read its replies (at most %zu, less while the node's buffers are half full); this command and the "
+                b"following ones were not run", waiting, limit,
+            )
+            self.executor.break_off(c, error)
+            return
+        if count < 0:
+            # Also at the end of the stream, which shows again after the waiting commands have run.
+            self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+        elif put_bytes(&c.input, self.received, count) < 0:
+            self.connections.drop(c)
+        else:
+            self.bytes_received += <uint64_t>count
+            self.connections.account(c)
+
+    cdef void _receive_blocked(self, Connection* c) noexcept nogil:
+        """Keep what a blocked client sends: the end of its stream shows only behind that."""
+        cdef int64_t count
+        if c.input.size > BLOCKED_INPUT_BYTES_MAX or self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+            if peer_closed(c):
+                self.connections.drop(c)
+            else:
+                self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+            return
+        count = _read(c, self.received)
+        if count < 0 or put_bytes(&c.input, self.received, count) < 0:
+            self.connections.drop(c)
+            return
+        self.bytes_received += <uint64_t>count
+        self.connections.account(c)
+
+    cdef void _receive(self, Connection* c) noexcept nogil:
+        cdef int64_t count
+        cdef uint8_t* place = self.received
+        if c.state == ConnectionState.CONNECTION_DEAD or c.ready:
+            return
+        # A TLS client ends with a record, which has to be read. Other input must not hide that it has left either.
+        if c.blocked or (c.deferred and uses_tls(c) and not (c.brief or c.anonymous_ns or may_chain(c))):
+            self._receive_blocked(c)
+            return
+        if c.deferred and not c.brief and peer_closed(c):
+            self.connections.drop(c)
+            return
+        # One that has only ended its own half still gets its replies, within the time that they may wait.
+        if must_wait(c) and socket_broken(c.source.descriptor):
+            self.connections.drop(c)
+            return
+        if c.paused and c.state == ConnectionState.CONNECTION_OPEN:
+            self._receive_paused(c)
+            return
+        # A client that is still sending would never get to read the last replies.
+        if c.state == ConnectionState.CONNECTION_CLOSING and _read(c, place) >= 0:
+            return
+        if (must_wait(c) and not may_chain(c)) or c.state == ConnectionState.CONNECTION_CLOSING:
+            # With output waiting, a peer that is gone shows when it is written to.
+            self.connections.watch(c, c.interest & ~Interest.WATCH_READ)
+            return
+        if c.state == ConnectionState.CONNECTION_OPEN and c.input.size:
+            # An incomplete command goes on where its beginning lies.
+            if self.connections.buffer_bytes > self.connections.buffer_bytes_max:
+                self.executor.break_off(c, b"ERR the node's memory for requests is used up; try again later")
+                return
+            if buffer_reserve(&c.input, RECEIVE_BYTES) < 0:
+                self.executor.break_off(c, b"OOM out of memory for the request")
+                return
+            place = c.input.data + c.input.size
+        self.executor.shedding.watch(c)
+        count = _read(c, place)
+        if count == 0:
+            if uses_tls(c):
+                self.connections.touch(c)   # the handshake may have something to send
+            return
+        if c.state == ConnectionState.CONNECTION_LINGERING:
+            c.discarded += <size_t>count if count > 0 else 0
+            if count < 0 or c.discarded > LINGER_BYTES_MAX:
+                self.connections.drop(c)
+            return
+        if count < 0:
+            if output_waiting(c) == 0:
+                self.connections.drop(c)
+            else:
+                c.state = ConnectionState.CONNECTION_CLOSING
+                self.connections.touch(c)
+            return
+        self.bytes_received += <uint64_t>count
+        self.connections.returning -= self.connections.returning > 0
+        c.active_ns = self.connections.now_ns
+        if place != self.received:
+            c.input.size += <size_t>count
+            self.executor.run_waiting(c)
+        else:
+            self.executor.run(c, place, <size_t>count)

@@ -1,0 +1,72 @@
+"""The native path of commands in a causal session; see sessions.pxd."""
+
+from everwrite.crdt.clock cimport AFTER, EQUAL, Dot, Vector, vector_compare, vector_covers, vector_merge, vector_raise
+from everwrite.crdt.guarded_clock cimport GuardedClock
+from everwrite.crdt.state cimport SPACE_USER, ContextWalk, Row, context_next, context_walk
+from everwrite.replica.read_repair cimport put_dependencies
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport (
+    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
+)
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.util.coding cimport Slice
+
+cdef enum:
+    INCARNATION_BITS = 16
+
+
+cdef bint session_begin(Store store, const Connection* c, const Command* command, Vector* seen) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
+    cdef int order = vector_compare(&store.keyspace.applied, &c.seen)
+    seen.size = 0
+    if order != EQUAL and order != AFTER:
+        return False
+    while keys_next(&walk):
+        if walk.key.size <= KEY_BYTES_MAX and not _look(store, walk.key, seen):
+            return False
+    if command.family != FAMILY_WRITE or (<GuardedClock>store.clock).refuses_writes:
+        return True
+    walk = keys_begin(command, c.parser.args, c.parser.count)
+    while keys_next(&walk):
+        # A failure, such as a full disk, is reported by the slow path.
+        if put_dependencies(store, walk.key, &c.seen, command.creates) < 0:
+            return False
+    return True
+
+
+cdef bint _look(Store store, Slice key, Vector* seen) noexcept nogil:
+    """Add a key's causal context to `seen`, and what its writers had seen. False if some of the latter is missing."""
+    cdef ContextWalk walk
+    cdef const Row* row
+    cdef Dot dot
+    cdef size_t i
+    cdef int failed = 0
+    if store.keyspace.load(SPACE_USER, key) < 0:
+        return False
+    walk = context_walk(&store.keyspace.head, store.keyspace.background())
+    while context_next(&walk, &dot):
+        failed |= vector_raise(seen, dot.origin, dot.timestamp) < 0
+    for i in range(store.keyspace.head.size):
+        row = &store.keyspace.head.rows[i]
+        if row.seen and not vector_covers(&store.keyspace.horizon, row.origin, row.seen):
+            # Whether the rest can still come is a question of membership.
+            failed |= not vector_covers(&store.keyspace.applied, row.origin, row.seen)
+            failed |= vector_raise(seen, row.origin, row.seen) < 0
+    return not failed
+
+
+cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept nogil:
+    cdef Vector* token = &c.seen
+    cdef size_t i, kept = 0
+    if vector_merge(token, seen) < 0:
+        return False
+    for i in range(token.size):
+        if not (
+            i + 1 < token.size
+            and token.dots[i + 1].origin >> INCARNATION_BITS == token.dots[i].origin >> INCARNATION_BITS
+            and vector_covers(&store.keyspace.horizon, token.dots[i].origin, token.dots[i].timestamp)
+        ):
+            token.dots[kept] = token.dots[i]
+            kept += 1
+    token.size = kept
+    return True

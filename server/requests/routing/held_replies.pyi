@@ -1,0 +1,10 @@
+from typing import Self, final
+
+from everwrite.replica.store import Store
+from everwrite.server.requests.connections.connections import Connections
+from everwrite.server.requests.routing.leaders import Leaders
+from everwrite.server.requests.routing.levels import Levels
+
+@final
+class HeldReplies:
+    def __new__(cls, store: Store, connections: Connections, levels: Levels, leaders: Leaders) -> Self: ...

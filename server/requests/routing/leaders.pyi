@@ -1,0 +1,13 @@
+from typing import Self, final
+
+from everwrite.crdt.clock import HybridClock
+from everwrite.server.requests.routing.quorums import Quorums
+
+@final
+class Leaders:
+    def __new__(cls, quorums: Quorums, clock: HybridClock) -> Self: ...
+    def assign(
+        self, leased: bool, masks: tuple[int, int, int, int], leaders: dict[int, int], relays: dict[int, int]
+    ) -> bool: ...
+    def renumber(self, moved: list[int]) -> None: ...
+    def renew(self, until_ns: int, ceiling: int) -> None: ...

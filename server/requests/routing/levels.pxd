@@ -1,0 +1,97 @@
+"""Which consistency level a command has, and how long it may wait."""
+
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.buckets cimport Buckets
+from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, arity_fits, command_of
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.replication.replicator.watchdog cimport Watchdog
+from everwrite.server.requests.connections.connection cimport Connection, capped_wait, monotonic_ns
+from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE
+from everwrite.util.coding cimport Slice
+
+
+cdef inline bint is_data_command(const Command* command, const Parser* parsed) noexcept nogil:
+    """Whether a command is keyed, and has a handler and a valid number of arguments."""
+    return command != NULL and command.keyed and command.run != NULL and arity_fits(command, parsed.count)
+
+
+@cython.final
+cdef class Levels:
+    cdef Leaders leaders
+    cdef int default_level
+    cdef bint across                    # some keys' level is one of regions: their commands go up to Python
+    cdef Buckets buckets
+    cdef int bucket_count
+    cdef Buckets homes                  # prefixes with a home region: 1 this one, above it another
+    cdef int home_count
+    cdef Buckets lapsed_homes           # the same once the leases of automatic homes have ended
+    cdef int64_t homes_until_ns         # that moment, monotonic; 0: there are no such leases
+    cdef int databases[16]              # the id that each database number has in this region
+    cdef int64_t timeout_ns
+    cdef Watchdog watchdog
+
+    cdef inline int level_of(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil:
+        """The level of a command: the connection's, or the strongest of its keys' buckets, or the default.
+
+        One of regions is above LEVEL_ALL: then it isn't for this node's region to carry the command out by itself.
+        """
+        cdef int level = c.level
+        if level == 0:
+            level = self.default_level if self.bucket_count == 0 else self.level_by_keys(command, parsed)
+        if c.tracking and level == LEVEL_ONE and command != NULL and command.family == FAMILY_READ:
+            # The leader sends the invalidations, and another replica may not have the change by then.
+            return LEVEL_LOCAL_QUORUM
+        if level == LEVEL_ONE and self.leaders.leased and self.builds_on_uncommitted(command, parsed):
+            # It has to share the fate of that write.
+            return LEVEL_LOCAL_QUORUM
+        return level
+
+    cdef inline bint is_away(self, Slice key) noexcept nogil:
+        """Whether this node may not write a key now, because of its home."""
+        if self.homes_until_ns and monotonic_ns() >= self.homes_until_ns:
+            return self.lapsed_homes.level(key) > 1
+        return self.homes.level(key) > 1
+
+    cdef inline bint wants_regions(self, const Connection* c) noexcept nogil:
+        """Whether the command that a connection's parser holds has a level of regions, by its keys, or writes some
+        whose home is another region. The latter also if a node has passed it on: it may not have heard of that yet."""
+        cdef const Command* command
+        if not (self.across or self.home_count):
+            return False
+        command = command_of(c.parser.args, c.parser.count)
+        if self.home_count > 0 and self.writes_away(command, &c.parser):
+            return True
+        return (
+            self.across
+            and c.level == 0
+            and c.source.descriptor >= 0
+            and self.level_of(c, command, &c.parser) > LEVEL_ALL
+        )
+
+    cdef inline int64_t patience(self, const Connection* c) noexcept nogil:
+        """How long a command of the connection may wait that says nothing else."""
+        cdef int64_t most = capped_wait(c, c.timeout_ns if c.timeout_ns else self.timeout_ns)
+        return min(most, c.each_ns) if c.each_ns else most
+
+    cdef inline int64_t latest_deadline(self, const Connection* c) noexcept nogil:
+        """How far a stall may defer the timeout of a wait that begins now: not beyond a limit that its client set."""
+        return monotonic_ns() + (c.limit_ns or c.each_ns or self.timeout_ns + self.watchdog.limit_ns)
+
+    cdef inline int shared_level(
+        self, const Connection* c, const Command* command, const Parser* parsed
+    ) noexcept nogil:
+        """At which level other replicas have to take part in a command of the connection; 0: they do not."""
+        cdef int level = self.level_of(c, command, parsed) if is_data_command(command, parsed) else 0
+        return level if level != LEVEL_ONE else 0
+
+    # The strongest level that the buckets say for a command's keys; keys in none, or no keys: the default.
+    cdef int level_by_keys(self, const Command* command, const Parser* parsed) noexcept nogil
+    # Whether a command writes, and has keys with different home regions.
+    cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil
+    # Whether a command writes a key whose home is another region.
+    cdef bint writes_away(self, const Command* command, const Parser* parsed) noexcept nogil
+    # Whether a command writes a key whose last write by this node, as a leader, is not committed.
+    cdef bint builds_on_uncommitted(self, const Command* command, const Parser* parsed) noexcept nogil

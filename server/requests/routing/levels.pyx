@@ -1,0 +1,118 @@
+"""Which consistency level a command has, and how long it may wait."""
+
+cimport cython
+from libc.stdint cimport int64_t
+
+from everwrite.crdt.buckets cimport Buckets
+from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.state cimport SPACE_USER, head_context
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.server.commands.resp.dispatch cimport (
+    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
+)
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.replication.replicator.watchdog cimport Watchdog
+from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, Leaders
+from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, buffer_slice
+
+
+@cython.final
+cdef class Levels:
+    """The default level, the levels and home regions of buckets, and the request timeout."""
+
+    def __cinit__(self, Leaders leaders not None):
+        self.leaders = leaders
+        self.watchdog = Watchdog()
+        self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
+        self.set_homes({})
+        self.databases = list(range(16))
+
+    def configure(self, consistency, buckets, double timeout_seconds):
+        """Set the level of commands that name none, its exceptions by key prefix, and how long a command may wait."""
+        self.buckets = Buckets(buckets)
+        self.bucket_count = self.buckets.count
+        self.default_level = int(consistency)
+        self.across = max([int(consistency)] + [int(level) for level in buckets.values()]) > LEVEL_ALL
+        self.timeout_ns = <int64_t>(timeout_seconds * 1e9)
+
+    def set_homes(self, homes):
+        """Say which keys are written in which region, by prefix: 1 in this one, a higher number in another.
+
+        Writes of the latter go up to Python.
+        """
+        self.homes = Buckets(homes)
+        self.home_count = self.homes.count
+
+    def set_home_leases(self, lapsed, int64_t until_ns):
+        """Use `lapsed` instead of the homes from `until_ns` on, a time of `time.monotonic_ns`; 0: never."""
+        self.lapsed_homes = Buckets(lapsed)
+        self.homes_until_ns = until_ns
+
+    def level_of_keys(self, keys):
+        """The level of a command on these keys that names none: the strongest that one of them asks for."""
+        cdef int strongest = 0
+        for key in keys:
+            strongest = max(strongest, self.buckets.level(bytes_slice(<bytes?>key)) or self.default_level)
+        return strongest or self.default_level
+
+    cdef int level_by_keys(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef KeyWalk walk
+        cdef int level, strongest = 0
+        if command == NULL or not command.keyed:
+            return min(self.default_level, LEVEL_ALL)
+        walk = keys_begin(command, parsed.args, parsed.count)
+        while keys_next(&walk):
+            level = self.buckets.level(walk.key)
+            strongest = max(strongest, level if level else self.default_level)
+        return strongest if strongest else self.default_level
+
+    cdef bint crosses_homes(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
+        cdef int home, first = 0
+        while command.family == FAMILY_WRITE and keys_next(&walk):
+            home = self.homes.level(walk.key)
+            if home and first and home != first:
+                return True
+            first = first or home
+        return False
+
+    cdef bint writes_away(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef KeyWalk walk
+        if command == NULL or not command.keyed or command.family != FAMILY_WRITE:
+            return False
+        walk = keys_begin(command, parsed.args, parsed.count)
+        while keys_next(&walk):
+            if self.is_away(walk.key):
+                return True
+        return False
+
+    cdef bint builds_on_uncommitted(self, const Command* command, const Parser* parsed) noexcept nogil:
+        cdef KeyWalk walk
+        if not is_data_command(command, parsed) or command.family != FAMILY_WRITE:
+            return False
+        walk = keys_begin(command, parsed.args, parsed.count)
+        while keys_next(&walk) and walk.key.size <= KEY_BYTES_MAX:
+            if _has_uncommitted(self.leaders, self.leaders.quorums.keyspace, walk.key):
+                return True
+        return False
+
+
+cdef bint _has_uncommitted(Leaders leaders, Keyspace keys, Slice key) noexcept nogil:
+    cdef Dot dot = Dot(keys.own_origin, 0)
+    cdef bint found = False
+    cdef int partition
+    if not keys.uncommitted.overlaps(dot.origin, 0, keys.clock.last_ordered):
+        return False
+    keys.lock()
+    if keys.load(SPACE_USER, key) > 0:
+        dot.timestamp = head_context(&keys.head, dot.origin)
+        found = keys.uncommitted.has(keys.placement, dot, buffer_slice(&keys.key))
+    keys.unlock()
+    partition = leaders.quorums.ring_partition(key)
+    # The store is told of commits only a few times a second.
+    return found and not (
+        leaders.live and leaders.roles[partition] >= ROLE_CATCHING_UP
+        and leaders.quorums.reached(partition, LEVEL_LOCAL_QUORUM, dot.timestamp)
+    )

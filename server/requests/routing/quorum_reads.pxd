@@ -1,0 +1,86 @@
+"""The quorum read before a command: other replicas send what they have of its keys beyond this node.
+
+It precedes commands at ALL, at a leader that is catching up, and above ONE in a region without leases. All commands
+that are ready in one tick share a question, and a connection's commands never overtake each other.
+
+Invariant: a connection is in `Connections.asking` while `c.asking`; none of its commands runs meanwhile.
+"""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Command
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.requests.connections.connection cimport Connection, Lack
+from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.quorums cimport LEVELS, Quorums
+from everwrite.util.coding cimport Buffer
+
+
+cdef enum:
+    REFUSAL_BYTES = 200
+
+
+cdef enum Refusal:
+    REFUSAL_READ_TIMEOUT = 1
+    REFUSAL_UNAVAILABLE = 2
+    REFUSAL_LOADING = 3
+    REFUSAL_TOO_LARGE = 4
+
+
+cdef enum Asked:
+    ASK_REFUSED = 0             # the first one is refused, which was replied
+    ASK_UNDER_WAY = 1           # the connection waits, or its first command has nothing to be asked for
+    ASK_MIXED = 2               # nothing was asked: after a few commands comes one that another node answers for
+
+
+cdef struct Divider:
+    size_t end              # of an item in the question
+    int read_set
+
+
+@cython.final
+cdef class QuorumReads:
+    cdef Store store
+    cdef Connections connections
+    cdef Levels levels
+    cdef Quorums quorums
+    cdef Leaders leaders
+    cdef object asker
+    cdef Parser scout                   # looks at the commands that may be asked for together
+    cdef Buffer questions[LEVELS]       # by level: what this tick's commands ask for
+    cdef Buffer dividers[LEVELS]        # when sharded: for each item of it the read set to ask
+    cdef uint64_t question_numbers[LEVELS]
+    cdef int64_t question_deadlines[LEVELS]     # monotonic, when the last of its commands gives up
+    cdef uint64_t newest_question
+    cdef uint64_t restarts              # counts `ask_anew`, after which earlier answers are void
+    cdef uint64_t questions_sent
+    cdef uint64_t commands_asked
+    cdef uint64_t unavailable
+    cdef uint64_t read_timeouts
+
+    # Let the replicas be asked for the keys of the commands from the start of `data` on, as far as they have the first
+    # one's level; the store is locked. An Asked.
+    cdef int ask(self, Connection* c, int level, const uint8_t* data, size_t size) noexcept nogil
+    # Let the replicas be asked for more keys of the command that has just been tried; it then runs again.
+    # False: they are too many.
+    cdef bint ask_keys(self, Connection* c, int level, keys, int64_t deadline_ns) except -1
+    # Count a `Refusal`, and write its error reply to `text`, which has REFUSAL_BYTES.
+    cdef void describe(self, int refusal, Lack lack, char* text) noexcept nogil
+    # Answer a command with it.
+    cdef void refuse(self, Connection* c, int refusal) noexcept nogil
+    # Let the commands that wait for answers, or have them but have not run yet, be routed and asked for again.
+    cdef void ask_anew(self) noexcept nogil
+    cdef void expire(self, int64_t now) noexcept nogil
+    # Hand up what this tick asks for.
+    cdef int send(self) except -1
+
+    cdef void _open_question(self, int level) noexcept nogil
+    cdef void _await_answer(self, Connection* c, int level) noexcept nogil
+    cdef int _divide(self, int level, int partition) noexcept nogil
+    cdef int _ask_for(self, Connection* c, int level, const Command* command) noexcept nogil
+    cdef int _ask_for_record(self, Buffer* question) noexcept nogil
+    cdef list _parts_of(self, int level)

@@ -1,0 +1,56 @@
+"""Which node runs a command: the leader of its keys, or else one of their coordinators by the ring."""
+
+cimport cython
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
+
+from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
+from everwrite.server.commands.resp.resp cimport Parser
+from everwrite.server.requests.connections.connection cimport Lack
+from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.quorums cimport Quorums
+from everwrite.util.coding cimport Slice
+
+cdef enum:
+    COORDINATORS_MAX = 8            # of a partition, that are considered
+
+
+cdef enum Target:
+    # Where a command runs: a member's number (0 is this node itself), or one of these.
+    TARGET_HERE = -1
+    TARGET_SPLIT = -2               # no single node has all of its keys: Python takes it apart
+    TARGET_GONE = -3                # nobody who could run it can be reached
+    TARGET_LATER = -4               # there is no leader yet, or those who could run it have been tried
+    TARGET_NO_QUORUM = -5           # too few replicas are alive; see `Routes.lack`
+
+
+@cython.final
+cdef class Routes:
+    cdef Quorums quorums
+    cdef Leaders leaders
+    cdef uint64_t reachable         # bit mask of the members that commands can be sent to
+    cdef size_t partitions
+    cdef uint8_t* members           # COORDINATORS_MAX of each partition, NO_MEMBER behind the last
+    cdef uint32_t* marks            # by partition, to compare with `mark`; scratch of whoever walks over slots
+    cdef uint32_t mark
+    cdef bint divisible[COMMANDS_MAX]   # it may run in parts, one for each node
+    # Of the command that was routed last: the partition of all its keys, or else PARTITION_ANY; how many they are; at a
+    # leader, whether any of them needs a quorum read; and what it lacks for a quorum.
+    cdef int partition
+    cdef size_t key_count
+    cdef bint catching_up
+    cdef Lack lack
+
+    # The member that runs a command, or a Target. `tried`: bit mask of the members that have refused it. What is going
+    # to be refused for its form stays here. `Leaders.check` has to precede it.
+    cdef int route(self, const Command* command, const Parser* p, int level, int flags, uint64_t tried) noexcept nogil
+    # Whether a command is a DBSIZE, RANDOMKEY or SCAN that has to show all acknowledged writes, at a node that holds
+    # every key.
+    cdef bint lists_at_quorum(self, const Command* command, const Parser* p, int level) noexcept nogil
+    # Whether a command has to run whole, and has keys of different replica sets.
+    cdef bint crosses_sets(self, const Command* command, const Parser* p) noexcept nogil
+    # As `route`, for a read of one key.
+    cdef int route_key(self, Slice key, int level) noexcept nogil
+
+    cdef int _to_coordinator(self, const Command* command, const Parser* p, uint64_t tried) noexcept nogil
+    cdef int _to_leader(self, const Command* command, const Parser* p, int level, uint64_t tried) noexcept nogil
+    cdef int _leader_of(self, int partition, int level, bint writes, uint64_t tried) noexcept nogil

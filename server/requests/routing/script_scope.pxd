@@ -1,0 +1,44 @@
+"""Which keys a script may use besides those that it was routed by.
+
+The reply waits for the quorums of the declared keys, so any other key must have the same replicas as one of them.
+
+A leader that is catching up reads a command's declared keys from a quorum first. It learns the others by running the
+script: that run is rolled back, the keys are fetched, and the command starts again until it uses no unfetched key.
+"""
+
+cimport cython
+
+from everwrite.server.commands.resp.dispatch cimport Call
+from everwrite.server.commands.scripting.redis_library cimport KeyScope
+from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.key_spread cimport KeySpread
+from everwrite.server.requests.routing.leaders cimport Leaders
+from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
+from everwrite.server.requests.routing.quorums cimport Quorums
+from everwrite.util.coding cimport Slice
+
+
+@cython.final
+cdef class ScriptScope(KeyScope):
+    cdef Quorums quorums
+    cdef Leaders leaders
+    cdef Levels levels
+    cdef const Call* call               # the executor's: the outermost command
+    cdef const Connection* connection   # that it is from
+    cdef QuorumReads reads
+    cdef KeySpread spread
+    cdef list unfetched                 # the keys that have made it `stale`
+    cdef dict fetches                   # a `_Fetch` by connection id
+
+    cdef inline void begin(self, const Connection* c) noexcept nogil:
+        self.connection = c
+        self.stale = self.timed_out = False
+
+    # After a stale run, ask a quorum for the keys. False: the command's time is up, and its error reply stays.
+    cdef bint fetch(self, Connection* c, int level) noexcept with gil
+
+    cdef bint _allows_all(self) noexcept nogil
+    cdef bint _note_use(self, Slice key) noexcept with gil
+    cdef object _current_fetch(self)
+    cdef bint _shares_replicas(self, int partition, Slice declared) noexcept nogil

@@ -1,0 +1,9 @@
+from typing import Self, final
+
+from everwrite.server.commands.scripting.redis_library import KeyScope
+from everwrite.server.requests.routing.key_spread import KeySpread
+from everwrite.server.requests.routing.quorum_reads import QuorumReads
+
+@final
+class ScriptScope(KeyScope):
+    def __new__(cls, reads: QuorumReads, spread: KeySpread) -> Self: ...

@@ -1,0 +1,199 @@
+"""Starts a listing only at a node that has every acknowledged write of the listed partitions.
+
+That is their leader under a valid lease, or a follower that has applied the leader's positions (Raft's ReadIndex).
+Later pages of a cursor need no check: a scan only promises the keys that exist from its start to its end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+import trio
+
+from everwrite.crdt.clock import merge
+from everwrite.errors import ProtocolError
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.leadership.replica_sets import decode_mask
+from everwrite.server.replication.protocol.messages import Mask, Vector
+from everwrite.server.replication.protocol.request_flags import CONTEXT
+from everwrite.server.replication.protocol.request_kinds import COMMANDS, LISTING, answers
+from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.scatter.missed_keys import MissedKeys, MissedRequest
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.leadership.machine import Leases
+    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.quorum.rpc import Outcome
+
+__all__ = ["NO_LEADER", "FreshListings"]
+
+NO_LEADER: Final = (
+    b"-UNAVAILABLE no leader has confirmed that this listing would be current; try again (required 1, alive 0)\r\n"
+)
+POLL_SECONDS: Final = 0.01
+# Then a follower asks again, since the leader may have changed.
+POSITIONS_SECONDS: Final = 0.75
+# If a follower is further behind, the leader lists.
+CATCH_UP_SECONDS: Final = 0.25
+# The part of a request's time that it may wait for a leader; the rest is for the answer.
+WAITING_PART: Final = 0.95
+
+
+class _Run(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    partitions: Mask
+    command: bytes
+    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    flags: int
+
+
+class _Positions(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    pass
+
+
+_REQUESTS: Final[msgspec.msgpack.Decoder[_Run | _Positions | MissedRequest]] = msgspec.msgpack.Decoder(
+    _Run | _Positions | MissedRequest
+)
+_VECTOR: Final[msgspec.msgpack.Decoder[Vector]] = msgspec.msgpack.Decoder(Vector)
+
+
+class FreshListings:
+    """`quorum_positions()`: how far a majority of the region has its logs; None if too few nodes answer."""
+
+    def __init__(
+        self,
+        leases: Leases,
+        membership: Membership,
+        coordination: Coordination,
+        remote: Remote,
+        *,
+        missed: MissedKeys,
+        arrivals: Arrivals,
+        applied: Callable[[], Mapping[int, int]],
+        quorum_positions: Callable[[], Awaitable[Mapping[int, int] | None]],
+    ) -> None:
+        self._leases, self._membership, self._coordination, self._remote = leases, membership, coordination, remote
+        self._missed, self._arrivals, self._quorum_positions = missed, arrivals, quorum_positions
+        self._applied = applied
+
+    def call(
+        self,
+        node: str,
+        words: list[bytes],
+        seconds: float,
+        done: Callable[[Outcome], object],
+        *,
+        fresh: bytes | None,
+        database: int = 0,
+        protocol: int = 2,
+    ) -> None:
+        """Have `node` run a listing command, as `Remote.call` does.
+
+        `fresh`: a bitmap of the partitions that it has to lead; it answers UNSERVED for those with another leader.
+        """
+        text, flags = request_in(database, words)
+        if fresh is None or self._runs_older_release(node):
+            self._remote.call(node, COMMANDS, text, seconds, done, protocol=protocol, flags=flags)
+        else:
+            self._remote.call(node, LISTING, msgspec.msgpack.encode(_Run(fresh, text, protocol, flags)), seconds, done)
+
+    async def catch_up(self) -> bool:
+        """Wait until this node, which holds every key, has all acknowledged writes. False: the leader has to list.
+
+        It waits for as long as there is no leader.
+        """
+        while not self._leads(self._all):
+            if (positions := await self._acknowledged()) is not None:
+                with trio.move_on_after(CATCH_UP_SECONDS):
+                    await self._arrivals.reach(positions)
+                    return True
+                return False
+            await trio.sleep(POLL_SECONDS)
+        return True
+
+    def is_deferred(self, seconds: float, began: float) -> bool:
+        """Whether a busy node defers the timeout of a listing that `began` at this trio time with so many `seconds`."""
+        return self._remote.watchdog.defers_request(seconds, trio.current_time() - began)
+
+    async def _acknowledged(self) -> Mapping[int, int] | None:
+        """Positions that cover all acknowledged writes; None if they cannot be learned now."""
+        shown = self._leases.shown
+        leader = next((node for node, partitions in shown.leaders if partitions == self._all), None)
+        if leader is not None and not self._runs_older_release(leader):
+            outcome = await self._remote.ask(leader, LISTING, msgspec.msgpack.encode(_Positions()), POSITIONS_SECONDS)
+            if outcome.data is not None:
+                with suppress(msgspec.DecodeError):
+                    return _VECTOR.decode(outcome.data)
+        elif (shown.leaders or shown.relays) and not self._coordination.recovering:
+            return await self._quorum_positions()
+        return None
+
+    async def serve(self, payload: bytes, seconds: float) -> bytes:
+        """Answer a LISTING request. Raises `ProtocolError` for a malformed one, or `Unavailable`."""
+        try:
+            request = _REQUESTS.decode(payload)
+        except msgspec.DecodeError as error:
+            raise ProtocolError(f"malformed listing request: {error}") from None
+        if isinstance(request, MissedRequest):
+            return self._missed.serve(request)
+        if isinstance(request, _Positions):
+            if await self._led_elsewhere(self._all):
+                return b""
+            fetched = self._missed.known if self._leases.shown.catching_up else {}
+            return msgspec.msgpack.encode(merge(self._leases.known(), fetched))
+        with trio.move_on_after(seconds * WAITING_PART) as waiting:
+            others = await self._led_elsewhere(decode_mask(request.partitions))
+        if waiting.cancelled_caught:
+            return NO_LEADER
+        # The sender may be unable to reach the leader.
+        if others and not (self._coordination.holds_all_keys and await self.catch_up()):
+            bitmap = others.to_bytes(len(request.partitions), "little")
+            return b"-UNSERVED this node does not lead the partitions %s\r\n" % bitmap.hex().encode()
+        partitions, flags = decode_mask(request.partitions), request.flags & CONTEXT
+        reply = await self.list_here(request.command, request.protocol, seconds, flags, partitions)
+        return NO_LEADER if reply is None else reply
+
+    async def list_here(
+        self, command: bytes, protocol: int, seconds: float, flags: int, partitions: int = 0
+    ) -> bytes | None:
+        """Run a listing of `partitions` (0: all), and wait until the writes that it may show are committed.
+
+        Returns None if they were rolled back or `seconds` have passed, and b"" if the node is stopping.
+        """
+        commits = self._remote.commits
+        before = commits.upto({}, 0)
+        reply = await self._remote.run_here(command, Level.ONE, protocol, seconds, flags=flags)
+        awaited = commits.upto(self._applied(), partitions or self._all)
+        if before is not None and awaited is not None:
+            awaited.rollbacks = before.rollbacks
+        return (reply or b"") if await commits.committed(awaited, seconds) else None
+
+    async def _led_elsewhere(self, partitions: int) -> int:
+        """Wait until this node may list all of `partitions` (returns 0), or other nodes lead some (returns those)."""
+        while not self._leads(partitions):
+            # First, which also paces a sender that has not heard of the new leader yet.
+            await trio.sleep(POLL_SECONDS)
+            shown = self._leases.shown
+            if others := partitions & sum(mask for _, mask in (*shown.leaders, *shown.relays)):
+                return others
+        return 0
+
+    def _leads(self, partitions: int) -> bool:
+        shown = self._leases.shown
+        if partitions & self._missed.incomplete():
+            self._missed.request()
+            return False
+        return not shown.leased or (not partitions & ~shown.leading and trio.current_time() < shown.until)
+
+    @property
+    def _all(self) -> int:
+        return (1 << self._coordination.partitions) - 1
+
+    def _runs_older_release(self, node: str) -> bool:
+        link = next((peer.receiver for peer in self._membership.members() if peer.node == node), None)
+        return link is not None and link.session.hello is not None and not answers(link.session.hello, LISTING)

@@ -1,0 +1,182 @@
+"""KEYS, FLUSHDB and FLUSHALL in steps, for a database that is large or spans several nodes.
+
+A sweep does what a client would do: it scans the database and deletes each page of keys. So every delete has its
+leader, quorum and home region, other commands run between the steps, and a flush holds one page in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import hiredis
+import trio
+
+from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandError, word
+from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.features import Feature
+from everwrite.server.requests.quorum.remote import request_in
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["Sweeps"]
+
+PAGE_KEYS: Final = 2000
+SWEEPS_MAX: Final = 4
+LISTED_BYTES_MAX: Final = 512 << 20
+# After these errors a sweep begins again, so that it outlasts a change of leader.
+TRANSIENT: Final = ("UNAVAILABLE", "WRITETIMEOUT", "READTIMEOUT", "LOADING", "OVERLOADED", "ERR unknown cursor")
+ATTEMPTS: Final = 3
+NO_ANSWER: Final = b"-UNAVAILABLE the node that holds the keys did not answer: try again (required 1, alive 0)\r\n"
+
+
+class _Scope(NamedTuple):
+    client: Client
+    database: int
+    level: Level
+    partitions: frozenset[int] | None
+
+
+class Sweeps:
+    """`commands` are the handlers for `Control`. Each step of a sweep may take `timeout_seconds`."""
+
+    def __init__(self, frontend: Frontend, remote: Remote, timeout_seconds: float) -> None:
+        self._frontend = frontend
+        self._remote = remote
+        self._timeout_seconds = timeout_seconds
+        # Awaited before a flush deletes its first key, with its database and shard; None stands for all.
+        self.before_flush: list[Callable[[int | None, int | None], Awaitable[None]]] = []
+        # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
+        self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
+        self.partition_of: Callable[[bytes], int] = lambda _key: 0
+        self._send, self._receive = trio.open_memory_channel[tuple[int, Callable[[], Awaitable[bytes]]]](float("inf"))
+        self.commands: dict[str, Callable[[Client, list[bytes]], object]] = {
+            "keys": self._begin_keys,
+            "flushdb": self._begin_flush,
+            "flushall": self._begin_flush,
+        }
+
+    async def run(self) -> None:
+        """Run sweeps until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for _ in range(SWEEPS_MAX):
+                nursery.start_soon(self._work)
+
+    async def _work(self) -> None:
+        async for client_id, sweep in self._receive:
+            try:
+                reply = await sweep()
+            except CommandError as error:
+                reply = encode(error.reply)
+            self._frontend.reply(client_id, reply)
+
+    def _scope(self, client: Client) -> _Scope:
+        client.limit_seconds = 0
+        level = Level(client.level or self._frontend.level_of_keys([])).within_region
+        return _Scope(client, client.database, level, self.scope(client))
+
+    def _begin_keys(self, client: Client, args: list[bytes]) -> object:
+        self._send.send_nowait((client.id, partial(self._keys, self._scope(client), args[1])))
+        return LATER
+
+    def _begin_flush(self, client: Client, args: list[bytes]) -> object:
+        if [word(arg) for arg in args[1:]] not in ([], ["async"], ["sync"]):
+            raise CommandError(SYNTAX)
+        scopes = [self._scope(client)]
+        if word(args[0]) == "flushall":
+            count = DATABASES if self._frontend.features & Feature.REDIS_TYPES else 1
+            scopes = [scopes[0]._replace(database=database) for database in self._frontend.databases[:count]]
+        self._send.send_nowait((client.id, partial(self._flush, scopes)))
+        return LATER
+
+    async def _keys(self, scope: _Scope, pattern: bytes) -> bytes:
+        # A scan may return a key twice.
+        seen: set[bytes] = set()
+        pieces: list[bytes] = []
+        size = 0
+
+        async def collect(keys: list[bytes]) -> None:
+            nonlocal size
+            pieces.append(encode([key for key in keys if key not in seen]).partition(b"\r\n")[2])
+            seen.update(keys)
+            size += len(pieces[-1])
+            if size > LISTED_BYTES_MAX or scope.client.closed:
+                raise CommandError("ERR the reply is too large: ask for less at a time")
+
+        await self._sweep(scope, pattern, collect)
+        return b"".join([b"*%d\r\n" % len(seen), *pieces])
+
+    async def _flush(self, scopes: list[_Scope]) -> bytes:
+        hooks = iter(self.before_flush)
+
+        async def delete(scope: _Scope, keys: list[bytes]) -> None:
+            for hook in hooks:
+                await hook(scope.database if len(scopes) == 1 else None, min(scope.partitions or (), default=None))
+            await self._delete(scope, keys)
+
+        try:
+            for scope in scopes:
+                await self._sweep(scope, b"*", partial(delete, scope))
+        except CommandError as error:
+            # Clients take UNAVAILABLE to mean that nothing was done.
+            code = "WRITETIMEOUT" if error.reply.startswith(TRANSIENT) else "ERR"
+            raise CommandError(
+                f"{code} the flush is incomplete, and may have deleted some keys: repeat it (received 0, required 1); "
+                f"{error.reply}"
+            ) from None
+        return encode(OK)
+
+    async def _delete(self, scope: _Scope, keys: list[bytes]) -> None:
+        _checked(await self._run_anywhere(scope, [b"DEL", *keys]))
+        # WAIT then covers this node's log, too.
+        scope.client.wrote_at |= 1
+
+    async def _sweep(self, scope: _Scope, pattern: bytes, take: Callable[[list[bytes]], Awaitable[None]]) -> None:
+        """Scan a database, and await `take` for each page that has keys. Raises `CommandError`."""
+        cursor, failures = b"0", 0
+        while True:
+            try:
+                reader = hiredis.Reader()
+                command = [b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"%d" % PAGE_KEYS]
+                reader.feed(_checked(await self._run_anywhere(scope, command)))
+                cursor, keys = reader.gets()
+                if scope.partitions is not None:
+                    prefix = database_prefix(scope.database)
+                    keys = [key for key in keys if self.partition_of(prefix + key) in scope.partitions]
+                if keys:
+                    await take(keys)
+                if cursor == b"0":
+                    return
+            except CommandError as error:
+                cursor, failures = b"0", failures + 1
+                if failures == ATTEMPTS or not error.reply.startswith(TRANSIENT):
+                    raise
+                await trio.sleep(self._timeout_seconds / 4)
+
+    async def _run_anywhere(self, scope: _Scope, command: list[bytes]) -> bytes:
+        over = trio.Event()
+        replies: list[bytes] = []
+
+        def done(reply: bytes, wrote_at: int) -> None:
+            scope.client.wrote_at |= wrote_at
+            replies.append(reply)
+            over.set()
+
+        text, flags = request_in(scope.database, command)
+        self._remote.run_commands(text, scope.level, 2, self._timeout_seconds, done, flags=flags)
+        self._frontend.wake_up()
+        await over.wait()
+        return replies[0]
+
+
+def _checked(reply: bytes) -> bytes:
+    """A reply that is no error. Raises `CommandError` for any other."""
+    if not reply or reply.startswith(b"-"):
+        raise CommandError((reply or NO_ANSWER)[1:].decode("utf-8", "replace").strip())
+    return reply

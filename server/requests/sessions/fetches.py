@@ -1,0 +1,178 @@
+"""What sessions have seen and the logs don't bring soon: fetched of single keys, from a node that has it.
+
+Whoever wrote it is asked first, and who is known to have its log as far; then more, less and less often: these, too,
+have a log to follow. Reads that wait for the same share one fetch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain, zip_longest
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+
+from everwrite.crdt.tokens import lack_of
+from everwrite.errors import Unavailable
+from everwrite.server.replication.protocol.request_kinds import FETCH
+from everwrite.server.requests.quorum.region_calls import StatesReply
+from everwrite.server.requests.quorum.rpc import InTurn, Replies, Request, Step, call_peers
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.remote import Remote
+
+__all__ = ["Fetches"]
+
+# How many nodes are asked at first, and how long after that the next ones are; each time twice as much.
+NODES_FIRST: Final = 2
+PAUSE_SECONDS: Final = 0.05
+PAUSE_SECONDS_MAX: Final = 0.8
+# For a region to say whether it has a write.
+HELD_SECONDS: Final = 1.0
+
+
+class _Asked(msgspec.Struct, array_like=True, frozen=True):
+    """To any node: who has applied these positions tells what it has of some keys beyond a question about them."""
+
+    keys: list[bytes]
+    positions: dict[int, int]
+    question: bytes
+    wants_transactions: bool = False  # the reply is a `StatesReply`
+
+
+@dataclass(slots=True, eq=False)
+class _Fetch:
+    """One that is under way, and how many wait for it."""
+
+    waiting: int = 0
+    done: trio.Event = field(default_factory=trio.Event)
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class _Waves:
+    """The RPC strategy of a fetch: ever larger groups of `nodes()` at ever longer intervals, until one answers."""
+
+    def __init__(self, nodes: Callable[[], list[str]]) -> None:
+        self._nodes = nodes
+        self._left: list[str] = []
+        self._size, self._pause, self._next_at = NODES_FIRST, PAUSE_SECONDS, -math.inf
+
+    def step(self, replies: Replies[Any], now: float) -> Step | None:
+        if replies.answers:
+            return None
+        if now < self._next_at:
+            return Step(wake_at=self._next_at)
+        if not self._left:
+            self._left, self._size = self._nodes(), NODES_FIRST
+        nodes, self._left, self._size = self._left[: self._size], self._left[self._size :], 2 * self._size
+        self._next_at, self._pause = now + self._pause, min(2 * self._pause, PAUSE_SECONDS_MAX)
+        return Step([node for node in nodes if node not in replies.pending], self._next_at)
+
+
+class Fetches:
+    """See the module. `regions` gives the other ones with their nodes that can be reached.
+
+    `holders`: the nodes that are known to have any of these positions, who has most first. `timeout_seconds`: how long
+    one that is asked may take.
+    """
+
+    def __init__(
+        self,
+        store: Database,
+        coordination: Coordination,
+        remote: Remote,
+        arrivals: Arrivals,
+        *,
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        holders: Callable[[Mapping[int, int]], Iterable[str]],
+        timeout_seconds: float,
+    ) -> None:
+        self._store = store
+        self._coordination = coordination
+        self._remote = remote
+        self._arrivals = arrivals
+        self._regions = regions
+        self._holders = holders
+        self._timeout_seconds = timeout_seconds
+        self._under_way: dict[tuple[tuple[bytes, ...], frozenset[tuple[int, int]]], _Fetch] = {}
+        self._nursery: trio.Nursery | None = None
+        remote.servers[FETCH] = self._serve
+
+    async def run(self) -> None:
+        """Fetch what is wanted, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await trio.sleep_forever()
+
+    async def fetch(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> None:
+        """Return once the store has all of some keys that these positions cover."""
+        assert self._nursery is not None, "run comes first"
+        applied = self._store.applied
+        # Of what is applied here the keys have it, so that whoever has the rest has enough.
+        lacking = {origin: stamp for origin, stamp in positions.items() if applied.get(origin, 0) < stamp}
+        wanted = tuple(keys), frozenset(lacking.items())
+        fetch = self._under_way.get(wanted)
+        if fetch is None:
+            fetch = self._under_way[wanted] = _Fetch()
+            self._nursery.start_soon(self._run, fetch, keys, lacking)
+        fetch.waiting += 1
+        try:
+            await fetch.done.wait()
+        finally:
+            fetch.waiting -= 1
+            if not fetch.waiting:
+                del self._under_way[wanted]
+                fetch.scope.cancel()
+
+    async def _run(self, fetch: _Fetch, keys: Sequence[bytes], positions: dict[int, int]) -> None:
+        asked = _Asked(list(keys), positions, self._store.question(keys), wants_transactions=True)
+        payload = msgspec.msgpack.encode(asked)
+        request = Request(self._remote.ask, FETCH, payload, StatesReply.decode, self._timeout_seconds, self._join)
+        with fetch.scope:
+            await call_peers(request, _Waves(partial(self._nodes, keys, positions)))
+            fetch.done.set()
+
+    async def _join(self, reply: StatesReply, seconds: float) -> None:
+        await self._arrivals.reach_transactions(reply.transactions, seconds)
+        self._store.join_states(reply.states)
+
+    def _nodes(self, keys: Sequence[bytes], positions: Mapping[int, int]) -> list[str]:
+        """Who may have something, the likeliest first; then who is near, and of the regions one after the other."""
+        near = chain.from_iterable(map(self._coordination.coordinators_of, keys))
+        far = chain.from_iterable(zip_longest(*self._regions().values()))
+        able = dict.fromkeys(node for node in chain(near, far) if node not in (None, self._coordination.node))
+        return list(dict.fromkeys([*(node for node in self._holders(positions) if node in able), *able]))
+
+    async def _serve(self, payload: bytes, _seconds: float) -> bytes:
+        """Tell what this node has of some keys, if it has applied all that a session has seen."""
+        asked = msgspec.msgpack.decode(payload, type=_Asked)
+        if not all(self._coordination.serves(key) for key in asked.keys) or lack_of(
+            self._store.applied, asked.positions
+        ):
+            raise Unavailable("this node doesn't have it", required=1, alive=0)
+        states = self._store.answer(asked.question)
+        reply = StatesReply(states, self._store.transaction_positions(states))
+        return msgspec.msgpack.encode(reply if asked.wants_transactions else states)
+
+    async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]:
+        """Whether each other region has a write of a key; None: it can't be reached."""
+        payload = msgspec.msgpack.encode(_Asked([key], dict(positions), b""))
+        found: dict[str, bool | None] = {}
+
+        async def look(region: str, nodes: Sequence[str]) -> None:
+            request = Request(self._remote.ask, FETCH, payload, bytes, HELD_SECONDS)
+            replies = await call_peers(request, InTurn(lambda: nodes))
+            refused = any(failure.refused for failure in replies.failures.values())
+            found[region] = bool(replies.answers) if replies.answers or refused else None
+
+        async with trio.open_nursery() as nursery:
+            for region, nodes in self._regions().items():
+                nursery.start_soon(look, region, nodes)
+        return dict(sorted(found.items()))

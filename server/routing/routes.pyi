@@ -1,9 +1,0 @@
-from typing import Self, final
-
-from everwrite.server.routing.leaders import Leaders
-from everwrite.server.routing.quorums import Quorums
-
-@final
-class Routes:
-    def __new__(cls, quorums: Quorums, leaders: Leaders) -> Self: ...
-    def set_coordinators(self, coordinators: list[list[int]]) -> None: ...

@@ -1,7 +1,0 @@
-from typing import Self, final
-
-from everwrite.server.connections.connections import Connections
-
-@final
-class Transactions:
-    def __new__(cls, connections: Connections) -> Self: ...

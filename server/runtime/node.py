@@ -1,0 +1,418 @@
+"""A node: store, Redis frontend, HTTP and replication, assembled under trio.
+
+Opening: the store first (it holds the lock on the data), then all ports, and only when everything is
+there the node accepts and dials. Closing in reverse: no new clients, replies finished, the log pushed
+to the peers for a bounded moment, then the store.
+
+Invariant: after the store has failed, nothing is served any more: the process ends with an error.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import signal
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+import everwrite
+from everwrite.errors import EverwriteError, ReadOnlyError, StorageError
+from everwrite.server.common.process import systemd
+from everwrite.server.common.process.descriptors import raise_descriptor_limit
+from everwrite.server.common.process.name_lookups import NameLookups
+from everwrite.server.common.process.ports import close_all, listen, listen_unix, trio_listeners
+from everwrite.server.common.settings.config import NodeConfig
+from everwrite.server.common.settings.node_config import cluster_port
+from everwrite.server.common.util.addresses import split_address
+from everwrite.server.common.util.cadence import next_beat, poll_interval
+from everwrite.server.common.util.native_loop import NativeLoop
+from everwrite.server.control.region_health.agent_check import AgentCheck
+from everwrite.server.control.region_health.endpoints import own_listeners
+from everwrite.server.control.rings.ring_keeper import RingKeeper
+from everwrite.server.control.traffic.node_nameserver import NodeNames
+from everwrite.server.replication.protocol.rollback_guard import check_folder
+from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
+from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
+from everwrite.server.runtime.subsystems.conflicts import Conflicts
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.credentials import Credentials
+from everwrite.server.runtime.subsystems.discovery import assemble_discovery
+from everwrite.server.runtime.subsystems.events import Events
+from everwrite.server.runtime.subsystems.failover import Failover
+from everwrite.server.runtime.subsystems.memory import assemble_eviction
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.regions import Regions
+from everwrite.server.runtime.subsystems.reloading import Reloader
+from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.runtime.subsystems.sessions import assemble_sessions
+from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
+from everwrite.server.services.web.lab_routes import LabHost
+
+__all__ = ["Node", "run_node"]
+
+logger = logging.getLogger("everwrite.node")
+
+REAP_KEYS_MAX: Final = 1000
+FREED_ENTRIES_MAX: Final = 2000
+# Together with DRAIN_HTTP_SECONDS, below the ten seconds that a service manager is promised.
+HANDOVER_SECONDS: Final = 2.0
+DRAIN_CLIENTS_SECONDS: Final = 3.0
+DRAIN_PEERS_SECONDS: Final = 2.0
+
+
+class Node:
+    """One running node, made by `run_node`: its subsystems, and their start and shutdown."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        store: everwrite.Database,
+        lab: LabHost | None = None,
+        load: Callable[[], NodeConfig] | None = None,
+    ) -> None:
+        self.config = config
+        self.store = store
+        self.state = "starting"
+        self.ports: dict[str, int] = {}
+        self.core = core = Core(config, store)
+        budget = descriptor_budget(config)
+        self.redis = redis = RedisServer(self, core, budget)
+        self.messaging = messaging = Messaging(core, redis)
+        self.credentials = Credentials(core, redis, messaging)
+        self.routing = routing = Routing(core, redis, messaging)
+        self.events = events = Events(self, core, redis, messaging, routing)
+        self.multi_node = multi_node = MultiNode(core, redis, messaging, routing)
+        self.regions = regions = Regions(core, redis, messaging, routing, multi_node)
+        self.conflicts = conflicts = Conflicts(core, redis, messaging, routing, regions)
+        self.failover = failover = Failover(self, core, messaging, routing, multi_node, regions)
+        conflicts.follow_policies()
+        regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
+        self.sessions = sessions = assemble_sessions(core, redis, messaging, routing, multi_node, regions)
+        self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
+        self.eviction = assemble_eviction(core, redis, routing.remote, regions.configuration)
+        routing.configure_admission()
+        self.web = Web(
+            self, core, redis, messaging, routing, events, regions, conflicts, failover, sessions,
+            key_pages=multi_node.key_pages, budget=budget, ports=self.ports, lab=lab,
+        )  # fmt: skip
+        self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
+        self._connect_commands()
+        self._started_at = trio.current_time()
+        self._nursery: trio.Nursery | None = None
+
+    def _connect_commands(self) -> None:
+        self.redis.connect(
+            pubsub=self.messaging.pubsub,
+            wait_for_regions=self.messaging.wait_for_regions,
+            coordination=self.routing.coordination,
+            remote=self.routing.remote,
+            ring=self.routing.ring,
+            scatter=self.multi_node.scatter,
+            sessions=self.sessions,
+            policies=self.conflicts.policies,
+            resolvers=self.conflicts.resolvers,
+            journal=self.conflicts.journal,
+            health=self.failover.health,
+        )
+
+    # -- state and statistics ---------------------------------------------------------------------
+
+    @property
+    def uptime_seconds(self) -> float:
+        """Seconds since the node was assembled."""
+        return trio.current_time() - self._started_at
+
+    def ready_reasons(self) -> list[str]:
+        """Why the node can't serve now; empty when it can."""
+        failure = self.store.failed_with
+        if failure is not None:
+            return [f"the store has failed: {failure}"]
+        reasons = {"starting": ["the node is starting"], "draining": ["the node is draining: it is shutting down"]}
+        return reasons.get(self.state) or self.failover.readiness.reasons()
+
+    def notify_write(self) -> None:
+        """Tell replication that the store has local changes that are committed."""
+        self.messaging.transport.local_write()
+
+    def status(self) -> dict[str, Any]:
+        """What /v1/status shows."""
+        return {
+            "cluster": self.config.cluster,
+            "region": self.config.region,
+            "node": self.config.node,
+            "state": self.state,
+            "reasons": self.ready_reasons(),
+            "uptime_seconds": self.uptime_seconds,
+            "origin": f"{self.store.origin:016x}",
+            "durability": self.config.durability,
+            "ports": self.ports,
+            "ring": self.core.replicator.filling.status(),
+            "peers": self.core.replicator.statuses(trio.current_time()),
+            "replication": self.statistics(),
+            "store": self.store.statistics(),
+        }
+
+    def statistics(self) -> dict[str, int]:
+        """Counters of replication over all peers."""
+        return {
+            **self.core.replicator.statistics(),
+            **self.core.clock.statistics(),
+            **self.routing.serial.statistics(),
+            **self.messaging.transport.statistics(),
+            **self.credentials.certificates.statistics(),
+            **self.conflicts.journal.statistics(),
+            **self.conflicts.resolvers.statistics(),
+            **self.regions.rights.statistics(),
+            **self.routing.coordination.gate.statistics(),
+            "alerts_sent_total": self.failover.health.alerts.counts["sent"],
+            "alerts_failed_total": self.failover.health.alerts.counts["failed"],
+            **self.regions.configuration.statistics(),
+            **self.messaging.pubsub.statistics(),
+            **self.eviction.statistics(),
+            **self.events.feed.subscriptions.statistics(),
+            "converged": self.regions.convergence.as_of_ms // 1000,
+        }
+
+    # -- running ----------------------------------------------------------------------------------
+
+    async def run(self, *, task_status: trio.TaskStatus[Node] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until a signal or cancellation. Raises `StorageError` when the store fails."""
+        config, frontend, tls = self.config, self.redis.frontend, self.redis.tls
+        with ExitStack() as opened:
+            redis = listen(config.host, config.redis_port, "redis_port")
+            opened.callback(close_all, redis)
+            clustered = listen(config.host, cluster_port(config), "redis_cluster_port") if config.redis_cluster else []
+            opened.callback(close_all, clustered)
+            http = listen(config.host, config.http_port, "http_port")
+            opened.callback(close_all, http)
+            peers = listen(config.peer_host, config.peer_port, "peer_port") if config.certs is not None else []
+            opened.callback(close_all, peers)
+            agent = listen(*split_address(config.agent_check), "agent_check") if config.agent_check else []
+            opened.callback(close_all, agent)
+            if config.redis_socket is not None:
+                unix = opened.enter_context(listen_unix(config.redis_socket, "redis_socket"))
+                frontend.add_listener(unix)
+            opened.callback(close_frontend, frontend)
+            opened.callback(self.conflicts.journal.close)
+            for name, sockets in (("redis", redis), ("http", http), ("peer", peers), ("cluster", clustered)):
+                if sockets:
+                    self.ports[name] = sockets[0].getsockname()[1]
+            self.failover.health.addresses.own = own_listeners(config, self.ports)
+            names = None
+            if config.dns is not None:
+                names = NodeNames(config.dns, self.failover.health, self.regions.configuration)
+                opened.callback(names.close)
+                self.ports["dns"] = names.port
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                loop = NativeLoop()
+                await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
+                for sock in (*redis, *clustered):
+                    frontend.add_listener(sock, tls.redis_context if tls is not None else None, sock in clustered)
+                if tls is not None:
+                    nursery.start_soon(tls.run)
+                self.store.writers_look = True
+                nursery.start_soon(
+                    serve_frontend,
+                    frontend,
+                    self.routing.coordination.gate.apart,
+                    partial(getattr, self.store, "crowded"),
+                    loop,
+                )
+                nursery.start_soon(self._run_upkeep)
+                for task in self._background_tasks():
+                    nursery.start_soon(task)
+                if agent:
+                    nursery.start_soon(AgentCheck(self.web, trio.current_time()).run, trio_listeners(agent))
+                if names is not None:
+                    nursery.start_soon(names.run)
+                await nursery.start(self.web.http.serve, trio_listeners(http))
+                if threading.current_thread() is threading.main_thread():
+                    await nursery.start(self._run_signals)
+                self.state = "ready"
+                logger.info(
+                    "%s is ready: Redis on port %d, HTTP on %d, peers on %s [event=ready origin=%016x durability=%s]",
+                    self.core.identity,
+                    self.ports["redis"],
+                    self.ports["http"],
+                    self.ports.get("peer", "no port"),
+                    self.store.origin,
+                    config.durability,
+                )
+                # Not the readiness of /readyz: the first node of a region must finish starting without a quorum.
+                systemd.notify("READY=1")
+                nursery.start_soon(systemd.report_status, self.ready_reasons)
+                task_status.started(self)
+
+    def _background_tasks(self) -> list[Callable[[], Awaitable[object]]]:
+        """The tasks of the subsystems, in the order in which they start."""
+        credentials, routing, multi_node = self.credentials, self.routing, self.multi_node
+        regions, conflicts, failover = self.regions, self.conflicts, self.failover
+        coordination = routing.coordination
+        keeper = RingKeeper(regions.configuration, routing.ring, self.config.node, coordination.living_neighbours)
+        parts = (
+            credentials.certificates, coordination, routing.remote, self.sessions, routing.serial, routing.recovery,
+            multi_node.missed_keys, regions.move_sync, regions.home_leases, regions.home_sealer,
+            multi_node.watermarks, regions.convergence, regions.homes, regions.drains, regions.configuration,
+            conflicts.resolvers, conflicts.journal, regions.rights, failover.health, failover.failing.missed,
+            credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
+            self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
+            self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
+            self.web.sharing, self.web.pinning, self.locator, self.eviction,
+        )  # fmt: skip
+        return [part.run for part in parts if part is not None]
+
+    async def _run_upkeep(self) -> None:
+        """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""
+        store, changes = self.store, -1
+        store.defer_freeing()
+        while True:
+            busy = (
+                (store.user_changes != changes and store.may_have_ttls)
+                or store.reap_due
+                or bool(store.expiry_conflicts)
+            )
+            changes = store.user_changes
+            await next_beat(poll_interval(busy=busy))
+            if store.failed_with is not None:
+                self._raise_failure()
+            self.core.clock.check()
+            self.redis.access.review()
+            store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
+            self.messaging.sweep_waits()
+            self.redis.control.idle_clients.sweep(trio.current_time())
+            # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
+            with suppress(ReadOnlyError):
+                while self._remove_dead():
+                    await trio.lowlevel.checkpoint()
+                    self.core.clock.check()
+
+    def _remove_dead(self) -> bool:
+        """One step of freeing deleted collections and removing expired keys. Returns whether more are left."""
+        more = self.store.free_deleted(FREED_ENTRIES_MAX) >= FREED_ENTRIES_MAX
+        if self.core.clock.write_refusal():
+            return more
+        until_ms = self.messaging.pubsub.reported_expiry_ms()
+        return self.messaging.transport.expire(REAP_KEYS_MAX, until_ms) >= REAP_KEYS_MAX or more
+
+    def _raise_failure(self) -> None:
+        self.state = "failed"
+        failure = self.store.failed_with
+        raise StorageError(
+            f"the store in {self.config.data} has failed and serves nothing until the node is started again: "
+            f"{failure or 'a commit was refused'}"
+        ) from failure
+
+    async def _run_signals(self, *, task_status: trio.TaskStatus[None]) -> None:
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
+            task_status.started()
+            async for number in signals:
+                if number == signal.SIGHUP:
+                    assert self._nursery is not None
+                    self._nursery.start_soon(self.reloader.reload)
+                    continue
+                name = signal.Signals(number).name
+                if self.state == "draining":
+                    logger.warning("%s again: exiting immediately [event=killed]", name)
+                    # The default action: whoever started the node sees that it was killed.
+                    signal.signal(number, signal.SIG_DFL)
+                    os.kill(os.getpid(), number)
+                logger.info("%s: draining [event=draining]", name)
+                self.drain()
+
+    def drain(self) -> None:
+        """Begin to stop: `run` returns within ten seconds."""
+        if self.state == "draining":
+            return
+        assert self._nursery is not None, "the node isn't running"
+        self.state = "draining"
+        systemd.notify("STOPPING=1")
+        self._nursery.start_soon(self._drain)
+
+    async def _drain(self) -> None:
+        assert self._nursery is not None
+        self.messaging.transport.review_leases()
+        with trio.move_on_after(HANDOVER_SECONDS if self.routing.coordination.living_neighbours() else 0):
+            await self.routing.coordination.leadership.handed_over()
+        self.locator.update()  # publishes +switch-master before the subscribers are disconnected
+        self.redis.frontend.drain()
+        self._nursery.start_soon(self._drain_http)
+        with trio.move_on_after(DRAIN_HTTP_SECONDS):
+            await self._clients_gone(DRAIN_CLIENTS_SECONDS)
+            await self._http_requests_done()
+        # Ends the waits for acknowledgement, too: their clients get what was reached.
+        await self.messaging.transport.stop(DRAIN_PEERS_SECONDS)
+        with trio.move_on_after(0.5):
+            await self._clients_gone(math.inf)
+            await self._http_requests_done()
+        logger.info("drained [event=drained]")
+        self._nursery.cancel_scope.cancel()
+
+    async def _drain_http(self) -> None:
+        # A load balancer that gets no answer to /readyz cuts the Redis commands under way.
+        await self._clients_gone(math.inf)
+        self.web.http.drain()
+
+    async def _http_requests_done(self) -> None:
+        http = self.web.http
+        while http.places.busy or not (self.redis.frontend.connected_clients or http.stopped):  # noqa: ASYNC110
+            await trio.sleep(0.01)
+
+    async def _clients_gone(self, seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            # The frontend counts natively, and nobody but this waits for the count.
+            while self.redis.frontend.connected_clients or self.redis.frontend.waiting:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+
+async def run_node(
+    config: NodeConfig,
+    lab: LabHost | None = None,
+    load: Callable[[], NodeConfig] | None = None,
+    *,
+    task_status: trio.TaskStatus[Node] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Run a node until it is told to stop; `task_status` gets the `Node` once it is ready.
+
+    `lab`: the lab that started the node, which its dashboard then controls. `load` reads the settings again on SIGHUP.
+
+    Raises what opening the store raises (`LockedError`, `CorruptionError` and so on), `StaleStoreError` when its folder
+    was set back, `PortInUseError`, `ConfigError` for certificates, and `StorageError` when the store fails later on.
+    """
+    raise_descriptor_limit()
+    trio.socket.set_custom_hostname_resolver(NameLookups())
+    store = await trio.to_thread.run_sync(lambda: _open(config))
+    try:
+        check_folder(store)
+        await Node(config, store, lab, load).run(task_status=task_status)
+    except BaseException:
+        with trio.CancelScope(shield=True):
+            try:
+                await trio.to_thread.run_sync(store.close)
+            except EverwriteError as error:
+                logger.error("closing the store also failed: %s [event=close_failed]", error)
+        raise
+    with trio.CancelScope(shield=True):
+        await trio.to_thread.run_sync(store.close)
+
+
+def _open(config: NodeConfig) -> everwrite.Database:
+    return everwrite.open(
+        config.data,
+        config.durability,
+        max_clock_drift_ms=config.max_clock_drift_ms,
+        memtable_bytes=config.memtable_bytes,
+        block_cache_bytes=config.block_cache_bytes,
+        mapped_reads=config.mapped_reads,
+        log_keep_bytes=config.log_keep_bytes,
+        log_keep_seconds=config.log_keep_seconds,
+        note_conflicts=config.conflicts_keep_bytes > 0,
+    )

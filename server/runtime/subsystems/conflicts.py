@@ -1,0 +1,57 @@
+"""Conflict handling: the policies of buckets, their resolvers and the journal."""
+
+from __future__ import annotations
+
+from everwrite.server.common.settings.policies import Policies, Policy
+from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.server.requests.conflicts.resolvers import Resolvers
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.regions import Regions
+from everwrite.server.runtime.subsystems.routing import Routing
+
+__all__ = ["Conflicts"]
+
+
+class Conflicts:
+    """Resolves and records concurrent writes, as the policy of each bucket says."""
+
+    def __init__(
+        self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, regions: Regions
+    ) -> None:
+        config, store = core.config, core.store
+        self._frontend, self._transport = redis.frontend, messaging.transport
+        self.policies = Policies(
+            store,
+            {b.prefix.encode(): Policy(b.policy, b.resolver or "") for b in config.buckets if b.policy is not None},
+            config.resolvers,
+            regions.configuration.policies,
+        )
+        self.resolvers = Resolvers(
+            store,
+            self.policies,
+            reply=redis.frontend.reply,
+            names=core.origin_names,
+            timeout_seconds=config.resolver_timeout_ms / 1000,
+            replicas=routing.replicas,
+        )
+        self.journal = Journal(
+            store,
+            config.data / "conflicts",
+            keep_seconds=config.conflicts_keep_seconds,
+            keep_bytes=config.conflicts_keep_bytes,
+            bucket_of=self.policies.bucket_of,
+            names=core.origin_names,
+        )
+
+    def follow_policies(self) -> None:
+        """Apply the current policies, and every later change of them."""
+        self.policies.changed = self._policies_changed
+        self._policies_changed()
+
+    def _policies_changed(self) -> None:
+        self._frontend.resolves = self.policies.resolves
+        self.resolvers.changed()
+        # It may have been set here: nothing else would send it off before somebody writes.
+        self._transport.local_write()

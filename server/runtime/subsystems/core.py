@@ -1,0 +1,72 @@
+"""The store, its clock and the replicator, on which every other subsystem builds."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+
+import everwrite
+from everwrite.replica.store import clock_of
+from everwrite.server.common.placement.region_paths import Topology
+from everwrite.server.common.settings.config import NodeConfig
+from everwrite.server.common.settings.version import software_version
+from everwrite.server.replication.protocol.clock_watch import ClockWatch
+from everwrite.server.replication.protocol.peer import PeerAddress
+from everwrite.server.replication.protocol.placement_agreement import choose_placement
+from everwrite.server.replication.protocol.protocol import Identity
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.ring_setup import announced_address, ring_setup
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.replication import Replicator
+
+__all__ = ["Core"]
+
+
+class Core:
+    """A node's settings, store and sans-I/O replication state."""
+
+    def __init__(self, config: NodeConfig, store: everwrite.Database) -> None:
+        self.config = config
+        self.store = store
+        self.identity = Identity(config.cluster, config.region, config.node)
+        choose_placement(config, store)
+        self.clock = ClockWatch(clock_of(store), config.region, lambda: len(self.replicator.peers) > 0)
+        self.replicator: Replicator = Replicator(
+            store,
+            self.identity,
+            [PeerAddress(peer.region, peer.node, peer.address) for peer in config.peers],
+            rng=random.Random(),
+            settings=ReplicationSettings(
+                max_clock_drift_ms=config.max_clock_drift_ms,
+                request_timeout=config.request_timeout_ms / 1000,
+                busy_timeout=config.busy_timeout_ms / 1000,
+                reconcile_bytes_per_second=config.fill_bytes_per_second,
+                link_bytes_per_second=config.link_bytes_per_second,
+                anti_entropy_interval=config.anti_entropy_seconds,
+            ),
+            software=software_version(),
+            ring=ring_setup(config, store),
+            topology=Topology.parse(config.topology),
+            clock=self.clock,
+        )
+        self.replicator.peers.own_address = announced_address(config)
+        self.clock.check()
+        self.membership = self.replicator.membership
+
+    def reachable(self, kind: int | None = None) -> dict[str, list[str]]:
+        """The reachable nodes of each other region; with `kind`, only those that answer such requests."""
+        return self.replicator.forwards.reachable(self.membership.rings(), kind)
+
+    def other_nodes(self) -> list[str]:
+        """The other nodes in this region's ring."""
+        ring = self.membership.ring
+        return sorted(ring.nodes.keys() - {self.config.node}) if ring else []
+
+    def other_data_nodes(self) -> set[str]:
+        """The other nodes in this region's ring that store keys."""
+        ring = self.membership.ring
+        return {*ring.data_nodes()} - {self.config.node} if ring is not None else set()
+
+    def origin_names(self) -> Mapping[int, tuple[str, str]]:
+        """Region and node id by origin, as far as they are known."""
+        return origin_names(self.store)

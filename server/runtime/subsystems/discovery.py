@@ -1,0 +1,43 @@
+"""The Sentinel and Redis Cluster commands, by which stock clients find the leader."""
+
+from __future__ import annotations
+
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.failover import Failover
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.services.discovery.cluster import RedisCluster
+from everwrite.server.services.discovery.locator import Locator
+from everwrite.server.services.discovery.roles import Roles
+from everwrite.server.services.discovery.sentinel import Sentinel
+from everwrite.server.services.discovery.slot_map import SlotMap
+
+__all__ = ["assemble_discovery"]
+
+
+def assemble_discovery(
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, failover: Failover, multi_node: MultiNode
+) -> Locator:
+    """Register the discovery commands that the settings enable. The node has to run the returned locator."""
+    config, control = core.config, redis.control
+    locator = Locator(config, core.membership, routing.coordination, failover.health, redis.access.later)
+    if config.sentinel_region_failover:
+        failover.health.rosters = locator.rosters
+    control.add(Sentinel(config, locator, messaging.pubsub.announce).handlers())
+    if config.follower_role == "replica":
+        roles = Roles(config.region, locator)
+        control.add({"role": roles.role})
+        control.hello_fields.append(roles.hello_fields)
+        control.info_fields["replication"].append(roles.info_fields)
+    if config.redis_cluster:
+        slot_map = SlotMap(core.membership, routing.coordination.leadership, locator, redis.frontend.redirects)
+        multi_node.scatter.scope = multi_node.sweeps.scope = slot_map.scope
+        multi_node.sweeps.partition_of = routing.coordination.partition_of
+        control.remove("cluster")
+        control.add(RedisCluster(config, locator, slot_map).handlers())
+        control.hello_fields.append(lambda: {"mode": "cluster"})
+        control.info_fields["server"].append(lambda: {"redis_mode": "cluster"})
+        control.info_fields["cluster"].append(lambda: {"cluster_enabled": 1})
+    return locator

@@ -1,0 +1,93 @@
+"""Health, readiness and failover of a node and its region."""
+
+from __future__ import annotations
+
+import trio
+
+from everwrite.server.common.placement.file import RingFile
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.control.region_health.alert_delivery import Alerts
+from everwrite.server.control.region_health.health_agent import HealthAgent
+from everwrite.server.control.region_health.health_signals import LocalEvidence
+from everwrite.server.control.region_health.initial_sync import InitialSync
+from everwrite.server.control.region_health.manual_failover import Failing
+from everwrite.server.control.region_health.readiness import Readiness, ReplicaCheck
+from everwrite.server.control.rings.auto_join import AutoJoin
+from everwrite.server.replication.protocol.request_kinds import HEALTH
+from everwrite.server.replication.protocol.ring_setup import own_ring_node
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.regions import Regions
+from everwrite.server.runtime.subsystems.routing import Routing
+
+__all__ = ["Failover"]
+
+
+class Failover:
+    """Decides whether this node may serve and lead, and watches the health of all regions."""
+
+    def __init__(
+        self,
+        node: Lifecycle,
+        core: Core,
+        messaging: Messaging,
+        routing: Routing,
+        multi_node: MultiNode,
+        regions: Regions,
+    ) -> None:
+        self._node, self._core = node, core
+        config, store, replicator, membership = core.config, core.store, core.replicator, core.membership
+        transport, coordination, remote = messaging.transport, routing.coordination, routing.remote
+        self.health = HealthAgent(
+            cluster=config.cluster,
+            region=config.region,
+            node=config.node,
+            data=config.data,
+            evidence=LocalEvidence(store, replicator, transport.catch_up, core.clock.health_reasons),
+            regions=lambda: {
+                region: nodes
+                for region, nodes in routing.reachable_with_own().items()
+                if region not in membership.left_out
+            },
+            call=remote.call,
+            alerts=Alerts(config.alert_command, config.alert_webhook),
+        )
+        remote.instant_servers[HEALTH] = self.health.serve
+        sync = InitialSync(
+            store,
+            membership,
+            self.health.health,
+            RingFile(config.data, "bootstrap"),
+            replicator.filling,
+            joins=config.join,
+        )
+        self.health.bootstrapping = sync.is_copying
+        self.readiness = Readiness(
+            core.clock.ready_reasons,
+            ReplicaCheck(coordination, membership, Level.parse(config.consistency)),
+            lambda: sync.reasons(trio.current_time()),
+            self.health.disk_failures,
+            regions.standby.startup.ready_reasons,
+            regions.move_sync.ready_reasons,
+        )
+        self.auto_join: AutoJoin | None = None
+        if config.auto_join:
+            self.auto_join = AutoJoin(routing.ring, own_ring_node(config), RingFile(config.data, "joined"))
+            self.readiness.add(self.auto_join.ready_reasons)
+        replicator.leases.willing = self._may_lead
+        self.failing = Failing(
+            store,
+            config.data,
+            self.health,
+            regions.homes,
+            replicator,
+            regions=core.reachable,
+            positions=multi_node.watermarks.positions,
+            changed=transport.local_write,
+        )
+
+    def _may_lead(self) -> bool:
+        unwell = self._core.clock.write_refusal() or self._core.store.read_only_because or self.health.disk_failures()
+        return self._node.state != "draining" and not unwell and not self.health.slow_disk.declines

@@ -1,0 +1,43 @@
+"""Limits on live data, which follow the cluster settings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import trio
+
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
+from everwrite.server.requests.eviction.service import Eviction
+from everwrite.server.requests.eviction.trimming import Trimming
+from everwrite.server.requests.quorum.remote import Remote, request_of
+from everwrite.server.requests.reactor.pipelined import split_replies
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.services.admin.eviction_hooks import add_eviction
+
+__all__ = ["assemble_eviction"]
+
+
+def assemble_eviction(core: Core, redis: RedisServer, remote: Remote, configuration: ConfigAgent) -> Eviction:
+    """Build the node's eviction, and let CONFIG SET change the cluster's limits."""
+    trimming = Trimming(core.config.region, core.reachable, core.origin_names)
+    eviction = Eviction(
+        redis.frontend.evictor,
+        redis.frontend.wake_up,
+        lambda: trimming.is_ours(trio.current_time(), core.store.applied_dict()),
+        partial(_read_from_quorum, remote, core.config.request_timeout_ms / 1000),
+    )
+    add_eviction(redis.control, eviction)
+    redis.control.parameters.change_settings = lambda changes: configuration.change(Wish(dict(changes)))
+    configuration.followers.append(eviction.follow)
+    eviction.follow(configuration.document.settings)
+    return eviction
+
+
+async def _read_from_quorum(remote: Remote, seconds: float, keys: Sequence[bytes]) -> list[bytes]:
+    """One command for each key, since they may have different replicas. Returns the keys that were read."""
+    text = b"".join(request_of([b"EXISTS", key]) for key in keys)
+    replies, _ = await remote.run_pipeline(text, Level.LOCAL_QUORUM, 2, seconds, user=b"")
+    return [key for key, reply in zip(keys, split_replies(replies), strict=False) if reply.startswith(b":")]

@@ -1,0 +1,102 @@
+"""The Redis port: the native frontend, its Python command handlers and access control."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from everwrite.bindings import stream_access
+from everwrite.errors import StorageError
+from everwrite.server.common.process.descriptors import ClientBudget
+from everwrite.server.common.settings.client_tls import ClientTls
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.policies import Policies
+from everwrite.server.control.region_health.health_agent import HealthAgent
+from everwrite.server.control.rings.ring_host import LocalRing
+from everwrite.server.replication.protocol.reports import known_stores
+from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.server.requests.conflicts.resolvers import Resolvers
+from everwrite.server.requests.pubsub.service import PubSub
+from everwrite.server.requests.quorum.coordinator import Coordination
+from everwrite.server.requests.quorum.remote import Remote
+from everwrite.server.requests.reactor.frontend import Frontend
+from everwrite.server.requests.scatter.scatter import Scatter
+from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
+from everwrite.server.services.admin.access import Access
+from everwrite.server.services.admin.acl_commands import AclCommands
+from everwrite.server.services.admin.control import Control
+from everwrite.util.resources import default_bytes
+
+__all__ = ["RedisServer"]
+
+
+CLIENT_BUFFER_BYTES: Final = 1 << 30
+CLIENT_BUFFER_BYTES_MIN: Final = 128 << 20  # the largest value must still fit
+
+
+class RedisServer:
+    """Serves Redis clients, and is the host of their commands (`server_commands.host.Host`, `StoreCall.host`).
+
+    The subsystems that commands use need the frontend themselves, so `connect` supplies them afterwards.
+    """
+
+    def __init__(self, node: Lifecycle, core: Core, budget: ClientBudget) -> None:
+        self.config = config = core.config
+        self.store = store = core.store
+        self.status = node.status
+        self.control: Control = Control(self)
+        self.frontend: Frontend = Frontend(
+            store,
+            self.control,
+            clients_max=budget.redis_clients,
+            buffer_bytes_max=max(CLIENT_BUFFER_BYTES_MIN, default_bytes(CLIENT_BUFFER_BYTES, 4)),
+        )
+        self.frontend.set_host(self)
+        close_handshakes = partial(self.frontend.close_anonymous, in_handshake=True)
+        self.tls = ClientTls(config.tls, close_handshakes) if config.tls is not None else None
+        self.frontend.scripts.time_limit_ms = config.script_time_limit_ms
+        self.frontend.scripts.busy_threshold_ms = config.busy_reply_threshold_ms
+        self.frontend.scripts.memory_limit_bytes = config.script_memory_bytes
+        core.replicator.features.watch(self._features_changed)
+        self.access: Access = Access(self)
+        self.control.add(AclCommands(self.access, self._run_at_leader).handlers())
+        self.control.info_fields["stats"].append(self.access.statistics)
+        self.control.info_fields["everwrite"].append(self._known_stores)
+
+    def connect(
+        self,
+        *,
+        pubsub: PubSub,
+        wait_for_regions: Callable[[int, int, float, Callable[[int], object], Callable[[], bool]], None],
+        coordination: Coordination,
+        remote: Remote,
+        ring: LocalRing,
+        scatter: Scatter,
+        sessions: Sessions,
+        policies: Policies,
+        resolvers: Resolvers,
+        journal: Journal,
+        health: HealthAgent,
+    ) -> None:
+        """Supply the services that commands use. Call it before the first command runs."""
+        self.pubsub, self.wait_for_regions = pubsub, wait_for_regions
+        self.coordination, self._remote, self.ring = coordination, remote, ring
+        self.scatter, self.sessions = scatter, sessions
+        self.policies, self.resolvers, self.journal = policies, resolvers, journal
+        self.health = health
+
+    def _features_changed(self, usable: int, several_regions: bool) -> None:
+        self.frontend.set_features(usable)
+        stream_access.set_region(self.store, self.config.region if several_regions else None)
+
+    async def _run_at_leader(self, command: bytes) -> bytes:
+        return await self._remote.run_anywhere(command, Level.LOCAL_QUORUM, 2, self.config.request_timeout_ms / 1000)
+
+    def _known_stores(self) -> dict[str, str]:
+        try:
+            return {"known_stores": ",".join(f"{each:012x}" for each in known_stores(self.store))}
+        except StorageError:
+            return {}  # INFO must still answer

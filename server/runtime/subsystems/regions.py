@@ -1,0 +1,174 @@
+"""Agreements between regions: proofs, homes, counter rights, drains, regional databases, the configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.control.database_moves.early_states import EarlyStates
+from everwrite.server.control.database_moves.home_sealer import HomeSealer
+from everwrite.server.control.database_moves.key_jobs import KeyJobs
+from everwrite.server.control.database_moves.seals import Seals
+from everwrite.server.control.database_moves.service import Standby
+from everwrite.server.control.database_moves.startup import Startup
+from everwrite.server.control.database_moves.transfers import Transfers
+from everwrite.server.control.region_health.drains import Drains
+from everwrite.server.control.rings.convergence import Convergence
+from everwrite.server.control.rings.ring_host import LocalComparing, LocalRegions
+from everwrite.server.replication.protocol.features import Feature
+from everwrite.server.replication.protocol.request_kinds import CONFIG, INSTANCES, POSITIONS, PROVE
+from everwrite.server.requests.homes.broadcast import Broadcast
+from everwrite.server.requests.homes.database_homes import move_databases
+from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.homes.lease_agent import LeaseAgent
+from everwrite.server.requests.homes.move_sync import MoveSync
+from everwrite.server.requests.homes.regional_databases import RegionalDatabases, check_peer
+from everwrite.server.requests.quorum.counter_rights import Rights
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.routing import Routing
+
+__all__ = ["Regions"]
+
+
+class Regions:
+    """This node's part in what regions decide together. `control` carries out an operator's requests."""
+
+    def __init__(
+        self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, multi_node: MultiNode
+    ) -> None:
+        config, store, replicator, membership = core.config, core.store, core.replicator, core.membership
+        transport, coordination, remote = messaging.transport, routing.coordination, routing.remote
+        self.convergence = Convergence(
+            store,
+            region=config.region,
+            node=config.node,
+            regions=routing.reachable_with_own,
+            positions=multi_node.watermarks.positions,
+            comparing=LocalComparing(replicator, transport),
+            call=remote.ask,
+            rings=membership.rings,
+            stores=lambda: membership.stores,
+            drift_ms=config.max_clock_drift_ms,
+            interval=replicator.settings.anti_entropy_interval,
+        )
+        remote.servers.update({POSITIONS: multi_node.watermarks.serve, PROVE: self.convergence.serve})
+
+        def members(kind: int | None) -> dict[str, list[str]]:
+            return {
+                region: nodes for region, nodes in core.reachable(kind).items() if region not in membership.left_out
+            }
+
+        self.homes = Homes(
+            store,
+            messaging.arrivals,
+            coordination,
+            remote,
+            region=config.region,
+            configured={bucket.prefix.encode(): bucket.home for bucket in config.buckets if bucket.home is not None},
+            regions=core.reachable,
+            neighbours=core.other_nodes,
+            changed=redis.frontend.set_homes,
+            tunnelled=transport.is_tunnelled,
+            joined=transport.local_write,
+        )
+        broadcast = Broadcast(remote, place=(config.region, config.node), regions=members, neighbours=core.other_nodes)
+        self.move_sync = MoveSync(
+            self.homes,
+            broadcast,
+            met=lambda: {region for region, _ in core.origin_names().values()},
+            dialled=lambda: all(peer.connections or peer.errors for peer in replicator.peers if peer.address),
+            stores="data" in config.roles,
+        )
+        self.homes.leases_changed = redis.frontend.set_home_leases
+        self.home_leases = LeaseAgent(
+            store,
+            self.homes,
+            broadcast,
+            self.move_sync,
+            stores="data" in config.roles,
+            data_nodes=lambda: () if membership.ring is None else membership.ring.data_nodes(),
+            living=coordination.living_neighbours,
+            tunnelled=transport.is_tunnelled,
+        )
+        self.rights = Rights(
+            store,
+            remote,
+            place=(config.region, config.node),
+            holders=membership.holders_of,
+            names=core.origin_names,
+            recovered=lambda: replicator.statistics()["reporting"] > 0,
+            changed=transport.local_write,
+            apart=coordination.gate.apart,
+        )
+        self.drains = Drains(
+            self.homes, self.rights, remote, region=config.region, node=config.node, neighbours=core.other_nodes
+        )
+        self.control = LocalRegions(store, replicator, transport, self.convergence, self.homes, self.drains)
+        multi_node.scatter.home_of = routing.serial.home_of = self.homes.home_of
+        routing.serial.has_home = self.homes.has_own
+        neighbours = coordination.living_neighbours
+        self.configuration = self.control.configuration(config, partial(core.reachable, CONFIG), neighbours, remote)
+        self.databases, self.standby, self.home_sealer = self._instances(core, redis, messaging, routing, members)
+
+    def _instances(
+        self,
+        core: Core,
+        redis: RedisServer,
+        messaging: Messaging,
+        routing: Routing,
+        members: Callable[[int | None], dict[str, list[str]]],
+    ) -> tuple[RegionalDatabases, Standby, HomeSealer]:
+        store, membership, region = core.store, core.membership, core.config.region
+        configuration, remote, neighbours = self.configuration, routing.remote, routing.coordination.living_neighbours
+        regions = partial(members, INSTANCES)
+        databases = RegionalDatabases(
+            store,
+            redis.frontend,
+            remote,
+            self.homes,
+            messaging.arrivals,
+            place=(region, core.config.node),
+            regions=members,
+            neighbours=core.other_nodes,
+            version=lambda: configuration.document.version,
+            stores="data" in core.config.roles,
+            covers=lambda without: routing.coordination.shares(without=without) is not None,
+        )
+        databases.follow(configuration.document.settings)
+        configuration.followers.append(databases.follow)
+        configuration.before_change.append(databases.check)
+        self.homes.is_regional, self.homes.is_retired = databases.is_regional, databases.is_retired
+        # Last, because it acts: no later check may refuse the change.
+        configuration.before_change.append(partial(move_databases, self.homes))
+        configuration.after_change.append(databases.confirm)
+        core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
+        redis.control.info_fields["everwrite"].append(databases.info)
+        early = EarlyStates(store, routing.coordination, messaging.arrivals, remote.ask, region=region, regions=regions)
+        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals, early)
+        seals = Seals(store, messaging.transport.local_write)
+        databases.has_seals = lambda number: bool(
+            seals.of(instance_in(configuration.document.settings, number, ALL_REGIONS))
+        )
+        transfers = Transfers(
+            configuration, databases, jobs, seals, region=region, regions=regions,
+            expelled=lambda: membership.left_out, drained=self.homes.drained, origins=core.origin_names,
+            now_ms=store.now_ms,
+        )  # fmt: skip
+        sealer = HomeSealer(
+            self.homes, transfers, seals,
+            coordinates=lambda: membership.stores and all(core.config.node < other for other in neighbours()),
+            supported=lambda: core.replicator.features.is_active(Feature.HOME_SEALS),
+        )  # fmt: skip
+        startup = Startup(configuration, databases, remote.ask, regions=regions, neighbours=neighbours)
+        core.replicator.hello_checks.append(lambda _hello: startup.peer_greeted())
+        standby = Standby(
+            configuration, remote, transfers, jobs, seals, startup, region=region, regions=regions,
+            expelled=lambda: membership.left_out, neighbours=neighbours, stores=lambda: membership.stores,
+            home=lambda number: self.homes.table.newest(database_prefix(number)).region,
+        )  # fmt: skip
+        return databases, standby, sealer

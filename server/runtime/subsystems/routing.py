@@ -1,0 +1,112 @@
+"""Request routing: the ring, peer RPC, and the quorums within and across regions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.control.rings.ring_host import LocalRepairs, LocalRing
+from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
+from everwrite.server.replication.replicator.commit_waits import CommitWaits
+from everwrite.server.replication.replicator.repair_pace import RepairPace
+from everwrite.server.requests.quorum.coordinator import Coordination
+from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
+from everwrite.server.requests.quorum.local_quorum import LocalReplicas
+from everwrite.server.requests.quorum.node_choice import NodeChoice
+from everwrite.server.requests.quorum.region_calls import Reach
+from everwrite.server.requests.quorum.remote import Remote, ask_for_key
+from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
+from everwrite.server.requests.quorum.serial import Serial
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+
+__all__ = ["Routing"]
+
+
+class Routing:
+    """Takes a request to the replicas that its consistency level needs."""
+
+    def __init__(self, core: Core, redis: RedisServer, messaging: Messaging) -> None:
+        self._core, self._frontend = core, redis.frontend
+        config, store, replicator = core.config, core.store, core.replicator
+        frontend, transport = redis.frontend, messaging.transport
+        self.coordination = Coordination(
+            store,
+            frontend,
+            transport,
+            consistency=Level.parse(config.consistency),
+            buckets={
+                b.prefix.encode(): Level.parse(b.consistency) for b in config.buckets if b.consistency is not None
+            },
+            timeout_seconds=config.request_timeout_ms / 1000,
+            on_write=transport.local_write,
+            cache_bytes=config.cache_bytes,
+            cache_ttl_ms=config.cache_ttl_ms,
+            cache_unwell_factor=config.cache_unwell_factor,
+        )
+        self.coordination.leases = replicator.leases
+        replicator.leases.awaits_sync = frontend.awaits_sync
+        if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
+            self.coordination.without_ring(config.partitions)
+        self.ring = LocalRing(store, replicator, transport)
+        self.repairs = LocalRepairs(replicator, transport)
+        choice = NodeChoice(core.membership.rings, lambda: store.placement)
+        self.remote = Remote(
+            frontend,
+            transport,
+            node=config.node,
+            name_of=self.coordination.name_of,
+            choice=choice,
+            watchdog=transport.watchdog,
+        )
+
+        self.recovery: ReplyRecovery | None = None
+        if (tenures := replicator.tenures) is not None:
+            self.remote.commits = CommitWaits(tenures.gate, lambda: transport.perform(replicator.path.take_effects()))
+            self.remote.state_seconds = config.request_timeout_ms / 1000
+            self.recovery = ReplyRecovery(
+                tenures,
+                frontend,
+                self.remote,
+                messaging.pubsub,
+                self.coordination.living_neighbours,
+                lambda: store.wall_ms() - config.max_clock_drift_ms,
+            )
+            self.coordination.leadership.on_roles = self.recovery.leaders_changed
+        pass_on = partial(ask_for_key, self.coordination, self.remote)
+        tunnelled = transport.is_tunnelled
+
+        def directly_reachable() -> dict[str, list[str]]:
+            return {region: [] if tunnelled(region) else nodes for region, nodes in core.reachable().items()}
+
+        arrive = messaging.arrivals.reach_transactions
+        reach = Reach(config.region, directly_reachable, self.remote.ask, pass_on, choice, tunnelled, arrive)
+        self.replicas = replicas = LocalReplicas(self.coordination, self.remote, config.request_timeout_ms / 1000)
+        across = GlobalQuorum(
+            store,
+            replicas,
+            reach,
+            joined=transport.local_write,
+            patience=config.request_timeout_ms / 1000,
+        )
+        serial = Serial(
+            store,
+            replicas,
+            reach,
+            joined=transport.local_write,
+            patience=config.request_timeout_ms / 1000,
+            drift_ms=config.max_clock_drift_ms,
+        )
+        self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
+        self.coordination.across, self.coordination.serial, self.serial = across, serial, serial
+
+    def configure_admission(self) -> None:
+        """Apply the settings of admission control and load shedding, and make repairs yield to clients."""
+        config, gate, frontend = self._core.config, self.coordination.gate, self._frontend
+        gate.open, frontend.shedding.client_seconds = config.admit_all, config.client_timeout_ms / 1000
+        self._core.replicator.filling.reconciliations.pace = RepairPace(frontend.latency, lambda: gate.crowded)
+
+    def reachable_with_own(self) -> dict[str, list[str]]:
+        """The other reachable nodes of every region, including this one."""
+        return {**self._core.reachable(), self._core.config.region: self.coordination.living_neighbours()}

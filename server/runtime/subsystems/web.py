@@ -1,0 +1,165 @@
+"""The HTTP port: its server, its guard, and the services that only HTTP routes use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from everwrite.crdt.buckets import Buckets
+from everwrite.server.common.process.descriptors import ClientBudget
+from everwrite.server.common.settings.client_tls import ClientTls
+from everwrite.server.common.util.addresses import is_loopback
+from everwrite.server.control.rings.pinning import Pinning
+from everwrite.server.replication.protocol.request_kinds import BACKUP
+from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
+from everwrite.server.requests.scatter.key_pages import KeyPages
+from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.runtime.subsystems.conflicts import Conflicts
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.events import Events
+from everwrite.server.runtime.subsystems.failover import Failover
+from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.regions import Regions
+from everwrite.server.runtime.subsystems.routing import Routing
+from everwrite.server.services.backup.source import BackupSource
+from everwrite.server.services.inspection.address_lookup import AddressLookup
+from everwrite.server.services.inspection.big_keys import BigKeys
+from everwrite.server.services.inspection.inspector import Inspector
+from everwrite.server.services.inspection.monitor import Monitor
+from everwrite.server.services.inspection.multi_key_traffic import MultiKeyTraffic
+from everwrite.server.services.inspection.workload import Workload
+from everwrite.server.services.web.adapter import HttpServer
+from everwrite.server.services.web.app import make_app
+from everwrite.server.services.web.fast_path import DataFastPath
+from everwrite.server.services.web.guard import Guard
+from everwrite.server.services.web.lab_routes import LabHost
+from everwrite.server.services.web.legacy_requests import LegacyRequests
+from everwrite.server.services.web.limits import Limits
+from everwrite.server.services.web.origins import Origins, host_names
+from everwrite.server.services.web.shedding import admitted, never_refused, shedding_low
+
+__all__ = ["DRAIN_HTTP_SECONDS", "Web"]
+
+
+DRAIN_HTTP_SECONDS: Final = 5.0
+
+
+class Web:
+    """Serves HTTP. Its attributes are the parts that routes, metrics, the inspector and the agent check read."""
+
+    def __init__(
+        self,
+        node: Lifecycle,
+        core: Core,
+        redis: RedisServer,
+        messaging: Messaging,
+        routing: Routing,
+        events: Events,
+        regions: Regions,
+        conflicts: Conflicts,
+        failover: Failover,
+        sessions: Sessions,
+        *,
+        key_pages: KeyPages,
+        budget: ClientBudget,
+        ports: dict[str, int],
+        lab: LabHost | None,
+    ) -> None:
+        config, store = core.config, core.store
+        self._node, self.status, self.ready_reasons = node, node.status, node.ready_reasons
+        self.config, self.store, self.replicator, self.origin_names = config, store, core.replicator, core.origin_names
+        self.frontend, self.access = redis.frontend, redis.access
+        self.coordination, self.remote = routing.coordination, routing.remote
+        self.ring, self.repairs = routing.ring, routing.repairs
+        self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
+        self.standby = regions.standby
+        self.policies, self.journal = conflicts.policies, conflicts.journal
+        self.feed, self.health, self.sessions, self.lab = events.feed, failover.health, sessions, lab
+
+        self.sharing = UnsafeSharing(
+            store,
+            place=(config.cluster, config.region),
+            settings=lambda: self.configuration.document.settings,
+            has_regions=lambda: bool(core.reachable()),
+            names=core.origin_names,
+            has_home=lambda key: Buckets(dict.fromkeys(self.homes.homed_prefixes(), 1)).level_of(key) > 0,
+            alert=self._alert,
+        )
+        self.inspector: Inspector = Inspector(self)
+        self.monitor: Monitor = Monitor(
+            config, store, self.frontend, lambda: self.http.counters.data_responses(), messaging.transport.local_write
+        )
+        self.big_keys = BigKeys(store)
+        self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
+        self.multi_key_traffic = MultiKeyTraffic(
+            self.inspector, self.frontend.key_spread.report, lambda: store.placement
+        )
+        self.pinning = Pinning(core.replicator, messaging.transport, self.inspector)
+        self.pin = self.pinning.pin
+        if failover.auto_join is not None:
+            failover.auto_join.traffic = self.multi_key_traffic
+        self.address_lookup = AddressLookup(core.replicator.peers, self.inspector)
+        self.key_pages = key_pages
+        self.backups = BackupSource(
+            store,
+            config,
+            core.membership,
+            messaging.arrivals,
+            regions=routing.reachable_with_own,
+            call=self.remote.ask,
+            ports=ports,
+            commits=self.remote.commits,
+        )
+        self.remote.servers[BACKUP] = self.backups.serve
+        self.legacy = LegacyRequests(
+            self.coordination,
+            self.remote,
+            self.homes,
+            self.replicator.features.is_active,
+            config.request_timeout_ms / 1000,
+        )
+        self.http: HttpServer = self._server(redis.tls, budget)
+
+    async def _alert(self, alert: Mapping[str, Any]) -> bool:
+        alerts = self.health.alerts
+        return (alerts.on or alert["status"] == "resolved") and await alerts.send(alert)
+
+    def _server(self, tls: ClientTls | None, budget: ClientBudget) -> HttpServer:
+        config = self.config
+        app = make_app(self)
+        self.legacy.serve(app)
+        gate, shedding = self.coordination.gate, self.frontend.shedding
+        guard = Guard(
+            shedding_low(admitted(app, gate, config.request_timeout_ms / 1000), shedding),
+            self.access,
+            Origins(host_names(config), loopback=is_loopback(config.host)),
+            requires_certificate=tls is not None and tls.requires_certificate,
+        )
+        return HttpServer(
+            guard,
+            Limits(
+                connections_max=budget.http_connections,
+                sockets_max=budget.http_sockets,
+                drain_seconds=DRAIN_HTTP_SECONDS,
+            ),
+            DataFastPath(self, guard),
+            never_refused,
+            tls.http_context if tls is not None else None,
+        )
+
+    @property
+    def state(self) -> str:
+        """The node's state; see `Lifecycle`."""
+        return self._node.state
+
+    @property
+    def uptime_seconds(self) -> float:
+        """Seconds since the node was assembled."""
+        return self._node.uptime_seconds
+
+    @property
+    def forwarded(self) -> Mapping[str, int]:
+        """Commands sent to other nodes of the region, by node."""
+        return self.remote.forwarded

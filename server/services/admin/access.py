@@ -1,0 +1,192 @@
+"""A node's access control: its users, their logins on the Redis port, and the end of logins that were revoked."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol
+
+import trio
+
+from everwrite.errors import ConfigError, EverwriteError
+from everwrite.server.commands.auth.audit import Audit
+from everwrite.server.commands.auth.directory import NO_PASSWORD, Directory
+from everwrite.server.commands.auth.logins import Logins, TooManyLogins
+from everwrite.server.commands.auth.passwords import read_password_file
+from everwrite.server.commands.auth.rules import DEFAULT, User
+from everwrite.server.commands.resp.arguments import LATER, CommandError
+from everwrite.server.commands.resp.resp import Error, encode
+from everwrite.server.common.settings.config import PASSWORD_VARIABLE
+from everwrite.server.common.settings.file_changes import signature_of
+from everwrite.util.resources import out_of_descriptors
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["Access", "AccessHost"]
+
+logger = logging.getLogger("everwrite.audit")
+
+# A client that has to log in and has not done so by then is disconnected.
+LOGIN_SECONDS: Final = 10.0
+REVIEW_SECONDS: Final = 0.4  # below the period of the idle poll, so that jitter skips no review
+WRONG_PASSWORD: Final = "WRONGPASS invalid username-password pair or user is disabled."
+
+
+class AccessHost(Protocol):
+    """The part of a node that access control uses."""
+
+    @property
+    def config(self) -> NodeConfig: ...
+    @property
+    def frontend(self) -> Frontend: ...
+    @property
+    def store(self) -> Database: ...
+
+
+class Access:
+    """Access control of one node. Raises `ConfigError` if the password file is unusable."""
+
+    def __init__(self, host: AccessHost) -> None:
+        self._frontend, self._file = host.frontend, host.config.password_file
+        self.policy = self._frontend.policy
+        self.audit = Audit()
+        self.directory = Directory(host.store, self.policy)
+        self.logins = Logins(self.directory, self.audit)
+        # Connections that are changing users: they keep their login until they have their reply.
+        self.spared: set[int] = set()
+        self._reviewed_at = -math.inf
+        self._stored = trio.Event()
+        self._send, self._receive = trio.open_memory_channel[tuple["Client", Callable[[], Awaitable[object]]]](math.inf)
+        self._signature = signature_of([self._file] if self._file else [])
+        self._load_passwords()
+        self.directory.watchers.append(self._end_revoked)
+        self.policy.watch(self._record)
+
+    async def run(self) -> None:
+        """Run the commands that reply later, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._apply_stored)
+            async for client, work in self._receive:
+                nursery.start_soon(self._reply, client, work)
+
+    def review(self) -> None:
+        """Take changed users and passwords, and close overdue anonymous connections. Call it several times a second."""
+        if trio.current_time() < self._reviewed_at + REVIEW_SECONDS:
+            return
+        self._reviewed_at = trio.current_time()
+        if self._file is not None and (signature := signature_of([self._file])) != self._signature:
+            self._signature = signature
+            try:
+                self._load_passwords()
+                logger.info("passwords: %s was reloaded [event=passwords_reloaded]", self._file)
+            except ConfigError as error:
+                logger.error("passwords: the old ones stay in use: %s [event=passwords_refused]", error)
+                if out_of_descriptors(error.__cause__ or error):
+                    self._signature = ()  # the file may be good: read it again
+        self.directory.refresh()
+        if self.policy.requires_login:
+            self._frontend.close_anonymous(LOGIN_SECONDS)
+
+    def put_user(self, name: bytes, expected: bytes, record: bytes) -> bytes | None:
+        """`Directory.put` at the leader, whose policy checks scripts and transactions and so must not lag."""
+        self._stored.set()
+        return self.directory.put(name, expected, record)
+
+    def later(self, client: Client, work: Callable[[], Awaitable[object]]) -> object:
+        """Reply to a control command with what `work` returns, or the `CommandError` that it raises."""
+        self._send.send_nowait((client, work))
+        return LATER
+
+    def log_in(self, client: Client, name: bytes, password: bytes, then: Callable[[], object]) -> object:
+        """Authenticate a connection, and reply with the result of `then`. Returns what a control handler returns."""
+
+        def accept(credential: bytes | None) -> object:
+            if credential is None:
+                raise CommandError(WRONG_PASSWORD)
+            users = self.directory.users
+            before = users.get(client.user or DEFAULT)
+            if self._listens(client) and (before is None or not users[name].covers(before)):
+                # What it receives would outlive a revocation of the user that was allowed to ask for it.
+                client.close_after_reply()
+            client.user = b"" if name == DEFAULT else name
+            client.credential, client.anonymous = credential, False
+            return then()
+
+        async def verify() -> object:
+            try:
+                return accept(await self.logins.verify(name, password, client.address, "toplevel"))
+            except TooManyLogins as error:
+                raise CommandError(f"ERR {error}") from None
+
+        if self._frontend.scripts.busy:
+            try:
+                return accept(self.logins.verify_blocking(name, password, client.address))
+            except TooManyLogins as error:
+                raise CommandError(f"ERR {error}") from None
+        self.directory.refresh()
+        credential = self.logins.recall(name, password)
+        return self.later(client, verify) if credential is None else accept(credential)
+
+    def log_out(self, client: Client) -> None:
+        """Make a connection anonymous again, as RESET does."""
+        client.user, client.credential, client.anonymous = b"", NO_PASSWORD, True
+
+    def end_if_revoked(self, client: Client) -> None:
+        """Close a connection, after its current reply, if its login no longer holds."""
+        if not self.directory.is_valid(client.user or DEFAULT, client.credential):
+            client.close_after_reply()
+
+    def statistics(self) -> dict[str, int]:
+        """Counters under the names that Redis's INFO has."""
+        names = {"auth": "auth", "command": "cmd", "key": "key", "channel": "channel"}
+        return {f"acl_access_denied_{name}": self.audit.counts[reason] for reason, name in names.items()}
+
+    def _load_passwords(self) -> None:
+        variable = os.fsencode(os.environ.get(PASSWORD_VARIABLE, ""))
+        passwords = read_password_file(self._file, also_untrimmed=True) if self._file else filter(None, [variable])
+        self.directory.set_local_passwords(passwords)
+
+    async def _apply_stored(self) -> None:
+        while True:
+            await self._stored.wait()
+            self._stored = trio.Event()
+            with suppress(EverwriteError):  # `review` reports a failed store
+                self.directory.refresh()
+
+    async def _reply(self, client: Client, work: Callable[[], Awaitable[object]]) -> None:
+        try:
+            reply = await work()
+        except CommandError as error:
+            reply = error.reply
+        except EverwriteError as error:
+            reply = Error(f"ERR {error}")
+        self._frontend.reply(client.id, encode(reply, client.protocol))
+
+    def _record(self, user: bytes, client_id: int, context: str, reason: str, subject: bytes) -> None:
+        address = self._frontend.address_of(client_id) or "forwarded"
+        if reason == "admin":
+            self.audit.acted(user, address, subject)
+        else:
+            self.audit.denied(user, address, context, reason, subject)
+
+    def _listens(self, client: Client) -> bool:
+        return client.subscribed or client in self._frontend.command_stats.monitors
+
+    def _end_revoked(self, before: Mapping[bytes, User]) -> None:
+        directory = self.directory
+        narrowed = {name for name, user in directory.users.items() if name in before and not user.covers(before[name])}
+        for client in self._frontend.clients():
+            name = client.user or DEFAULT
+            if client.anonymous or client.id in self.spared:
+                continue
+            listens = self._listens(client) or client.tracking or client.blocked
+            # Commands are checked as they come; what is still being delivered was allowed under the old rules.
+            if not directory.is_valid(name, client.credential) or (name in narrowed and listens):
+                self._frontend.close_client(client.id)

@@ -1,0 +1,195 @@
+"""The CLIENT subcommands that name, list, unblock and close this node's connections."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from everwrite.crdt.database_keys import database_number
+from everwrite.server.commands.auth.rules import DEFAULT
+from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word
+from everwrite.server.commands.resp.resp import Error, Verbatim
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.services.admin.host import Handlers, Host
+
+__all__ = ["ClientCommands", "plain_name"]
+
+CLIENT_TYPES: Final = ("normal", "master", "replica", "slave", "pubsub")
+UNIX_ADDRESS: Final = "local"
+# The commands that run as internal ones.
+SENT_AS: Final = {"ew.exec": "exec", "ew.exec_ro": "exec", "ew.versions": "watch", "ew.move": "move"}
+
+Filter = Callable[["Client"], bool]
+
+
+def plain_name(arg: bytes, what: str) -> str:
+    """A name that can stand in CLIENT LIST. Raises `CommandError`, which calls it `what`."""
+    if any(not 33 <= byte <= 126 for byte in arg):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return arg.decode("ascii")
+
+
+class ClientCommands:
+    """`more_fields` give further fields of a client's line."""
+
+    def __init__(self, host: Host, more_fields: Sequence[Callable[[Client], Mapping[str, object]]]) -> None:
+        self._host = host
+        self._more_fields = more_fields
+
+    def handlers(self) -> Handlers:
+        """The handlers by row name."""
+        return {
+            "client|id": lambda client, args: client.id,
+            "client|getname": lambda client, args: client.name or None,
+            "client|setname": _set_name,
+            "client|setinfo": _set_info,
+            "client|info": lambda client, args: Verbatim(self._line(client)),
+            "client|list": self._list,
+            "client|kill": self._kill,
+            "client|unblock": self._unblock,
+            "client|no-evict": _switch,
+            "client|no-touch": _switch,
+            "client|reply": _reply_mode,
+        }
+
+    def _fields(self, client: Client) -> dict[str, object]:
+        input_bytes, output_bytes = client.buffer_bytes
+        blocked = client.blocked or (client.deferred and client.last_command == "wait")
+        flags = "x" * (client.queued >= 0) + "b" * blocked + "U" * (client.address == UNIX_ADDRESS)
+        ids = self._host.frontend.databases
+        # In Redis's order, on which some parsers rely.
+        fields: dict[str, object] = {
+            "id": client.id,
+            "addr": client.address,
+            "laddr": client.local_address,
+            "fd": client.descriptor,
+            "name": client.name,
+            "age": int(time.time() - client.created),
+            "idle": int(client.idle_seconds),
+            "flags": "",
+            "db": ids.index(client.database) if client.database in ids else database_number(client.database),
+            "sub": 0,
+            "psub": 0,
+            "ssub": 0,
+            "multi": client.queued,
+            "qbuf": input_bytes,
+            "qbuf-free": 0,
+            "argv-mem": 0,
+            "obl": 0,
+            "oll": 0,
+            "omem": output_bytes,
+            "tot-mem": input_bytes + output_bytes,
+            "events": "r",
+            "cmd": SENT_AS.get(client.last_command, client.last_command or "NULL"),
+            "user": shown(client.user or DEFAULT),
+            "redir": -1,
+            "resp": client.protocol,
+            "lib-name": client.lib_name,
+            "lib-ver": client.lib_version,
+        }
+        for more in self._more_fields:
+            added = more(client)
+            flags += str(added.get("flags", ""))
+            fields |= added
+        return fields | {"flags": flags or "N"}
+
+    def _line(self, client: Client) -> str:
+        return " ".join(f"{name}={value}" for name, value in self._fields(client).items()) + "\n"
+
+    def _of_type(self, name: bytes) -> Filter:
+        wanted = word(name)
+        if wanted not in CLIENT_TYPES:
+            raise CommandError(f"ERR Unknown client type '{shown(name)}'")
+        return lambda client: wanted == ("pubsub" if "P" in str(self._fields(client)["flags"]) else "normal")
+
+    def _list(self, client: Client, args: list[bytes]) -> object:
+        clients = self._host.frontend.clients()
+        option = word(args[2]) if len(args) > 2 else None
+        if option == "id" and len(args) > 3:
+            wanted = {integer(arg, "ERR Invalid client ID") for arg in args[3:]}
+            clients = [each for each in clients if each.id in wanted]
+        elif option == "type" and len(args) == 4:
+            clients = list(filter(self._of_type(args[3]), clients))
+        elif option is not None:
+            return SYNTAX
+        return Verbatim("".join(map(self._line, sorted(clients, key=lambda each: each.id))))
+
+    def _filter(self, name: str, value: bytes, caller: Client) -> Filter:
+        if name == "id":
+            number = integer(value, "ERR client-id should be greater than 0")
+            if number <= 0:
+                raise CommandError("ERR client-id should be greater than 0")
+            return lambda client: client.id == number
+        if name == "maxage":
+            seconds = integer(value, "ERR maxage is not an integer or out of range")
+            if seconds <= 0:
+                raise CommandError("ERR maxage should be greater than 0")
+            return lambda client: time.time() - client.created >= seconds
+        if name == "type":
+            return self._of_type(value)
+        if name in ("addr", "laddr"):
+            return lambda client: (client.address if name == "addr" else client.local_address).encode() == value
+        if name == "user":
+            if value not in self._host.access.directory.users:
+                raise CommandError(f"ERR No such user '{shown(value)}'")
+            return lambda client: (client.user or DEFAULT) == value
+        if name == "skipme" and word(value) in ("yes", "no"):
+            return lambda client: client.id != caller.id or word(value) == "no"
+        raise CommandError(SYNTAX)
+
+    def _kill(self, client: Client, args: list[bytes]) -> object:
+        by_address = len(args) == 3
+        if by_address:
+            filters = {"addr": self._filter("addr", args[2], client)}
+        elif len(args) % 2:
+            return SYNTAX
+        else:
+            pairs = zip([b"skipme", *args[2::2]], [b"yes", *args[3::2]], strict=True)
+            filters = {word(name): self._filter(word(name), value, client) for name, value in pairs}
+        chosen = [each for each in self._host.frontend.clients() if all(fits(each) for fits in filters.values())]
+        for each in chosen:
+            if each.id == client.id:
+                client.close_after_reply()
+            else:
+                self._host.frontend.close_client(each.id)
+        if by_address:
+            return OK if chosen else Error("ERR No such client")
+        return len(chosen)
+
+    def _unblock(self, client: Client, args: list[bytes]) -> object:
+        if len(args) > 4:
+            return Error("ERR unknown subcommand or wrong number of arguments for 'unblock'. Try CLIENT HELP.")
+        reason = word(args[3]) if len(args) == 4 else "timeout"
+        if reason not in ("timeout", "error"):
+            return Error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+        return int(self._host.frontend.unblock(max(integer(args[2]), 0), error=reason == "error"))
+
+
+def _set_name(client: Client, args: list[bytes]) -> object:
+    client.name = plain_name(args[2], "Client names")
+    return OK
+
+
+def _set_info(client: Client, args: list[bytes]) -> object:
+    attribute = word(args[2])
+    if attribute == "lib-name":
+        client.lib_name = plain_name(args[3], attribute)
+    elif attribute == "lib-ver":
+        client.lib_version = plain_name(args[3], attribute)
+    else:
+        return Error(f"ERR Unrecognized option '{shown(args[2])}'")
+    return OK
+
+
+def _switch(client: Client, args: list[bytes]) -> object:
+    return OK if word(args[2]) in ("on", "off") else SYNTAX
+
+
+def _reply_mode(client: Client, args: list[bytes]) -> object:
+    if (mode := word(args[2])) not in ("on", "off", "skip"):
+        return SYNTAX
+    client.set_replies(mode)
+    return OK

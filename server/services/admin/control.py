@@ -1,0 +1,167 @@
+"""Dispatch of the commands that the frontend hands up to Python. Their handlers are in the modules beside this one."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from everwrite.errors import EverwriteError
+from everwrite.server.commands.handlers.command_table import keys_of, row_of
+from everwrite.server.commands.resp.arguments import LATER, OK, CommandError, shown, word
+from everwrite.server.commands.resp.resp import Error, Verbatim, encode
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.services.admin import command_info
+from everwrite.server.services.admin.client_commands import ClientCommands
+from everwrite.server.services.admin.client_pause import ClientPause
+from everwrite.server.services.admin.compaction_commands import CompactionCommands
+from everwrite.server.services.admin.connection_commands import ConnectionCommands
+from everwrite.server.services.admin.diagnostics import Diagnostics
+from everwrite.server.services.admin.idle_clients import IdleClients
+from everwrite.server.services.admin.info import Totals, info_text
+from everwrite.server.services.admin.keyspace_info import KeyspaceInfo
+from everwrite.server.services.admin.memory_commands import memory_commands
+from everwrite.server.services.admin.parameters import Parameters
+from everwrite.server.services.admin.replication_commands import ReplicationCommands
+from everwrite.server.services.admin.script_kills import ScriptKills
+from everwrite.server.services.admin.server_commands import ServerCommands
+
+if TYPE_CHECKING:
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.services.admin.host import Handlers, Host
+
+__all__ = ["Control"]
+
+# In front of a read that has met a key with several values.
+UNRESOLVED = b"\0"
+
+
+class Control:
+    """Answers the commands that the frontend hands up: the `handler` of a `Frontend`.
+
+    Other services extend it through `add` and these attributes.
+
+    Attributes:
+        parameters: What CONFIG gets and sets.
+        idle_clients: Closes idle connections.
+        kills: Where SCRIPT KILL goes.
+        resets: Functions that RESET calls with the client.
+        statistics_resets: Functions that CONFIG RESETSTAT calls.
+        client_fields: Functions that give more fields of a client for CLIENT LIST; "flags" adds to its flags.
+        hello_fields: Functions that give fields of the reply to HELLO.
+        info_fields: By section of INFO, functions that give more fields.
+    """
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        self.parameters = Parameters(host)
+        self.kills = ScriptKills(host)
+        self.idle_clients = IdleClients(host, self.parameters, self._is_monitor)
+        self.resets: list[Callable[[Client], object]] = []
+        self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
+        self.hello_fields: list[Callable[[], Mapping[str, object]]] = []
+        self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
+        self._diagnostics: Diagnostics | None = None
+        self._totals = Totals(host)
+        self.statistics_resets: list[Callable[[], object]] = [self._totals.reset]
+        server, compaction = ServerCommands(host), CompactionCommands(host)
+        self.info_fields["stats"].append(self._totals.fields)
+        self.info_fields["memory"].append(self._script_memory)
+        self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.databases).fields)
+        self.info_fields["persistence"] += [server.persistence, compaction.persistence]
+        self._commands = {
+            "info": lambda client, args: self.info(args),
+            "config|resetstat": self._reset_statistics,
+            **command_info.COMMANDS,
+            **memory_commands(host),
+            **self.parameters.handlers(),
+            **server.handlers(),
+            **compaction.handlers(),
+            **self.kills.handlers(),
+            **ClientCommands(host, self.client_fields).handlers(),
+            **ClientPause(host).handlers(),
+            **ConnectionCommands(host, self.resets, self.hello_fields).handlers(),
+            **ReplicationCommands(host).handlers(),
+        }
+
+    def add(self, commands: Handlers) -> None:
+        """Register handlers by row name. Each returns a value for `encode` or `LATER`, or raises `CommandError`."""
+        self._commands.update(commands)
+
+    def remove(self, name: str) -> None:
+        """Unregister a handler, such as the refusal of a command that a setting enables."""
+        del self._commands[name]
+
+    def start_diagnostics(self, push: Callable[[Client, bytes], object]) -> None:
+        """Add SLOWLOG, LATENCY, MONITOR and per-command statistics, once the host has its frontend.
+
+        `push(client, data)` sends data to a client outside of any reply.
+        """
+        stats = self.host.frontend.command_stats
+        self._diagnostics = diagnostics = Diagnostics(stats, self.parameters, push)
+        self.add(diagnostics.handlers())
+        self.resets.append(diagnostics.stop_monitor)
+        self.client_fields.append(diagnostics.client_fields)
+        self.info_fields["stats"].append(lambda: {"total_error_replies": stats.error_replies})
+        self.info_fields["commandstats"].append(diagnostics.command_fields)
+        self.info_fields["errorstats"].append(diagnostics.error_fields)
+        self.info_fields["latencystats"].append(diagnostics.latency_fields)
+
+    def slow_commands(self) -> Sequence[object]:
+        """The entries of the slow log, newest first."""
+        return self._diagnostics.slow_commands() if self._diagnostics is not None else ()
+
+    def __call__(self, client: Client, args: list[bytes]) -> bytes | None:
+        """Answer a command whose arity has been checked: the encoded reply, or None when it comes later."""
+        if args[0] == UNRESOLVED:
+            return self.host.resolvers(client, args[1:])
+        row = row_of(args)
+        assert row is not None
+        if row.run is not None and row.name not in self._commands:
+            (self.host.sessions if self._is_of_session(client, args) else self.host.scatter)(client, args)
+            return None
+        run = self._commands.get(row.name) or self._commands.get(word(args[0]))
+        if row.name.endswith("|help") and row.name not in self._commands:
+            run = command_info.help_of
+        elif run is None:
+            run = _unknown_subcommand
+        began_ns = time.monotonic_ns()
+        try:
+            answer = run(client, args)
+        except CommandError as refusal:
+            answer = refusal.reply
+        except EverwriteError as error:
+            answer = Error(f"ERR {error}")
+        reply = None if answer is LATER else encode(answer, client.protocol)
+        if self._diagnostics is not None:
+            self._diagnostics.note_control(client, row, args, time.monotonic_ns() - began_ns, reply or b"")
+        return reply
+
+    def _is_of_session(self, client: Client, args: list[bytes]) -> bool:
+        """Whether a command with keys goes with a token, has a level of regions, or writes another region's keys."""
+        keys = keys_of(args)
+        if not keys or client.across or client.positions is not None or self.host.sessions.home_of(args) is not None:
+            return bool(keys)
+        return not client.level and Level(self.host.frontend.level_of_keys(keys)).of_regions
+
+    def info(self, args: list[bytes]) -> object:
+        """The reply to INFO with these arguments, the first of which is its name."""
+        return Verbatim(info_text(self.host, [shown(arg) for arg in args[1:]], self.info_fields))
+
+    def _is_monitor(self, client: Client) -> bool:
+        return self._diagnostics is not None and bool(self._diagnostics.client_fields(client))
+
+    def _script_memory(self) -> dict[str, int]:
+        scripts = self.host.frontend.scripts
+        return {"used_memory_lua": scripts.memory_bytes, "number_of_cached_scripts": scripts.cached_scripts}
+
+    def _reset_statistics(self, client: Client, args: list[bytes]) -> object:
+        for reset in self.statistics_resets:
+            reset()
+        self.host.frontend.command_stats.reset()
+        return OK
+
+
+def _unknown_subcommand(client: Client, args: list[bytes]) -> Error:
+    return Error(f"ERR unknown subcommand '{shown(args[1])}'. Try {shown(args[0]).upper()} HELP.")

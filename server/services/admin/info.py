@@ -1,0 +1,323 @@
+"""The text of INFO: sections of `name:value` lines, with the names that Redis clients and tools look for."""
+
+from __future__ import annotations
+
+import os
+import resource
+import secrets
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from everwrite.crdt.placement import PlacementRule
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.version import REDIS_VERSION, software_version
+from everwrite.server.control.region_health.endpoints import Place, place_lines
+from everwrite.server.replication.leadership.leadership import Leadership
+
+__all__ = ["SECTIONS", "InfoHost", "Totals", "human_bytes", "info_text"]
+
+RUN_ID = secrets.token_hex(20)
+RATE_SECONDS_MIN = 0.1
+# The fields of INFO stats, with the counters of the frontend that they show.
+TOTALS = {
+    "total_connections_received": "connections_received",
+    "total_commands_processed": "commands_processed",
+    "total_net_input_bytes": "bytes_received",
+    "total_net_output_bytes": "bytes_sent",
+    "rejected_connections": "connections_rejected",
+    "keyspace_hits": "keyspace_hits",
+    "keyspace_misses": "keyspace_misses",
+    "total_protocol_errors": "protocol_errors",
+    "total_ticks": "ticks",
+    "total_rounds": "rounds",
+    "total_commits": "commits",
+}
+
+Lines = dict[str, object]
+
+
+class _Settings(Protocol):
+    @property
+    def region(self) -> str: ...
+    @property
+    def node(self) -> str: ...
+    @property
+    def durability(self) -> str: ...
+    @property
+    def consistency(self) -> str: ...
+    @property
+    def redis_port(self) -> int: ...
+    @property
+    def redis_cluster(self) -> bool: ...
+    @property
+    def idle_timeout_seconds(self) -> int: ...
+    @property
+    def redis_socket(self) -> Path | None: ...
+
+
+class _Statistics(Protocol):
+    def statistics(self) -> Mapping[str, Any]: ...
+
+
+class _Store(Protocol):
+    def statistics(self) -> Mapping[str, int]: ...
+
+
+class _Places(Protocol):
+    def places(self) -> Sequence[Place]: ...
+
+
+class _Ring(Protocol):
+    @property
+    def placement(self) -> PlacementRule: ...
+    def leadership(self) -> Leadership: ...
+
+
+class _Levels(Protocol):
+    @property
+    def buckets(self) -> Mapping[bytes, Level]: ...
+
+
+class InfoHost(Protocol):
+    """What of a node INFO tells."""
+
+    @property
+    def config(self) -> _Settings: ...
+    @property
+    def frontend(self) -> _Statistics: ...
+    @property
+    def store(self) -> _Store: ...
+    @property
+    def health(self) -> _Places: ...
+    @property
+    def ring(self) -> _Ring: ...
+    @property
+    def coordination(self) -> _Levels: ...
+    def status(self) -> Mapping[str, Any]: ...
+
+
+def _resident_bytes() -> int:
+    """Resident memory of this process; its peak where the system doesn't tell the current value."""
+    try:
+        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
+    except (OSError, IndexError, ValueError):
+        return _peak_bytes()
+    return pages * resource.getpagesize()
+
+
+def _peak_bytes() -> int:
+    unit = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+
+
+def human_bytes(count: int) -> str:
+    """A size as the `_human` fields show it."""
+    size = float(count)
+    for unit in "BKMG":
+        if size < 1024 or unit == "G":
+            return f"{size:.2f}{unit}" if unit != "B" else f"{count}B"
+        size /= 1024
+    return ""
+
+
+def _server(host: InfoHost) -> Lines:
+    uptime = int(host.status()["uptime_seconds"])
+    return {
+        "redis_version": REDIS_VERSION,
+        "everwrite_version": software_version(),
+        "redis_mode": "standalone",
+        "os": " ".join(os.uname()[:3:2]),
+        "arch_bits": 64,
+        "process_id": os.getpid(),
+        "run_id": RUN_ID,
+        "tcp_port": host.config.redis_port,
+        "server_time_usec": time.time_ns() // 1000,
+        "uptime_in_seconds": uptime,
+        "uptime_in_days": uptime // 86400,
+    }
+
+
+def _clients(host: InfoHost) -> Lines:
+    figures = host.frontend.statistics()
+    return {
+        "connected_clients": figures["connected_clients"],
+        "maxclients": figures["clients_max"],
+        "blocked_clients": figures["blocked_clients"],
+        "total_blocking_keys": figures["blocking_keys"],
+        "client_buffer_bytes": figures["buffer_bytes"],
+    }
+
+
+def _memory(host: InfoHost) -> Lines:
+    resident, peak = _resident_bytes(), _peak_bytes()
+    return {
+        "used_memory": resident,
+        "used_memory_human": human_bytes(resident),
+        "used_memory_rss": resident,
+        "used_memory_peak": peak,
+        "used_memory_peak_human": human_bytes(peak),
+        "used_memory_rss_human": human_bytes(resident),
+        "total_system_memory": os.sysconf("SC_PHYS_PAGES") * resource.getpagesize(),
+        "mem_fragmentation_ratio": "1.00",
+    }
+
+
+def _persistence(host: InfoHost) -> Lines:
+    failed = host.frontend.statistics()["failed"]
+    return {
+        "loading": 0,
+        "async_loading": 0,
+        "aof_enabled": 1,
+        "aof_last_write_status": "err" if failed or host.store.statistics()["read_only"] else "ok",
+        "durability": host.config.durability,
+    }
+
+
+class Totals:
+    """INFO stats. CONFIG RESETSTAT only moves their zero, because the metrics need counters that never fall."""
+
+    def __init__(self, host: InfoHost) -> None:
+        self._host = host
+        self._zero: Mapping[str, Any] = {}
+        self._rate = 0
+        self._sampled_at, self._sampled_commands = time.monotonic(), 0
+
+    def reset(self) -> None:
+        """Count from zero again."""
+        self._zero = self._host.frontend.statistics()
+
+    def fields(self) -> Lines:
+        """The rate is the mean since an earlier call."""
+        figures = self._host.frontend.statistics()
+        now, commands = time.monotonic(), figures["commands_processed"]
+        if now - self._sampled_at >= RATE_SECONDS_MIN:
+            self._rate = round((commands - self._sampled_commands) / (now - self._sampled_at))
+            self._sampled_at, self._sampled_commands = now, commands
+        totals = {name: figures[source] - self._zero.get(source, 0) for name, source in TOTALS.items()}
+        return {**totals, "instantaneous_ops_per_sec": self._rate, **_cache(figures)}
+
+
+def _cache(figures: Mapping[str, Any]) -> Lines:
+    """Of a node that caches what others read."""
+    if "hot_cache_hits" not in figures:
+        return {}
+    names = ("hits", "misses", "evictions", "invalidations", "entries", "bytes")
+    return {"hot_cache": ",".join(f"{name}={figures[f'hot_cache_{name}']}" for name in names)}
+
+
+def _replication(host: InfoHost) -> Lines:
+    # Every node accepts writes, and Redis clients send writes only to a master.
+    lines: Lines = {"role": "master", "connected_slaves": 0, "region": host.config.region, "node": host.config.node}
+    lines |= _leadership(host.ring.leadership())
+    status = host.status()
+    lines |= {name: value for name, value in status.get("replication", {}).items() if name.startswith("clock_")}
+    for number, peer in enumerate(status["peers"]):
+        lines[f"peer{number}"] = ",".join(
+            f"{name}={peer[name]}"
+            for name in ("region", "node", "connected", "lag_seconds", "lag_changes")
+            if peer.get(name) is not None
+        )
+    return lines
+
+
+def _leadership(leadership: Leadership) -> Lines:
+    part = "leader" if leadership.shown.leading else "follower" if leadership.active else "none"
+    # No name may end in "role": some clients search the whole text for "role:".
+    lines: Lines = {"leadership": part}
+    if (leader := leadership.sole_leader) is not None:
+        lines["leader"] = leader
+    return lines | leadership.statistics()
+
+
+def _nodes(host: InfoHost) -> Mapping[str, object]:
+    """What clients learn from it is in docs/reference/redis.md."""
+    places = host.health.places()
+    return {**place_lines(host.config.region, host.config.node, places), **_routes(host, places)}
+
+
+def _routes(host: InfoHost, places: Sequence[Place]) -> Lines:
+    """What a client needs to send commands straight to their leaders."""
+    leadership = host.ring.leadership()
+    stores = leadership.stores
+    if not leadership.active or len(stores) < 2:
+        return {}
+    lines: Lines = {
+        "store": f"{stores[leadership.node]:012x}",
+        "partitions": leadership.partitions,
+        "consistency": Level.parse(host.config.consistency).name,
+    }
+    if rule := host.ring.placement.encode():
+        lines["placement"] = rule.hex()
+    for number, (prefix, level) in enumerate(sorted(host.coordination.buckets.items())):
+        lines[f"bucket{number}"] = f"prefix={prefix.hex()},consistency={level.name}"
+    addresses = {place.node: place.address for place in places if place.region == host.config.region}
+    leaders = sorted(each for each in leadership.leaders.items() if each[0] in addresses and each[0] in stores)
+    for number, (node, mask) in enumerate(leaders):
+        lines[f"leader{number}"] = (
+            f"node={node},address={addresses[node]},store={stores[node]:012x},partitions={mask:#x}"
+        )
+    return lines
+
+
+def _cpu(host: InfoHost) -> Lines:
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return {"used_cpu_sys": f"{usage.ru_stime:.6f}", "used_cpu_user": f"{usage.ru_utime:.6f}"}
+
+
+def _cluster(host: InfoHost) -> Lines:
+    return {"cluster_enabled": 0}
+
+
+def _no_fields(host: InfoHost) -> Lines:
+    return {}
+
+
+def _everwrite(host: InfoHost) -> Lines:
+    return {f"store_{name}": value for name, value in host.store.statistics().items()}
+
+
+SECTIONS: dict[str, Callable[[InfoHost], Mapping[str, object]]] = {
+    "server": _server,
+    "clients": _clients,
+    "memory": _memory,
+    "persistence": _persistence,
+    "stats": _no_fields,
+    "replication": _replication,
+    "nodes": _nodes,
+    "cpu": _cpu,
+    "modules": _no_fields,
+    "commandstats": _no_fields,
+    "errorstats": _no_fields,
+    "latencystats": _no_fields,
+    "cluster": _cluster,
+    "keyspace": _no_fields,
+    "everwrite": _everwrite,
+}
+_NOT_BY_DEFAULT = {"commandstats", "latencystats", "everwrite", "nodes"}
+
+
+def info_text(
+    host: InfoHost, wanted: list[str], more: Mapping[str, Sequence[Callable[[], Mapping[str, object]]]]
+) -> str:
+    """The sections named in `wanted` (any case; none: the usual ones; "all" and "everything": all), in INFO's form.
+
+    Unknown sections are left out, as in Redis. `more` has functions that give further fields, by section.
+    """
+    names = {name.lower() for name in wanted} or {"default"}
+    if names & {"all", "everything"}:
+        names |= SECTIONS.keys()
+    if "default" in names:
+        names |= SECTIONS.keys() - _NOT_BY_DEFAULT
+    parts = []
+    for name, section in SECTIONS.items():
+        if name in names:
+            title = "CPU" if name == "cpu" else name.capitalize()
+            fields = dict(section(host))
+            for extend in more.get(name, ()):
+                fields |= extend()
+            lines = "".join(f"{key}:{value}\r\n" for key, value in fields.items())
+            parts.append(f"# {title}\r\n{lines}")
+    return "\r\n".join(parts)

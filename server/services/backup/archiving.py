@@ -1,0 +1,92 @@
+"""Copies the logs of a backup's nodes to the repository, from their checkpoints on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from everwrite.errors import BackupError
+from everwrite.server.services.backup.flushes import merge_flushes
+from everwrite.server.services.backup.messages import READ_BYTES_MAX, Position, ReadLog
+from everwrite.server.services.backup.nodes import Nodes
+from everwrite.server.services.backup.repository import Archive, Backup, LogRange, Repository, Source
+
+__all__ = ["Discontinuity", "LogCopier", "count_keys"]
+
+OBJECT_BYTES: Final = 8 << 20
+
+
+class Discontinuity(BackupError):
+    """A node's log no longer tells every update of its partitions, so only a new backup can go on from here."""
+
+
+def count_keys(sources: list[Source], positions: list[Position]) -> int | None:
+    """The keys of a region; None if a node does not tell. An estimate where only some of a node's partitions count."""
+    total = 0.0
+    for source, position in zip(sources, positions, strict=True):
+        if position.keys is None:
+            return None
+        total += position.keys * len(source.partitions) / len(position.partitions)
+    return math.ceil(total)
+
+
+class LogCopier:
+    """`stored` is called with the size of each new object, and `pace` with that of each read."""
+
+    def __init__(
+        self,
+        nodes: Nodes,
+        repository: Repository,
+        stored: Callable[[int], object] = bool,
+        pace: Callable[[int], object] = bool,
+    ) -> None:
+        self._nodes, self._repository, self._stored, self._pace = nodes, repository, stored, pace
+
+    def advance(self, backup: Backup, archive: Archive) -> Archive:
+        """Copy what the nodes have logged since `archive`. Raises `Discontinuity`, and other errors that may pass."""
+        positions = [self.synchronize(source) for source in backup.sources]
+        gaps = [
+            self.copy(source, start, position.log_end, gap, 0 if position.missing else position.complete_ms)
+            for source, position, start, gap in zip(
+                backup.sources, positions, archive.log_ends, archive.gaps, strict=True
+            )
+        ]
+        return Archive(
+            max(archive.until_ms, min(position.complete_ms for position in positions)),
+            [position.log_end for position in positions],
+            gaps,
+            sorted({region for position in positions for region in position.missing}),
+            count_keys(backup.sources, positions),
+            merge_flushes(archive.flushes, *(position.flushes for position in positions)),
+        )
+
+    def synchronize(self, source: Source) -> Position:
+        """How far a source's log is complete. Raises `Discontinuity`."""
+        position = self._nodes.synchronize(source.node)
+        if position.run != source.run:
+            raise Discontinuity(f"node {source.node} has restarted")
+        if not {*source.partitions} <= {*position.partitions}:
+            raise Discontinuity(f"partitions have moved away from node {source.node}")
+        return position
+
+    def copy(self, source: Source, start: int, end: int, gap: str = "", complete_ms: int = 0) -> str:
+        """Copy a range that lies on one side of the snapshot's end, and return the next `gap`."""
+        position = start
+        frames = bytearray()
+        while position < end:
+            piece = self._nodes.read_log(source.node, ReadLog(source.run, position, end, READ_BYTES_MAX, gap))
+            if piece is None:
+                raise Discontinuity(
+                    f"node {source.node} has truncated its log before it was copied; raise log_keep_bytes"
+                )
+            if start >= source.snapshot_end and (piece.resynced or {*piece.unfilled} & {*source.partitions}):
+                raise Discontinuity(f"node {source.node} has caught up by a resync, which its log does not record")
+            frames += piece.frames
+            position, gap = piece.end, piece.gap
+            self._pace(len(piece.frames))
+            if position >= end or len(frames) >= OBJECT_BYTES:
+                where = LogRange(source.series, start, position)
+                self._stored(self._repository.write_log(where, bytes(frames), complete_ms if position >= end else 0))
+                start, frames = position, bytearray()
+        return gap

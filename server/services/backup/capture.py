@@ -1,0 +1,177 @@
+"""Takes one backup of a running region: one replica of each partition, at a common cut."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from everwrite.errors import BackupError, EverwriteError, ServerError
+from everwrite.server.services.backup.archiving import Discontinuity, LogCopier, count_keys
+from everwrite.server.services.backup.flushes import merge_flushes
+from everwrite.server.services.backup.messages import READ_BYTES_MAX, Layout, Position, ReadTable, Snapshot
+from everwrite.server.services.backup.nodes import Nodes
+from everwrite.server.services.backup.repository import HEADER_BYTES, Backup, Part, Repository, Source, covering
+
+__all__ = ["Capture", "Progress"]
+
+PART_BYTES: Final = 8 << 20
+ATTEMPTS: Final = 3
+CLOCK_SKEW_SECONDS_MAX: Final = 60.0
+
+# Gets what is being done, how much of it is done, and the total.
+Progress = Callable[[str, int, int], object]
+
+
+class Capture:
+    """One backup. The caller holds the repository's lock.
+
+    Args:
+        bytes_per_second: The limit on reading from the nodes; 0 for none.
+        full: Copy everything again, also what the repository has.
+
+    Attributes:
+        stored_bytes: What it has added to the repository.
+    """
+
+    def __init__(
+        self, nodes: Nodes, repository: Repository, *, bytes_per_second: int, full: bool, progress: Progress
+    ) -> None:
+        self.stored_bytes = 0
+        self._nodes, self._repository = nodes, repository
+        self._bytes_per_second, self._full, self._progress = bytes_per_second, full, progress
+        self._next_read_at = 0.0
+        self._done = self._total = 0
+        self._log = LogCopier(nodes, repository, self._count, self._pace)
+
+    def run(self, on_cut: Callable[[Backup], object] = bool) -> Backup:
+        """Take the backup. `on_cut` is called before the tables are copied, so that archiving can begin meanwhile.
+
+        Raises an `EverwriteError`; the next attempt reuses what this one has stored.
+        """
+        for _ in range(ATTEMPTS - 1):
+            with suppress(Discontinuity):
+                return self._attempt(on_cut)
+        return self._attempt(on_cut)
+
+    def _attempt(self, on_cut: Callable[[Backup], object]) -> Backup:
+        layout = self._nodes.layout()
+        entries = self._repository.catalog(newest=1).entries
+        previous = {source.node: source for entry in entries for source in entry.backup.sources}
+        with ExitStack() as opened:
+            snapshots = self._open_snapshots(layout, {*previous}, opened)
+            cut_ms = max(snapshot.clock_ms for snapshot in snapshots.values())
+            sources = [self._source(node, snapshot, previous.get(node)) for node, snapshot in snapshots.items()]
+            positions = [self._pass_cut(source, cut_ms) for source in sources]
+            sources = [replace(each, log_end=at.log_end) for each, at in zip(sources, positions, strict=True)]
+            starts = [self._first_missing(source) for source in sources]
+            parts = [[*source.parts()] if self._full else self._missing_parts(source) for source in sources]
+            self._done = 0
+            self._total = sum(source.log_end for source in sources) - sum(starts)
+            self._total += sum(part.size for missing in parts for part in missing)
+            # The log comes first: the nodes do not keep it for us.
+            sources = [self._copy_log(source, start) for source, start in zip(sources, starts, strict=True)]
+            lagging = sorted({region for position in positions for region in position.missing})
+            backup = Backup(
+                layout.cluster, layout.region, layout.regions, layout.bits, cut_ms, lagging, sources,
+                count_keys(sources, positions), merge_flushes(*(position.flushes for position in positions)),
+            )  # fmt: skip
+            on_cut(backup)
+            for source, missing in zip(sources, parts, strict=True):
+                for part in missing:
+                    self._copy_part(source.node, snapshots[source.node].id, part)
+        if any(self._missing_parts(each) or self._stored_end(each, each.log_end) < each.log_end for each in sources):
+            raise BackupError(f"{self._repository.url}: objects were deleted during the backup; run it again")
+        self._repository.write_record(f"backups/{backup.id}", backup)
+        with suppress(EverwriteError):  # an older release, or a full disk: the backup is good all the same
+            self._nodes.fetch("POST", f"/v1/backup/completed?at_ms={cut_ms}", None)
+        self._progress("backing up", self._total, self._total)
+        return backup
+
+    def _open_snapshots(self, layout: Layout, latest: set[str], opened: ExitStack) -> dict[str, Snapshot]:
+        """Cover the ring with few nodes: first those of the latest backup, whose tables are stored."""
+        uncovered = set(range(1 << layout.bits))
+        candidates = {node: {*partitions} for node, partitions in layout.holdings.items()}
+        snapshots, failures = {}, []
+        while candidates := {node: held & uncovered for node, held in candidates.items() if held & uncovered}:
+            node = max(candidates, key=lambda name: (name in latest, name == layout.node, len(candidates[name])))
+            del candidates[node]
+            try:
+                # Raises the node's clock above every acknowledged write, so that the cut includes them.
+                self._nodes.synchronize(node)
+                snapshot = self._nodes.open_snapshot(node)
+            except ServerError as error:
+                failures.append(f"; {error}")
+                continue
+            opened.callback(self._close_snapshot, node, snapshot)
+            if partitions := uncovered.intersection(snapshot.partitions):
+                snapshots[node] = replace(snapshot, partitions=sorted(partitions))
+                uncovered -= partitions
+        if uncovered:
+            raise BackupError(
+                f"no node of region {layout.region} can supply {len(uncovered)} of its {1 << layout.bits} partitions, "
+                f"so nothing was backed up{''.join(failures)}"
+            )
+        return snapshots
+
+    def _close_snapshot(self, node: str, snapshot: Snapshot) -> None:
+        with suppress(EverwriteError):  # the node closes it when it is idle
+            self._nodes.close_snapshot(node, snapshot.id)
+
+    def _source(self, node: str, snapshot: Snapshot, previous: Source | None) -> Source:
+        series = previous.series if previous is not None and previous.run == snapshot.run else snapshot.run
+        if self._full:
+            series = f"{snapshot.run}-{secrets.token_hex(4)}"
+        return Source(
+            node, snapshot.store_id, snapshot.run, series, snapshot.partitions, snapshot.identity, snapshot.manifest,
+            snapshot.fingerprints, PART_BYTES, snapshot.log_start, snapshot.log_end, snapshot.log_end,
+        )  # fmt: skip
+
+    def _pass_cut(self, source: Source, cut_ms: int) -> Position:
+        while (position := self._log.synchronize(source)).complete_ms < cut_ms:
+            seconds = (cut_ms - position.complete_ms) / 1000
+            if seconds > CLOCK_SKEW_SECONDS_MAX:
+                raise BackupError(f"the clock of node {source.node} is {seconds:.0f} s behind the region's timestamps")
+            time.sleep(seconds)
+        return position
+
+    def _stored_end(self, source: Source, limit: int) -> int:
+        ranges = covering(self._repository.log_ranges(source.series), source.log_start, limit)
+        return min(limit, max((each.end for each in ranges), default=source.log_start))
+
+    def _first_missing(self, source: Source) -> int:
+        # What follows the snapshot is always read, to find discontinuities.
+        return self._stored_end(source, source.snapshot_end)
+
+    def _missing_parts(self, source: Source) -> list[Part]:
+        stored = self._repository.destination.sizes(f"tables/{source.store_id:012x}")
+        return [part for part in source.parts() if stored.get(part.name) != HEADER_BYTES + part.size]
+
+    def _copy_log(self, source: Source, start: int) -> Source:
+        self._log.copy(source, start, source.snapshot_end)
+        return replace(source, gap=self._log.copy(source, source.snapshot_end, source.log_end))
+
+    def _copy_part(self, node: str, snapshot: str, part: Part) -> None:
+        data = bytearray()
+        for offset in range(0, part.size, READ_BYTES_MAX):
+            size = min(READ_BYTES_MAX, part.size - offset)
+            data += self._nodes.read_table(node, ReadTable(snapshot, part.table, part.offset + offset, size))
+            self._pace(size)
+        if len(data) != part.size:
+            raise BackupError(f"node {node}: table {part.table} is truncated; `everwrite doctor` examines its store")
+        self._count(self._repository.write(part.name, bytes(data)))
+
+    def _count(self, size: int) -> None:
+        self.stored_bytes += size
+
+    def _pace(self, size: int) -> None:
+        self._done += size
+        self._progress("backing up", min(self._done, self._total), self._total)
+        if self._bytes_per_second:
+            now = time.monotonic()
+            self._next_read_at = max(now, self._next_read_at + size / self._bytes_per_second)
+            time.sleep(self._next_read_at - now)

@@ -1,0 +1,180 @@
+"""Rebuilds the data of a backup at a point in time, in scratch stores."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+from everwrite.api.database import Database
+from everwrite.bindings import access
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    DATABASES,
+    database_of,
+    database_prefix,
+    instances_prefix,
+    reserved_range_end,
+)
+from everwrite.crdt.partitions import PartitionSet
+from everwrite.errors import BackupError, CorruptionError, EverwriteError
+from everwrite.fs.files import PosixFiles
+from everwrite.integrity.backup import assemble_store
+from everwrite.integrity.inspection import check_table, table_name
+from everwrite.integrity.log_archive import Replay
+from everwrite.replica.identity import decode_identity
+from everwrite.server.common.placement.ring import bitmap_of
+from everwrite.server.common.settings.global_settings import regional_in
+from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.control.config_sync.config_agent import newest_in
+from everwrite.server.services.backup.capture import Progress
+from everwrite.server.services.backup.repository import Entry, Repository, Source, covering
+
+__all__ = ["Image", "rebuilt", "verify"]
+
+PAGE_KEYS: Final = 1000
+CACHE_BYTES: Final = 32 << 20
+
+
+class Image:
+    """A cluster's data at `at_ms`, as read-only `stores` that each answer for some partitions. Made by `rebuilt`."""
+
+    def __init__(self, entry: Entry, at_ms: int, stores: list[Database]) -> None:
+        self.backup, self.at_ms, self.stores = entry.backup, at_ms, stores
+        self._settings = newest_in(stores[0]).settings
+        self.regional = regional_in(self._settings)
+        self._owners = {
+            partition: store
+            for source, store in zip(self.backup.sources, stores, strict=True)
+            for partition in source.partitions
+        }
+
+    def store_of(self, key: bytes) -> Database:
+        """The store that answers for a stored key."""
+        return self._owners[self.stores[0].placement.partition_of(key, self.backup.bits)]
+
+    def database_id(self, number: int, region: str) -> int:
+        """The id of the database `number` of `region`, also if another region had taken it over."""
+        return instance_in(self._settings, number, region).id if number in self.regional else self._global_id(number)
+
+    def _global_id(self, number: int) -> int:
+        return instance_in(self._settings, number, ALL_REGIONS).id if number else 0
+
+    def instances(self, number: int) -> set[int]:
+        """The ids of a database's regional instances that have keys."""
+        found: set[int] = set()
+        for store in self.stores:
+            start = prefix = instances_prefix(number)
+            while (page := access.keys(store, start, 1)) and page[0][0].startswith(prefix):
+                found.add(database := database_of(page[0][0]))
+                stem = database_prefix(database)
+                start = max(stem[:-1] + bytes([stem[-1] + 1]), page[0][0] + b"\0")
+        return found - {number}
+
+    def keys(self, database: int, prefix: bytes) -> Iterator[tuple[Database, bytes, str]]:
+        """The store, stored key and kind of each key that has a database id and begins with `prefix`."""
+        prefix = database_prefix(database) + prefix
+        for store in self.stores:
+            start = prefix
+            while page := access.keys(store, start, PAGE_KEYS):
+                for key, kind in page:
+                    start = key + b"\0"
+                    if not key.startswith(prefix) or database_of(key) != database:
+                        break
+                    if database == 0 and reserved_range_end(key):
+                        break
+                    if len(self.stores) == 1 or self.store_of(key) is store:
+                        yield store, key, kind
+                else:
+                    continue
+                if database or not key.startswith(prefix):
+                    break
+                start = reserved_range_end(key) or start
+
+
+@contextmanager
+def rebuilt(
+    repository: Repository, entry: Entry, at_ms: int, scratch: Path | None, progress: Progress
+) -> Iterator[Image]:
+    """The image of a backup at a time within its archive, in a directory below `scratch` that lasts for the block.
+
+    Raises `CorruptionError` for a missing or damaged object, and `BackupError`.
+    """
+    sources = list(zip(entry.backup.sources, entry.archive.log_ends, strict=True))
+    total = sum(part.size for source, _ in sources for part in source.parts())
+    total += sum(end - source.log_start for source, end in sources)
+    done = 0
+    with ExitStack() as opened:
+        stores = []
+        try:
+            directory = Path(opened.enter_context(tempfile.TemporaryDirectory(prefix="everwrite-", dir=scratch)))
+            for number, (source, end) in enumerate(sources):
+                path = directory / str(number)
+                for size in _download(repository, source, path):
+                    progress("reading the backup", done := done + size, total)
+                store = opened.enter_context(_open(source, path))
+                # The backup's own log suffices for its cut, unless late updates were still to come.
+                last = source.log_end if at_ms == entry.backup.cut_ms and not entry.backup.missing else end
+                for size in _replay(repository, source, store, entry.backup.bits, last, at_ms):
+                    progress("reading the backup", done := done + size, total)
+                store.set_time(at_ms)
+                stores.append(store)
+        except EverwriteError:
+            raise
+        except OSError as error:
+            raise BackupError(f"the scratch directory is unusable: {error}; name another with --scratch") from error
+        progress("reading the backup", total, total)
+        yield Image(entry, at_ms, stores)
+
+
+def verify(repository: Repository, entry: Entry, scratch: Path | None, progress: Progress) -> int:
+    """Rebuild a backup up to the end of its archive, check the result, and return its number of keys.
+
+    Raises `CorruptionError` if it could not be restored, and `BackupError` if it cannot be read.
+    """
+    with rebuilt(repository, entry, entry.archive.until_ms, scratch, progress) as image:
+        for source, store in zip(entry.backup.sources, image.stores, strict=True):
+            for damage in store.verify().damages:
+                raise CorruptionError(f"the data of node {source.node} is damaged: {damage.fault}", path=repository.url)
+        instances = [each for number in range(1, DATABASES) for each in image.instances(number)]
+        return sum(1 for database in (*range(DATABASES), *instances) for _ in image.keys(database, b""))
+
+
+def _download(repository: Repository, source: Source, path: Path) -> Iterator[int]:
+    (path / "tables").mkdir(parents=True)
+    for part in source.parts():
+        with (path / "tables" / table_name(part.table)).open("ab") as file:
+            file.write(repository.read(part.name))
+        yield part.size
+    for table in source.tables().tables:
+        for damage in check_table(PosixFiles(), str(path / "tables" / table_name(table.number)), table):
+            raise CorruptionError(
+                f"table {table.number} was damaged on node {source.node}: {damage.fault}", path=repository.url
+            )
+
+
+def _open(source: Source, path: Path) -> Database:
+    identity = decode_identity(source.identity, f"the identity of node {source.node}")
+    assemble_store(PosixFiles(), str(path), identity, source.tables())
+    # Background work would remove the keys that have expired since.
+    return Database(path, "os", background=False, block_cache_bytes=CACHE_BYTES, mapped_reads=False)
+
+
+def _replay(repository: Repository, source: Source, store: Database, bits: int, end: int, at_ms: int) -> Iterator[int]:
+    partitions = PartitionSet(bitmap_of(source.partitions, 1 << bits), bits, store.placement)
+    replay = Replay(store, partitions, source.log_start, source.snapshot_end, end, at_ms)
+    position = source.log_start
+    for where in covering(repository.log_ranges(source.series), position, end):
+        frames, complete_ms = repository.read_log(where)
+        replay.feed(frames)
+        yield min(where.end, end) - position
+        position = where.end
+        if complete_ms >= at_ms and position >= source.log_end:
+            position = end
+            break
+    if position < end:
+        where_missing = f"{repository.url}/log/{source.series}"
+        raise CorruptionError(f"{where_missing}: the object at {position:016x} is missing", path=where_missing)
+    replay.finish()

@@ -1,0 +1,217 @@
+"""Writes the keys of an `Image` to a running cluster.
+
+They are new writes of the visible values. The backup's own CRDT states would lose against the deletes that followed
+them, and a counter that is written as a value cannot be counted twice. Every command is idempotent, and so retried.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from everwrite.bindings import access
+from everwrite.crdt.database_keys import database_prefix
+from everwrite.errors import (
+    AuthenticationError,
+    BackupError,
+    EverwriteError,
+    ServerError,
+    Unavailable,
+    shown_key,
+)
+from everwrite.server.commands.handlers.loading import commands_for
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.client.blocking import Client
+    from everwrite.server.services.backup.capture import Progress
+    from everwrite.server.services.backup.image import Image
+
+__all__ = ["Counts", "Existing", "KeyWriter", "Scope", "run_retried"]
+
+# What becomes of the cluster's keys within the scope.
+Existing = Literal["refuse", "keep", "overwrite", "replace"]
+Words = tuple[bytes | str | int, ...]
+
+BATCH_COMMANDS: Final = 1000
+BATCH_BYTES: Final = 1 << 20
+RETRY_SECONDS: Final = 60.0
+TRANSIENT_CODES: Final = ("LOADING", "OVERLOADED", "TRYAGAIN", "BUSY")
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The keys of some databases that begin with a prefix; of regional databases, those that `region` had."""
+
+    databases: Sequence[int]
+    prefix: bytes = b""
+    region: str = ""
+
+
+@dataclass
+class Counts:
+    """Keys that were written, left as the cluster has them, past their TTL by now, and deleted."""
+
+    restored: int = 0
+    kept: int = 0
+    expired: int = 0
+    deleted: int = 0
+
+
+class KeyWriter:
+    """`client_of` gives the client of a database. Methods raise an `EverwriteError`; `counts` stays valid then."""
+
+    def __init__(self, client_of: Callable[[int], Client], scope: Scope, progress: Progress) -> None:
+        self.counts = Counts()
+        self._client_of, self._scope, self._progress = client_of, scope, progress
+        self._total = 0
+
+    def first_existing(self) -> tuple[int, bytes] | None:
+        """The database and name of a key that the cluster has within the scope, if there is one."""
+        for database in self._scope.databases:
+            for key in self._client_of(database).keys(self._scope.prefix):
+                return database, key
+        return None
+
+    def has_live_keys(self, image: Image) -> bool:
+        """Whether the image has a key within the scope that has not expired by now."""
+        keys = (each for database in self._scope.databases for each in self._keys(image, database))
+        return any(_is_live(store, key) for store, key, _ in keys)
+
+    def preview(self, image: Image, existing: Existing) -> None:
+        """Set `counts` as `write` would, without writing."""
+        counts, prefix = self.counts, self._scope.prefix
+        for database in self._scope.databases:
+            for store, key, _ in self._keys(image, database):
+                live = _is_live(store, key)
+                counts.restored += live
+                counts.expired += not live
+            stem = self._stem(image, database)
+            for key in self._client_of(database).keys(prefix) if existing in ("keep", "replace") else ():
+                live = _is_live(image.store_of(stem + key), stem + key)
+                counts.kept += live and existing == "keep"
+                counts.deleted += not live and existing == "replace"
+        counts.restored -= counts.kept
+
+    def write(self, image: Image, existing: Existing) -> None:
+        """Write the image's keys. With "replace", then delete the other keys of the scope."""
+        scope = self._scope
+        self._total = sum(1 for database in scope.databases for _ in self._keys(image, database))
+        for database in scope.databases:
+            self._write_database(image, database, keep=existing == "keep")
+        if existing == "replace":
+            for database in scope.databases:
+                self._delete_others(image, database)
+
+    def _keys(self, image: Image, database: int) -> Iterator[tuple[Database, bytes, str]]:
+        return image.keys(image.database_id(database, self._scope.region), self._scope.prefix)
+
+    def _stem(self, image: Image, database: int) -> bytes:
+        return database_prefix(image.database_id(database, self._scope.region))
+
+    def _write_database(self, image: Image, database: int, *, keep: bool) -> None:
+        skipped = len(self._stem(image, database))
+        batch: list[Words] = []
+        size = 0
+        for store, stored, _ in self._keys(image, database):
+            key, expiry_ms = stored[skipped:], access.deadline(store, stored)
+            expired = expiry_ms is not None and expiry_ms <= time.time() * 1000
+            commands = [] if expired else commands_for(store, stored, key, keep=keep)
+            if not commands:
+                self.counts.expired += 1
+                continue
+            if len(commands) > 1:
+                self._write_large(self._client_of(database), key, commands, keep=keep)
+                continue
+            batch += commands
+            size += sum(map(len, commands[0]))
+            if len(batch) >= BATCH_COMMANDS or size >= BATCH_BYTES:
+                self._flush(database, batch)
+                batch, size = [], 0
+        self._flush(database, batch)
+
+    def _flush(self, database: int, batch: list[Words]) -> None:
+        counts = self.counts
+        if batch:
+            kept = run_retried(self._client_of(database), batch).count(None)
+            counts.kept += kept
+            counts.restored += len(batch) - kept
+        self._progress("restoring keys", counts.restored + counts.kept + counts.expired, self._total)
+
+    def _write_large(self, client: Client, key: bytes, commands: Sequence[Words], *, keep: bool) -> None:
+        # Not NX: its retry could not tell the first piece from a key that was there.
+        if keep and run_retried(client, [("EXISTS", key)])[0]:
+            self.counts.kept += 1
+            return
+        try:
+            for command in commands:
+                run_retried(client, [command])
+        except BaseException as error:
+            # The next attempt must not keep half a collection.
+            try:
+                client.execute("DEL", key)
+            except EverwriteError:
+                cause = str(error) or "interrupted"
+                raise BackupError(
+                    f"{cause}; key {shown_key(key)} may be incomplete: delete it, and restore again"
+                ) from error
+            raise
+        self.counts.restored += 1
+
+    def _delete_others(self, image: Image, database: int) -> None:
+        client, stem = self._client_of(database), self._stem(image, database)
+        others = (
+            key for key in client.keys(self._scope.prefix) if not _is_live(image.store_of(stem + key), stem + key)
+        )
+        for keys in _batched(others):
+            self.counts.deleted += sum(run_retried(client, [("DEL", key) for key in keys]))
+
+
+def _is_live(store: Database, key: bytes) -> bool:
+    return store.kind(key) != "none" and (access.deadline(store, key) or float("inf")) > time.time() * 1000
+
+
+def _batched(keys: Iterator[bytes]) -> Iterator[list[bytes]]:
+    while batch := list(islice(keys, BATCH_COMMANDS)):
+        yield batch
+
+
+def run_retried(client: Client, commands: Sequence[Words]) -> list[Any]:
+    """The replies to independent, idempotent commands, which are retried for a minute through failovers.
+
+    Raises `BackupError` for a command that is refused, and `AuthenticationError`.
+    """
+    replies: list[Any] = [None] * len(commands)
+    waiting = list(range(len(commands)))
+    deadline = time.monotonic() + RETRY_SECONDS
+    while True:
+        pipeline = client.pipeline()
+        for index in waiting:
+            pipeline.execute(*commands[index])
+        try:
+            results = pipeline.run(raise_errors=False)
+        except EverwriteError as error:
+            results = [error] * len(waiting)
+        for index, result in zip(waiting, results, strict=True):
+            replies[index] = result
+        waiting = [index for index in waiting if isinstance(replies[index], Exception)]
+        if not waiting:
+            return replies
+        for index in waiting:
+            failure, (name, subject, *_) = replies[index], commands[index]
+            if isinstance(failure, AuthenticationError):
+                raise failure
+            if not _is_transient(failure) or time.monotonic() > deadline:
+                shown = shown_key(subject) if isinstance(subject, bytes) else subject
+                command = name.decode() if isinstance(name, bytes) else name
+                raise BackupError(f"{command} {shown} failed: {failure}") from failure
+        time.sleep(0.2)
+
+
+def _is_transient(error: Exception) -> bool:
+    if isinstance(error, ServerError):
+        return error.code in TRANSIENT_CODES
+    return isinstance(error, Unavailable | TimeoutError | ConnectionError)

@@ -1,0 +1,75 @@
+"""The client side of `messages`: requests to any node of a region, through the HTTP port of one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+
+from everwrite.errors import ProtocolError
+from everwrite.server.services.backup.messages import (
+    CloseSnapshot,
+    Layout,
+    LogPiece,
+    OpenSnapshot,
+    Position,
+    ReadLog,
+    ReadTable,
+    Request,
+    Snapshot,
+    Synchronize,
+)
+
+__all__ = ["Fetch", "Nodes"]
+
+T = TypeVar("T")
+
+# Sends an HTTP request (method, target, body), and returns the response's body or raises an `EverwriteError`.
+Fetch = Callable[[str, str, bytes | None], bytes]
+
+
+class Nodes:
+    """The nodes of a region. Methods raise what `fetch` raises, and `ProtocolError`."""
+
+    def __init__(self, fetch: Fetch) -> None:
+        self.fetch = fetch
+
+    def layout(self) -> Layout:
+        """The region as the connected node sees it."""
+        return _decoded(msgspec.json.decode, self.fetch("GET", "/v1/backup", None), Layout)
+
+    def synchronize(self, node: str) -> Position:
+        """See `Synchronize`."""
+        return self._ask("GET", "position", node, Synchronize(), Position)
+
+    def open_snapshot(self, node: str) -> Snapshot:
+        """See `OpenSnapshot`."""
+        return self._ask("POST", "snapshot", node, OpenSnapshot(), Snapshot)
+
+    def close_snapshot(self, node: str, snapshot: str) -> None:
+        """See `CloseSnapshot`."""
+        self._ask("DELETE", "snapshot", node, CloseSnapshot(snapshot), type(None))
+
+    def read_table(self, node: str, request: ReadTable) -> bytes:
+        """See `ReadTable`."""
+        return self._ask("GET", "table", node, request, bytes)
+
+    def read_log(self, node: str, request: ReadLog) -> LogPiece | None:
+        """See `ReadLog`."""
+        optional: Any = LogPiece | None
+        piece: LogPiece | None = self._ask("GET", "log", node, request, optional)
+        return piece
+
+    def _ask(self, method: str, path: str, node: str, request: Request, reply: type[T]) -> T:
+        query = urlencode({"node": node, **msgspec.structs.asdict(request)})
+        return _decoded(msgspec.msgpack.decode, self.fetch(method, f"/v1/backup/{path}?{query}", None), reply)
+
+
+def _decoded(decode: Callable[..., Any], data: bytes, kind: type[T]) -> T:
+    try:
+        reply: T = decode(data, type=kind)
+    except msgspec.DecodeError as error:
+        raise ProtocolError(f"the node's reply to a backup request is malformed: {error}") from None
+    return reply

@@ -1,0 +1,284 @@
+"""A backup repository: checksummed objects, and the catalog of backups.
+
+docs/internals/formats/repository.md has the format.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+import zstandard
+
+from everwrite.errors import BackupError, CorruptionError, FormatError
+from everwrite.server.commands.handlers.flush_history import Flush
+from everwrite.server.services.backup.destinations import Destination
+from everwrite.storage import manifest as manifests
+from everwrite.util.checksum import checksum
+
+__all__ = [
+    "MARKER",
+    "Archive",
+    "Backup",
+    "Catalog",
+    "Entry",
+    "LogRange",
+    "Part",
+    "Repository",
+    "Source",
+    "backup_id",
+    "covering",
+]
+
+T = TypeVar("T")
+
+MARKER: Final = "REPOSITORY"
+VERSION: Final = 1
+_MAGIC: Final = b"EWRTBOBJ"
+_HEADER: Final = struct.Struct("<8sII")
+HEADER_BYTES: Final = _HEADER.size
+_COMPLETE: Final = struct.Struct("<Q")
+_BACKUP_NAME: Final = re.compile(r"backups/(\d{8}T\d{6}\.\d{3}Z)")
+_LOG_NAME: Final = re.compile(r"log/([0-9a-f-]+)/([0-9a-f]{16})-([0-9a-f]{16})")
+
+
+class Part(NamedTuple):
+    """The object that holds a piece of a table file."""
+
+    name: str
+    table: int
+    offset: int
+    size: int
+
+
+class Source(msgspec.Struct, frozen=True):
+    """What a backup has of one node: see `messages.Snapshot`. Only its `partitions` count.
+
+    The log is in the objects of `series`. It ended at `snapshot_end` when the snapshot was taken, and is complete for
+    the backup's cut at `log_end`.
+    """
+
+    node: str
+    store_id: int
+    run: str
+    series: str
+    partitions: list[int]
+    identity: bytes
+    manifest: bytes
+    fingerprints: dict[int, int]
+    part_bytes: int
+    log_start: int
+    snapshot_end: int
+    log_end: int
+    gap: str = ""
+
+    def tables(self) -> manifests.Manifest:
+        """The decoded manifest."""
+        return manifests.decode(self.manifest, f"the manifest of node {self.node}")
+
+    def parts(self) -> Iterator[Part]:
+        """The pieces of all tables, in order. Tables are immutable, so backups of one store share them."""
+        for table in self.tables().tables:
+            stem = f"tables/{self.store_id:012x}/{table.number}-{table.size}-{self.fingerprints[table.number]:08x}"
+            for offset in range(0, table.size, self.part_bytes):
+                size = min(self.part_bytes, table.size - offset)
+                yield Part(f"{stem}-{offset}-{size}", table.number, offset, size)
+
+
+class Backup(msgspec.Struct, frozen=True):
+    """A cluster's updates up to `cut_ms`. It may lack the latest ones of the `missing` regions.
+
+    `keys` is as the nodes counted just after the cut, and `flushes` those that they remembered.
+    """
+
+    cluster: str
+    region: str
+    regions: list[str]
+    bits: int
+    cut_ms: int
+    missing: list[str]
+    sources: list[Source]
+    keys: int | None = None
+    flushes: list[Flush] = []
+
+    @property
+    def id(self) -> str:
+        """Its name in the repository."""
+        return backup_id(self.cut_ms)
+
+
+class Archive(msgspec.Struct, frozen=True):
+    """How far the log after a backup is archived: complete up to `until_ms` at `log_ends`, one for each source."""
+
+    until_ms: int
+    log_ends: list[int]
+    gaps: list[str]
+    missing: list[str]
+    keys: int | None = None
+    flushes: list[Flush] = []
+
+    @classmethod
+    def of(cls, backup: Backup) -> Archive:
+        """The log that a backup has by itself."""
+        ends, gaps = [each.log_end for each in backup.sources], [each.gap for each in backup.sources]
+        return cls(backup.cut_ms, ends, gaps, backup.missing, backup.keys, backup.flushes)
+
+
+class Entry(NamedTuple):
+    """A backup, which can be restored to any time from its cut to `archive.until_ms`."""
+
+    backup: Backup
+    archive: Archive
+
+
+class Catalog(NamedTuple):
+    """The backups, oldest first, and the error for each backup whose own record or archive record is damaged."""
+
+    entries: list[Entry]
+    damaged: dict[str, str]
+
+
+class LogRange(NamedTuple):
+    """The object that holds the frames between two positions of a series."""
+
+    series: str
+    start: int
+    end: int
+
+    @property
+    def name(self) -> str:
+        """The object's name."""
+        return f"log/{self.series}/{self.start:016x}-{self.end:016x}"
+
+    @classmethod
+    def parse(cls, name: str) -> LogRange | None:
+        """The inverse of `name`; None for any other name."""
+        found = _LOG_NAME.fullmatch(name)
+        return cls(found[1], int(found[2], 16), int(found[3], 16)) if found else None
+
+
+class _Marker(msgspec.Struct):
+    cluster: str
+
+
+def backup_id(cut_ms: int) -> str:
+    """The name of the backup with this cut. Names sort by time."""
+    return f"{datetime.fromtimestamp(cut_ms // 1000, UTC):%Y%m%dT%H%M%S}.{cut_ms % 1000:03d}Z"
+
+
+def covering(ranges: Iterable[LogRange], start: int, end: int) -> Iterator[LogRange]:
+    """Ranges that cover the log from `start` without a hole, up to `end` or as far as they reach. They may overlap."""
+    ahead = sorted(ranges, reverse=True)
+    while start < end:
+        best = None
+        while ahead and ahead[-1].start <= start:
+            candidate = ahead.pop()
+            if candidate.end > (best.end if best else start):
+                best = candidate
+        if best is None:
+            return
+        yield best
+        start = best.end
+
+
+class Repository:
+    """The backups at a destination. Methods raise `BackupError`, `CorruptionError` and `FormatError`."""
+
+    def __init__(self, destination: Destination) -> None:
+        self.destination = destination
+        self.url = destination.url
+
+    def prepare(self, cluster: str) -> None:
+        """Create the repository in an empty destination, or check that it belongs to `cluster`."""
+        if not self.check(cluster):
+            self.write_record(MARKER, _Marker(cluster))
+
+    def check(self, cluster: str) -> bool:
+        """Whether the repository exists. Raises unless the destination is empty or has the backups of `cluster`."""
+        marker = self.read_record(MARKER, _Marker)
+        if marker is not None and marker.cluster != cluster:
+            raise BackupError(f"{self.url}: holds backups of cluster {marker.cluster!r}, not of {cluster!r}")
+        if marker is None and self.destination.top_level() - {MARKER}:
+            raise BackupError(f"{self.url}: is not empty, and is not a backup repository; name a new location")
+        return marker is not None
+
+    def catalog(self, newest: int = 0) -> Catalog:
+        """The completed backups; with `newest`, only so many of the latest."""
+        if self.read_record(MARKER, _Marker) is None:
+            raise BackupError(f"{self.url}: there is no backup repository here; `everwrite backup --node` makes one")
+        catalog = Catalog([], {})
+        archived = self.destination.sizes("archive")
+        names = list(filter(None, map(_BACKUP_NAME.fullmatch, sorted(self.destination.sizes("backups")))))
+        for found in names[-newest:]:
+            backup = archive = None
+            try:
+                backup = self.read_record(found[0], Backup)
+                if f"archive/{found[1]}" in archived:
+                    archive = self.read_record(f"archive/{found[1]}", Archive)
+            except CorruptionError as error:
+                catalog.damaged[found[1]] = str(error)
+            if backup is not None:
+                catalog.entries.append(Entry(backup, archive or Archive.of(backup)))
+        return catalog
+
+    def write(self, name: str, payload: bytes) -> int:
+        """Store an object, and return its stored size."""
+        self.destination.put(name, _HEADER.pack(_MAGIC, VERSION, _checksum(name, VERSION, payload)) + payload)
+        return _HEADER.size + len(payload)
+
+    def read(self, name: str) -> bytes:
+        """The payload of an object that must exist."""
+        data = self.destination.get(name)
+        if data is None:
+            raise self._damaged(name, "is missing")
+        return self._payload(name, data)
+
+    def write_record(self, name: str, record: msgspec.Struct) -> None:
+        """Store a struct."""
+        self.write(name, msgspec.msgpack.encode(record))
+
+    def read_record(self, name: str, kind: type[T]) -> T | None:
+        """A stored struct, or None if it does not exist."""
+        data = self.destination.get(name)
+        try:
+            return None if data is None else msgspec.msgpack.decode(self._payload(name, data), type=kind)
+        except msgspec.DecodeError as error:
+            raise self._damaged(name, f"cannot be decoded: {error}") from None
+
+    def log_ranges(self, series: str) -> list[LogRange]:
+        """The stored ranges of a series."""
+        return list(filter(None, map(LogRange.parse, self.destination.sizes(f"log/{series}"))))
+
+    def write_log(self, where: LogRange, frames: bytes, complete_ms: int) -> int:
+        """Store a run of frames, and return its stored size. `complete_ms`: as of `where.end`; 0 if unknown."""
+        return self.write(where.name, _COMPLETE.pack(complete_ms) + zstandard.compress(frames, 1))
+
+    def read_log(self, where: LogRange) -> tuple[bytes, int]:
+        """The inverse of `write_log`."""
+        payload = self.read(where.name)
+        try:
+            return zstandard.decompress(payload[_COMPLETE.size :]), _COMPLETE.unpack_from(payload)[0]
+        except zstandard.ZstdError as error:
+            raise self._damaged(where.name, f"cannot be decompressed: {error}") from None
+
+    def _payload(self, name: str, data: bytes) -> bytes:
+        if len(data) < _HEADER.size or not data.startswith(_MAGIC):
+            raise self._damaged(name, "is truncated, or is not part of a backup")
+        _, version, expected = _HEADER.unpack_from(data)
+        payload = data[_HEADER.size :]
+        if _checksum(name, version, payload) != expected:
+            raise self._damaged(name, "does not match its checksum")
+        if version != VERSION:
+            raise FormatError(f"{self.url}/{name}: has format version {version}; use the release that wrote it")
+        return payload
+
+    def _damaged(self, name: str, problem: str) -> CorruptionError:
+        return CorruptionError(f"{self.url}/{name}: {problem}", path=f"{self.url}/{name}")
+
+
+def _checksum(name: str, version: int, payload: bytes) -> int:
+    return checksum(payload, checksum(_MAGIC + struct.pack("<I", version) + name.encode()))

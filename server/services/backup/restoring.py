@@ -1,0 +1,208 @@
+"""Restores a backup into a running cluster: chooses it, rebuilds it, and only then writes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, without_generation
+from everwrite.errors import BackupError, shown_key
+from everwrite.server.commands.handlers.flush_history import Flush
+from everwrite.server.common.settings.global_settings import regional_in
+from everwrite.server.common.settings.instance_settings import instances_in
+from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
+from everwrite.server.services.backup.flushes import join_shards, merge_flushes
+from everwrite.server.services.backup.image import Image, rebuilt
+from everwrite.server.services.backup.key_writer import Counts, Existing, KeyWriter, Scope
+
+if TYPE_CHECKING:
+    from everwrite.client.blocking import Client
+    from everwrite.server.services.backup.capture import Progress
+    from everwrite.server.services.backup.messages import Layout
+    from everwrite.server.services.backup.nodes import Nodes
+    from everwrite.server.services.backup.repository import Catalog, Entry, Repository
+
+__all__ = [
+    "Restore",
+    "Result",
+    "choose",
+    "describe_flush",
+    "flushes_of",
+    "flushes_within",
+    "iso_time",
+    "last_time_before",
+]
+
+
+def iso_time(unix_ms: int) -> str:
+    """A time as `--at` accepts it."""
+    return f"{datetime.fromtimestamp(unix_ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{unix_ms % 1000:03d}Z"
+
+
+def choose(catalog: Catalog, backup_id: str | None, at_ms: int | None) -> tuple[Entry, int]:
+    """The backup to restore, and the time. Raises `BackupError`.
+
+    The time is `at_ms`, else the cut of `backup_id`, else the latest that can be restored.
+    """
+    entries = [entry for entry in catalog.entries if backup_id in (None, entry.backup.id)]
+    if backup_id in catalog.damaged and not entries:
+        raise BackupError(catalog.damaged[backup_id or ""])
+    if backup_id is None and at_ms is None:
+        newest = entries[-1].backup.id if entries else ""
+        for name, problem in catalog.damaged.items():
+            if name >= newest:
+                raise BackupError(f"the latest backup is damaged: {problem}; name an intact one with --backup")
+    if not entries:
+        which = "no completed backup" if backup_id is None else f"no backup {backup_id!r}"
+        raise BackupError(f"there is {which}; see `everwrite backups list`")
+    if at_ms is None:
+        latest = max(reversed(entries), key=lambda entry: entry.archive.until_ms)
+        return latest, latest.archive.until_ms if backup_id is None else latest.backup.cut_ms
+    for entry in reversed(entries):
+        if entry.backup.cut_ms <= at_ms <= entry.archive.until_ms:
+            return entry, at_ms
+    before = max((each.archive.until_ms for each in entries if each.archive.until_ms < at_ms), default=None)
+    after = min((each.backup.cut_ms for each in entries if each.backup.cut_ms > at_ms), default=None)
+    nearest = " and ".join(iso_time(each) for each in (before, after) if each is not None)
+    raise BackupError(
+        f"no backup or archived log covers {iso_time(at_ms)}; the nearest restorable time"
+        f"{'s are' if before and after else ' is'} {nearest}"
+    )
+
+
+def flushes_within(flushes: Sequence[Flush], scope: Scope) -> list[Flush]:
+    """The flushes that concern a scope, with database numbers in place of ids."""
+    numbers = {number: number for number in scope.databases}
+    numbers |= {instance_id(number, scope.region): number for number in scope.databases if number}
+    return [
+        each if each.database is None else Flush(each.at_ms, numbers[without_generation(each.database)], each.shard)
+        for each in flushes
+        if each.database is None or without_generation(each.database) in numbers
+    ]
+
+
+def describe_flush(flush: Flush) -> str:
+    """The command and its time, for a message."""
+    command = "FLUSHALL" if flush.database is None else f"FLUSHDB of database {database_number(flush.database)}"
+    return f"{command} at {iso_time(flush.at_ms)}"
+
+
+def flushes_of(entries: Sequence[Entry], cluster: Layout | None = None) -> list[Flush]:
+    """The flushes since the oldest backup, oldest first. If the backups are of `cluster`, it adds the latest ones."""
+    known = [entry.archive.flushes for entry in entries]
+    if cluster and any(source.store_id in cluster.stores for entry in entries for source in entry.backup.sources):
+        known.append(cluster.flushes)
+    return [flush for flush in join_shards(merge_flushes(*known)) if flush.at_ms > entries[0].backup.cut_ms]
+
+
+def last_time_before(entries: Sequence[Entry], flush: Flush) -> int:
+    """The latest restorable time before one of `flushes_of`, in Unix ms."""
+    return min(flush.at_ms - 1, max(each.archive.until_ms for each in entries if each.backup.cut_ms < flush.at_ms))
+
+
+@dataclass
+class Result:
+    """What a restore has written. `users_kept`: the cluster has other users of these names.
+
+    `other_regions`: by regional database, the regions whose keys the backup also has.
+    """
+
+    keys: Counts
+    settings: list[str] = field(default_factory=list)
+    homes: list[str] = field(default_factory=list)
+    scripts: int = 0
+    users: list[bytes] = field(default_factory=list)
+    users_kept: list[bytes] = field(default_factory=list)
+    other_regions: dict[int, list[str]] = field(default_factory=dict)
+
+
+@dataclass
+class Restore:
+    """What to restore, and how. Without `config`, it is restored if all keys go to another cluster."""
+
+    entry: Entry
+    at_ms: int
+    scope: Scope
+    existing: Existing = "refuse"
+    config: bool | None = None
+    scratch: Path | None = None
+    # Only count the keys.
+    dry_run: bool = False
+    # Let "replace" delete keys although it restores none.
+    allow_empty: bool = False
+    # Whether the cluster may have been changed, also after an exception.
+    started: bool = False
+
+    def run(
+        self,
+        repository: Repository,
+        nodes: Nodes,
+        target: Layout,
+        client_of: Callable[[int], Client],
+        progress: Progress,
+    ) -> Result:
+        """Restore into the cluster of `nodes`, whose clients by database `client_of` gives. Raises `EverwriteError`."""
+        for each in instances_in(settings_of(nodes)):
+            if each.holder == target.region and each.alias in self.scope.databases:
+                raise BackupError(
+                    f"{each.holder} serves {each} as database {each.alias}, so nothing was restored: hand it back "
+                    "first, or choose other databases with --database"
+                )
+        writer = KeyWriter(client_of, self.scope, progress)
+        # Also tries the connection before the download.
+        if (found := writer.first_existing()) is not None and self.existing == "refuse":
+            raise BackupError(
+                f"the cluster already has keys, such as {shown_key(found[1])} in database {found[0]}, so nothing was "
+                "restored. Choose --existing keep (add the missing keys), overwrite (also write those that exist), or "
+                "replace (also delete those that the backup lacks)"
+            )
+        config = self.config
+        if config is None:
+            whole = not self.scope.prefix and len(self.scope.databases) == DATABASES
+            config = whole and not any(source.store_id in target.stores for source in self.entry.backup.sources)
+        result = Result(writer.counts)
+        with rebuilt(repository, self.entry, self.at_ms, self.scratch, progress) as image:
+            if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):
+                raise BackupError(
+                    f"the backup has no keys to restore as of {iso_time(self.at_ms)}, so --existing replace would only "
+                    "delete keys; nothing was changed. Check --prefix (which is not a pattern) and --database, choose "
+                    "another time from `everwrite backups list`, or add --allow-empty"
+                )
+            result.other_regions = self._other_regions(image)
+            self._check_scopes(image, nodes, adds_settings=config)
+            if self.dry_run:
+                writer.preview(image, self.existing)
+                return result
+            if config:
+                # Before the keys, whose buckets' policies they set.
+                result.settings = add_settings(image, nodes, target)
+            self.started = True
+            writer.write(image, self.existing)
+            if config:
+                result.homes = add_homes(image, nodes, target)
+                result.scripts = add_scripts(image, client_of(0))
+                result.users, result.users_kept = add_users(image, client_of(0))
+        return result
+
+    def _other_regions(self, image: Image) -> dict[int, list[str]]:
+        found = {}
+        for number in sorted({*image.regional} & {*self.scope.databases}):
+            ids = image.instances(number) - {image.database_id(number, self.scope.region)}
+            if regions := [region for region in image.backup.regions if image.database_id(number, region) in ids]:
+                found[number] = regions
+        return found
+
+    def _check_scopes(self, image: Image, nodes: Nodes, *, adds_settings: bool) -> None:
+        """Raise `BackupError` if one region's keys would be shared with all regions."""
+        for number in sorted({*image.regional} & {*self.scope.databases}):
+            if image.database_id(number, self.scope.region) not in image.instances(number):
+                continue
+            settings, path = settings_of(nodes), f"databases.{number}.scope"
+            if number not in regional_in(settings) and (path in settings or not adds_settings):
+                raise BackupError(
+                    f"database {number} is regional in the backup and global in the cluster, so nothing was restored: "
+                    f"run `everwrite config set {path}=regional`, or choose other databases with --database"
+                )

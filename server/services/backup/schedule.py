@@ -1,0 +1,235 @@
+"""Runs backups: once, or periodically with log archiving in between."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from everwrite.errors import AuthenticationError, BackupError, CorruptionError, EverwriteError
+from everwrite.server.services.backup.archiving import Discontinuity, LogCopier
+from everwrite.server.services.backup.capture import Capture
+from everwrite.server.services.backup.image import verify
+from everwrite.server.services.backup.locks import Lock, locked
+from everwrite.server.services.backup.nodes import Nodes
+from everwrite.server.services.backup.repository import Archive, Backup, Entry, Repository
+from everwrite.server.services.backup.retention import Retention, prune
+
+__all__ = ["Observer", "Outcome", "Plan", "back_up", "keep_backing_up", "preview_retention"]
+
+RETRY_SECONDS: Final = 5.0
+RETRY_SECONDS_MAX: Final = 300.0
+# After so long without progress, a new backup moves the archive to nodes that answer.
+STALLED_SECONDS: Final = 30.0
+
+
+@dataclass(frozen=True)
+class Plan:
+    """How to back up. `archive_seconds` is the interval of log archiving, or None without it."""
+
+    bytes_per_second: int = 0
+    full: bool = False
+    verify: bool = False
+    scratch: Path | None = None
+    retention: Retention | None = None
+    every_seconds: float = math.inf
+    archive_seconds: float | None = None
+
+
+class Outcome(NamedTuple):
+    """A completed backup, the bytes that it added, its keys if it was verified, and the ids of the pruned backups."""
+
+    backup: Backup
+    stored_bytes: int
+    keys: int | None
+    pruned: list[str]
+
+
+class Observer(Protocol):
+    """Reports to the operator. `warning` is also called from the archiver's thread."""
+
+    def progress(self, activity: str, done: int, total: int, /) -> None: ...
+    def warning(self, text: str, /) -> None: ...
+    def backed_up(self, outcome: Outcome, /) -> None: ...
+
+
+def back_up(nodes: Nodes, repository: Repository, plan: Plan, observer: Observer) -> Outcome:
+    """Take one backup, verify it if the plan says so, and then apply the retention. Raises an `EverwriteError`."""
+    repository.prepare(nodes.layout().cluster)
+    with locked(repository) as lock:
+        return _back_up(nodes, repository, lock, plan, observer, None, full=plan.full)
+
+
+def preview_retention(nodes: Nodes, repository: Repository, retention: Retention | None) -> list[str]:
+    """The ids of the backups that one taken now would displace, at most. Writes nothing; raises an `EverwriteError`."""
+    layout = nodes.layout()
+    if not repository.check(layout.cluster) or retention is None:
+        return []
+    new = Backup(layout.cluster, layout.region, layout.regions, layout.bits, int(time.time() * 1000), [], [])
+    entries = repository.catalog().entries
+    kept = {entry.backup.id for entry in retention.kept([*entries, Entry(new, Archive.of(new))])}
+    return [entry.backup.id for entry in entries if entry.backup.id not in kept]
+
+
+def keep_backing_up(
+    nodes: Nodes, repository: Repository, plan: Plan, observer: Observer, stop: threading.Event
+) -> None:
+    """Follow the plan until `stop` is set or an exception interrupts it, and continue where an earlier call ended.
+
+    Raises an `EverwriteError` if it cannot start. Later failures are reported and retried.
+    """
+    repository.prepare(nodes.layout().cluster)
+    with locked(repository) as lock:
+        entries = [] if plan.full else repository.catalog(newest=1).entries
+        due_at = entries[0].backup.cut_ms / 1000 + plan.every_seconds if entries else 0.0
+        archiver = None if plan.archive_seconds is None else _Archiver(nodes, repository, observer, entries)
+        full, retry_at, pause = plan.full, 0.0, RETRY_SECONDS
+        try:
+            if archiver is not None:
+                archiver.start(plan.archive_seconds or 0)
+            while not stop.is_set():
+                now = time.time()
+                if time.monotonic() < retry_at or (now < due_at and not (archiver and archiver.needs_backup())):
+                    stop.wait(0.1)
+                    continue
+                try:
+                    repository.prepare(nodes.layout().cluster)
+                    _back_up(nodes, repository, lock, plan, observer, archiver, full=full)
+                    due_at, full, pause = now + plan.every_seconds, False, RETRY_SECONDS
+                    retry_at = time.monotonic() + min(RETRY_SECONDS, plan.every_seconds) / 5
+                except EverwriteError as error:
+                    if isinstance(error, AuthenticationError) and not due_at:
+                        raise
+                    # Another incremental backup would share the damaged object.
+                    full |= isinstance(error, CorruptionError)
+                    observer.warning(f"the backup failed, and is retried in {pause:g} s: {error}")
+                    retry_at, pause = time.monotonic() + pause, min(2 * pause, RETRY_SECONDS_MAX)
+        finally:
+            if archiver is not None:
+                archiver.stop()
+
+
+def _back_up(
+    nodes: Nodes,
+    repository: Repository,
+    lock: Lock,
+    plan: Plan,
+    observer: Observer,
+    archiver: _Archiver | None,
+    *,
+    full: bool,
+) -> Outcome:
+    capture = Capture(nodes, repository, bytes_per_second=plan.bytes_per_second, full=full, progress=observer.progress)
+    try:
+        backup = capture.run(archiver.follow) if archiver else capture.run()
+    except BaseException:
+        if archiver is not None:
+            archiver.abandon_pending()
+        raise
+    if archiver is not None:
+        archiver.promote_pending()
+    if backup.missing:
+        observer.warning(f"backup {backup.id} may lack the latest writes of {', '.join(backup.missing)}")
+    keys = (
+        verify(repository, Entry(backup, Archive.of(backup)), plan.scratch, observer.progress) if plan.verify else None
+    )
+    pruned, failure = [], ""
+    if plan.retention is not None:
+        try:
+            pruned = prune(repository, lock, plan.retention)
+        except EverwriteError as error:
+            failure = f"backup {backup.id} is complete, but the retention was not applied: {error}"
+    outcome = Outcome(backup, capture.stored_bytes, keys, pruned)
+    observer.backed_up(outcome)
+    if failure and plan.every_seconds == math.inf:
+        raise BackupError(failure)
+    if failure:
+        observer.warning(failure)
+    return outcome
+
+
+@dataclass
+class _Chain:
+    backup: Backup
+    archive: Archive
+    advanced_at: float
+    ended: bool = False
+    failure: str = ""
+
+
+class _Archiver:
+    """A thread that archives the log after the latest backup, and after the pending one whose tables are being copied.
+
+    So the restorable periods of successive backups overlap.
+    """
+
+    def __init__(self, nodes: Nodes, repository: Repository, observer: Observer, resumed: list[Entry]) -> None:
+        self._copier, self._repository, self._observer = LogCopier(nodes, repository), repository, observer
+        self._current = _Chain(*resumed[0], time.monotonic()) if resumed else None
+        self._pending: _Chain | None = None
+        self._round = threading.Lock()
+        self._stopping = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self, interval_seconds: float) -> None:
+        def run() -> None:
+            while not self._stopping.is_set():
+                self._advance_all()
+                self._stopping.wait(interval_seconds)
+            self._advance_all()
+
+        self._thread = threading.Thread(target=run, name="backup-archiver", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopping.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def needs_backup(self) -> bool:
+        if self._thread is not None and not self._thread.is_alive():
+            raise RuntimeError("the log archiver has crashed")
+        chain = self._current
+        if chain is None or chain.ended:
+            return True
+        return bool(chain.failure) and time.monotonic() > chain.advanced_at + STALLED_SECONDS
+
+    def follow(self, backup: Backup) -> None:
+        self._pending = _Chain(backup, Archive.of(backup), time.monotonic())
+
+    def abandon_pending(self) -> None:
+        self._pending = None
+
+    def promote_pending(self) -> None:
+        with self._round:
+            if self._current is not None and not self._current.failure:
+                self._advance(self._current)
+            self._current, self._pending = self._pending, None
+
+    def _advance_all(self) -> None:
+        with self._round:
+            for chain in filter(None, (self._current, self._pending)):
+                self._advance(chain)
+
+    def _advance(self, chain: _Chain) -> None:
+        if chain.ended:
+            return
+        try:
+            archive = self._copier.advance(chain.backup, chain.archive)
+            self._repository.write_record(f"archive/{chain.backup.id}", archive)
+        except Discontinuity as error:
+            chain.ended = True
+            self._observer.warning(f"the log archive of backup {chain.backup.id} ends here: {error}")
+        except EverwriteError as error:
+            if str(error) != chain.failure:
+                self._observer.warning(f"log archiving is stalled: {error}")
+            chain.failure = str(error)
+        else:
+            if chain.failure:
+                self._observer.warning("log archiving has resumed")
+            if lagging := sorted({*archive.missing} - {*chain.archive.missing}):
+                self._observer.warning(f"the log archive lacks the latest writes of {', '.join(lagging)}")
+            chain.archive, chain.advanced_at, chain.failure = archive, time.monotonic(), ""

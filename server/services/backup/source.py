@@ -1,0 +1,274 @@
+"""A node's side of an online backup: it only reads its table files and its log, and never holds back truncation."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from everwrite.bindings.access import database_key_counts
+from everwrite.bindings.frozen import FrozenStore
+from everwrite.crdt.clock import merge
+from everwrite.errors import BackupError, LogCutError, ProtocolError
+from everwrite.integrity.backup import checkpoint_position
+from everwrite.integrity.inspection import place, table_name
+from everwrite.integrity.log_archive import read_frames
+from everwrite.replica.identity import encode_identity
+from everwrite.replica.store import take_timestamp
+from everwrite.server.commands.handlers.flush_history import recent_flushes
+from everwrite.server.common.placement.ring import Ring, partitions_in
+from everwrite.server.replication.protocol.reports import known_stores
+from everwrite.server.replication.protocol.request_kinds import BACKUP, POSITIONS
+from everwrite.server.requests.quorum import rpc
+from everwrite.server.services.backup.messages import (
+    CloseSnapshot,
+    Layout,
+    LogPiece,
+    OpenSnapshot,
+    PollRegion,
+    Position,
+    ReadLog,
+    ReadTable,
+    Request,
+    Snapshot,
+    Synchronize,
+)
+from everwrite.storage import manifest as manifests
+from everwrite.util.checksum import checksum
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.replication.replicator.commit_waits import CommitWaits
+
+__all__ = ["BackupSource"]
+
+LEAF_BITS: Final = 14
+FINGERPRINT_BYTES: Final = 4096
+SNAPSHOTS_MAX: Final = 8
+# An abandoned snapshot keeps compacted tables on the disk for so long.
+SNAPSHOT_IDLE_SECONDS: Final = 600.0
+ANSWER_SECONDS: Final = 2.0
+CATCH_UP_SECONDS: Final = 10.0
+REQUEST_SECONDS: Final = 25.0
+
+_REQUEST: Final = msgspec.msgpack.Decoder(Request)
+_POSITIONS: Final = msgspec.msgpack.Decoder(dict[int, int])
+_POLLED: Final = msgspec.msgpack.Decoder(dict[str, dict[int, int]])
+
+
+@dataclass
+class _OpenTables:
+    descriptors: dict[int, int]
+    used_at: float
+
+    def close(self) -> None:
+        for descriptor in self.descriptors.values():
+            os.close(descriptor)
+
+
+class BackupSource:
+    """Serves the requests of `messages`. `regions` gives the reachable data nodes of each region, without this one."""
+
+    def __init__(
+        self,
+        store: Database,
+        config: NodeConfig,
+        membership: Membership,
+        arrivals: Arrivals,
+        *,
+        regions: Callable[[], Mapping[str, Sequence[str]]],
+        call: rpc.Call,
+        ports: Mapping[str, int],
+        commits: CommitWaits,
+    ) -> None:
+        self._store, self._config, self._membership, self._arrivals = store, config, membership, arrivals
+        self._regions, self._call, self._ports = regions, call, ports
+        self._commits = commits
+        self._run = secrets.token_hex(8)
+        self._snapshots: dict[str, _OpenTables] = {}
+
+    async def run(self) -> None:
+        """Close abandoned snapshots, until cancelled."""
+        try:
+            while True:
+                await trio.sleep(SNAPSHOT_IDLE_SECONDS / 10)
+                for name, tables in list(self._snapshots.items()):
+                    if tables.used_at + SNAPSHOT_IDLE_SECONDS < trio.current_time():
+                        self._close(name)
+        finally:
+            for name in list(self._snapshots):
+                self._close(name)
+
+    def layout(self) -> Layout:
+        """This node's region. Raises `BackupError` while it has no ring."""
+        ring, config = self._ring(), self._config
+        holdings = {node: sorted(ring.holdings(node)) for node in ring.data_nodes()}
+        stores = known_stores(self._store)
+        regions = sorted(self._member_regions())
+        return Layout(
+            config.cluster, config.region, config.node, regions, ring.bits, holdings, stores, self._ports["redis"],
+            recent_flushes(self._store),
+        )  # fmt: skip
+
+    async def ask(self, node: str, request: Request) -> bytes:
+        """The encoded reply of a node of this region, this one included. Raises `BackupError`."""
+        if node not in self._ring().nodes:
+            raise BackupError(f"region {self._config.region} has no node {node!r}")
+        outcome = await self._call(node, BACKUP, msgspec.msgpack.encode(request), REQUEST_SECONDS)
+        if not outcome.data:
+            reason = outcome.refused or "it is unreachable, or its release has no online backups"
+            raise BackupError(f"node {node}: {reason}")
+        return outcome.data
+
+    async def serve(self, payload: bytes, _seconds: float) -> bytes:
+        """Answer an encoded request. Raises an `EverwriteError` to refuse it."""
+        try:
+            request = _REQUEST.decode(payload)
+        except msgspec.DecodeError as error:
+            raise ProtocolError(f"malformed backup request: {error}") from None
+        reply: object = None
+        match request:
+            case Synchronize():
+                reply = await self._synchronize()
+            case PollRegion(region):
+                reply = await self._poll(region)
+            case OpenSnapshot():
+                reply = await self._open()
+            case CloseSnapshot(name):
+                self._close(name)
+            case ReadTable():
+                reply = await self._read_table(request)
+            case ReadLog():
+                reply = await self._read_log(request)
+        return msgspec.msgpack.encode(reply)
+
+    def _ring(self) -> Ring:
+        if self._membership.ring is None:
+            raise BackupError(f"node {self._config.node} has no ring yet")
+        return self._membership.ring
+
+    def _member_regions(self) -> dict[str, Sequence[str]]:
+        return {name: nodes for name, nodes in self._regions().items() if name not in self._membership.left_out}
+
+    def _partitions(self) -> list[int]:
+        """The partitions that this node holds in full and serves reads of."""
+        ring = self._ring()
+        filled = self._membership.filled - partitions_in(self._store.unfilled_partitions(ring.bits))
+        return sorted(partition for partition in filled if self._config.node in ring.read_set(partition))
+
+    async def _poll(self, region: str) -> dict[str, dict[int, int]]:
+        request = rpc.Request(self._call, POSITIONS, region.encode(), _POSITIONS.decode, ANSWER_SECONDS)
+        return (await rpc.call_peers(request, rpc.everybody(self._regions().get(region, ())))).answers
+
+    async def _synchronize(self) -> Position:
+        # No node's clock is further behind, so none will issue such a timestamp after it has answered.
+        complete_ms = self._store.wall_ms() - self._config.max_clock_drift_ms - 1
+        regions = self._member_regions()
+        missing = set(regions)
+
+        async def catch_up(region: str) -> None:
+            answers, ring = await self._poll(region), self._membership.ring_of(region)
+            if region != self._config.region and (ring is None or len(answers) < len(ring.data_nodes())):
+                # A node of another region may be connected only to its gateway here.
+                payload = msgspec.msgpack.encode(PollRegion(region))
+                request = rpc.Request(self._call, BACKUP, payload, _POLLED.decode, 2 * ANSWER_SECONDS)
+                replies = await rpc.call_peers(request, rpc.everybody(regions[self._config.region]))
+                for relayed in replies.answers.values():
+                    answers |= relayed
+            await self._arrivals.reach(merge(*answers.values()))
+            if len(answers) >= self._membership.enough_to_know(region):
+                missing.remove(region)
+
+        with trio.move_on_after(CATCH_UP_SECONDS):
+            async with trio.open_nursery() as nursery:
+                for region in regions:
+                    nursery.start_soon(catch_up, region)
+        if self._config.region in missing:
+            raise BackupError("it may lack acknowledged writes: it is catching up, or reaches too few of its region")
+        await trio.to_thread.run_sync(self._store.durable_vector_now)
+        log_end = self._store.statistics()["log_durable"]
+        keys, flushes = sum(database_key_counts(self._store)), recent_flushes(self._store)
+        return Position(self._run, log_end, complete_ms, self._partitions(), sorted(missing), keys, flushes)
+
+    async def _open(self) -> Snapshot:
+        partitions = self._partitions()
+        snapshot, descriptors = await trio.to_thread.run_sync(self._freeze, partitions)
+        self._snapshots[snapshot.id] = _OpenTables(descriptors, trio.current_time())
+        if len(self._snapshots) > SNAPSHOTS_MAX:
+            self._close(min(self._snapshots, key=lambda name: self._snapshots[name].used_at))
+        still_held = sorted({*partitions} & {*self._partitions()})
+        return msgspec.structs.replace(snapshot, partitions=still_held)
+
+    def _freeze(self, partitions: list[int]) -> tuple[Snapshot, dict[int, int]]:
+        """Open descriptors keep the tables readable after compaction, without pinning memtables as `frozen` does."""
+        store = self._store
+        frozen = FrozenStore.for_backup(store)
+        descriptors, fingerprints = {}, {}
+        try:
+            with ExitStack() as opened:
+                for table in frozen.manifest.tables:
+                    descriptor = os.open(place(store.path, "tables", table_name(table.number)), os.O_RDONLY)
+                    opened.callback(os.close, descriptor)
+                    descriptors[table.number] = descriptor
+                    tail = os.pread(descriptor, FINGERPRINT_BYTES, max(0, table.size - FINGERPRINT_BYTES))
+                    fingerprints[table.number] = checksum(tail)
+                snapshot = Snapshot(
+                    secrets.token_hex(8), self._run, store.store_id, encode_identity(frozen.identity),
+                    manifests.encode(frozen.manifest), fingerprints, checkpoint_position(frozen.manifest),
+                    frozen.log_end, take_timestamp(store) >> 16, partitions,
+                )  # fmt: skip
+                opened.pop_all()
+        except OSError as error:
+            raise BackupError(f"a table cannot be read: {error}") from None
+        finally:
+            frozen.let_go()
+        return snapshot, descriptors
+
+    def _close(self, name: str) -> None:
+        if (tables := self._snapshots.pop(name, None)) is not None:
+            tables.close()
+
+    async def _read_table(self, request: ReadTable) -> bytes:
+        tables = self._snapshots.get(request.snapshot)
+        if tables is None or request.number not in tables.descriptors:
+            raise BackupError("the snapshot is gone: the node has restarted, or the backup has stalled")
+        tables.used_at = trio.current_time()
+        try:
+            # The snapshot may be closed during the read.
+            descriptor = os.dup(tables.descriptors[request.number])
+            try:
+                return await trio.to_thread.run_sync(os.pread, descriptor, request.size, request.offset)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            raise BackupError(f"{table_name(request.number)} cannot be read: {error}") from None
+
+    async def _read_log(self, request: ReadLog) -> LogPiece | None:
+        if request.run != self._run:
+            raise BackupError("it has restarted")
+        if not request.start <= request.limit <= self._store.statistics()["log_durable"]:
+            raise BackupError(f"its durable log has no range from {request.start} to {request.limit}")
+        # The log shows void writes blank, so a rollback only calls for another wait.
+        held = sum(1 << partition for partition in self._ring().holdings(self._config.node))
+        for _ in range(2):
+            if await self._commits.committed(self._commits.upto(self._store.applied, held), CATCH_UP_SECONDS / 2):
+                break
+        else:
+            raise BackupError("its log has writes that are not committed: a replica set has no leader")
+        try:
+            frames, end, gap, resynced, leaves = await trio.to_thread.run_sync(
+                read_frames, self._store, request.start, request.limit, request.size, bytes.fromhex(request.gap)
+            )
+        except LogCutError:
+            return None
+        shift = LEAF_BITS - self._ring().bits
+        return LogPiece(frames, end, gap.hex(), resynced, sorted({leaf >> shift for leaf in leaves}))

@@ -1,0 +1,171 @@
+"""The SENTINEL command and the `+switch-master` event. Every node is a sentinel, on its Redis port."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from everwrite.server.commands.resp.arguments import CommandError, shown
+from everwrite.server.commands.resp.resp import NULL_ARRAY, Error, Simple
+from everwrite.server.commands.table.pubsub import SWITCH_MASTER
+from everwrite.server.services.discovery.locator import local_host
+
+if TYPE_CHECKING:
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.requests.connections.client import Client
+    from everwrite.server.services.admin.host import Handlers
+    from everwrite.server.services.discovery.groups import Group, Member
+    from everwrite.server.services.discovery.locator import Locator
+
+__all__ = ["Sentinel"]
+
+_UNSUPPORTED: Final = {
+    "failover": "nodes elect their leader; SIGTERM makes a leader hand over, and 'everwrite drain' moves a region's "
+    "clients",
+    "monitor remove reset": "a node monitors its own cluster; 'everwrite cluster add-node' and 'everwrite ring apply' "
+    "change its nodes",
+    "set config flushconfig": "the node's settings sentinel_master_name and sentinel_region_failover configure it",
+}
+
+
+class Sentinel:
+    """Answers for the master `sentinel_master_name`, and with region failover for `NAME.REGION` of every region.
+
+    `announce(channel, payload)` publishes to the subscribers of this node only, as each Redis Sentinel does.
+    """
+
+    def __init__(self, config: NodeConfig, locator: Locator, announce: Callable[[bytes, bytes], object]) -> None:
+        self._config, self._locator, self._announce = config, locator, announce
+        self._announced: dict[str, Member] = {}
+        # Where a client last reached this node: its address in events, if it knows no other.
+        self._local_host = ""
+        locator.watchers.append(self._announce_switches)
+
+    def handlers(self) -> Handlers:
+        """The handlers by row name."""
+        refusals = {
+            f"sentinel|{name}": partial(_refuse, name, reason)
+            for names, reason in _UNSUPPORTED.items()
+            for name in names.split()
+        }
+        return {
+            **refusals,
+            "sentinel|get-master-addr-by-name": self._master_address,
+            "sentinel|masters": self._masters,
+            "sentinel|master": partial(self._about, self._master),
+            "sentinel|replicas": partial(self._about, self._replicas),
+            "sentinel|slaves": partial(self._about, self._replicas),
+            "sentinel|sentinels": partial(self._about, self._sentinels),
+            "sentinel|ckquorum": partial(self._about, self._check_quorum),
+            "sentinel|myid": lambda client, args: self._locator.own_id,
+        }
+
+    def _homes(self) -> dict[str, str]:
+        """The region whose clients use each master name."""
+        name = self._config.sentinel_master_name
+        regions = self._locator.regions() if self._config.sentinel_region_failover else ()
+        return {name: self._config.region, **{f"{name}.{region}": region for region in regions}}
+
+    def _region(self, name: str) -> str:
+        """The region that serves a master name now."""
+        return self._locator.serving_region(self._homes().get(name, self._config.region))
+
+    def _group(self, name: str, host: str) -> Group:
+        return self._locator.group(self._region(name), host)
+
+    def _answer(self, client: Client, name: str, reply: Callable[[str, str], object]) -> object:
+        host = local_host(client)
+        # Events go to all subscribers, so a local probe must not replace an address that remote ones can reach.
+        self._local_host = max(host, self._local_host, key=_reach)
+        return self._locator.answer(client, partial(self._region, name), partial(reply, name, host))
+
+    def _about(self, reply: Callable[[str, str], object], client: Client, args: list[bytes]) -> object:
+        if (name := shown(args[2])) not in self._homes():
+            raise CommandError("ERR No such master with that name")
+        return self._answer(client, name, reply)
+
+    def _master_address(self, client: Client, args: list[bytes]) -> object:
+        def address(name: str, host: str) -> object:
+            primary = self._group(name, host).primary
+            # On null, clients ask the next sentinel, which may be on the majority's side of a partition.
+            return [primary.host, str(primary.port)] if primary.alive else NULL_ARRAY
+
+        name = shown(args[2])
+        return self._answer(client, name, address) if name in self._homes() else NULL_ARRAY
+
+    def _masters(self, client: Client, args: list[bytes]) -> object:
+        def masters(_name: str, host: str) -> object:
+            return [self._master(name, host) for name in self._homes()]
+
+        return self._answer(client, self._config.sentinel_master_name, masters)
+
+    def _master(self, name: str, host: str) -> dict[str, str]:
+        group = self._group(name, host)
+        return {
+            **_instance(name, group.primary, "master"),
+            "role-reported": "master",
+            "config-epoch": str(group.epoch),
+            "num-slaves": str(len(group.replicas)),
+            "num-other-sentinels": str(len(self._sentinels(name, host))),
+            "quorum": str(self._quorum(name)),
+        }
+
+    def _replicas(self, name: str, host: str) -> list[dict[str, str]]:
+        group = self._group(name, host)
+        return [
+            {
+                **_instance(replica.address, replica, "slave"),
+                "role-reported": "slave" if self._config.follower_role == "replica" else "master",
+                "master-link-status": "ok" if replica.alive and group.primary.alive else "err",
+                "master-host": group.primary.host,
+                "master-port": str(group.primary.port),
+            }
+            for replica in group.replicas
+        ]
+
+    def _sentinels(self, name: str, host: str) -> list[dict[str, str]]:
+        # Clients add these to their list. In another region the plain name stands for that region's leader.
+        regions = [self._config.region] if name == self._config.sentinel_master_name else self._locator.regions()
+        own = self._locator.myself().at(host).address
+        members = {each.at(host).address: each for region in regions for each in self._locator.members(region)}
+        return [_instance(each.id, each, "sentinel") for address, each in members.items() if address != own]
+
+    def _quorum(self, name: str) -> int:
+        return self._locator.data_node_count(self._region(name)) // 2 + 1
+
+    def _check_quorum(self, name: str, _host: str) -> object:
+        region = self._region(name)
+        usable = sum(member.alive for member in self._locator.members(region))
+        if usable < self._quorum(name):
+            return Error(f"NOQUORUM {usable} usable Sentinels. A majority of the data nodes of {region} is down")
+        return Simple(f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
+
+    def _announce_switches(self) -> None:
+        for name, home in self._homes().items():
+            new = self._locator.primary(self._locator.serving_region(home))
+            if new is None or not new.alive:
+                continue
+            old, self._announced[name] = self._announced.get(name, new), new
+            old, new = old.at(self._local_host), new.at(self._local_host)
+            if old.address != new.address and old.host and new.host:
+                self._announce(SWITCH_MASTER, f"{name} {old.host} {old.port} {new.host} {new.port}".encode())
+
+
+def _reach(host: str) -> int:
+    """2 for an address that other hosts can use, 1 for loopback, and 0 for a Unix socket."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return 0
+    return 1 if (getattr(address, "ipv4_mapped", None) or address).is_loopback else 2
+
+
+def _instance(name: str, member: Member, kind: str) -> dict[str, str]:
+    flags = kind if member.alive else f"s_down,{kind},disconnected"
+    return {"name": name, "ip": member.host, "port": str(member.port), "runid": member.id, "flags": flags}
+
+
+def _refuse(name: str, reason: str, client: Client, args: list[bytes]) -> Error:
+    return Error(f"ERR SENTINEL {name.upper()} is not supported by Everwrite: {reason}")

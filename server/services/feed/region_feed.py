@@ -1,0 +1,141 @@
+"""The change feed of the whole region, as any node assembles it from the replicas of each partition."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+import trio
+
+from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
+from everwrite.feed.cursor import Selection, Shard, SnapshotMode
+from everwrite.feed.events import Change
+from everwrite.feed.progress import starting_shard, with_markers
+from everwrite.server.replication.protocol.request_kinds import FEED
+from everwrite.server.requests.quorum.rpc import Call, Outcome, Request
+from everwrite.server.services.feed.messages import Expired, Read, ShardPage
+from everwrite.server.services.feed.plan import Planner
+from everwrite.server.services.feed.source import CATCH_UP_SECONDS, Source
+
+if TYPE_CHECKING:
+    from everwrite.server.replication.protocol.membership import Membership
+
+__all__ = ["Page", "RegionFeed"]
+
+logger = logging.getLogger("everwrite.feed")
+
+# An idle feed with several shards asks their nodes at this interval.
+SHARDED_POLL_SECONDS: Final = 0.03
+
+_ANSWERS: Final = msgspec.msgpack.Decoder(ShardPage | Expired)
+
+
+class Page(NamedTuple):
+    """Events, the cursor after them, and whether that is the end of the feed for now."""
+
+    events: list[Change]
+    shards: list[Shard]
+    caught_up: bool
+
+
+class RegionFeed:
+    """Reads from `source` and, by `call`, from the data nodes that `neighbours()` gives as alive."""
+
+    def __init__(
+        self,
+        source: Source,
+        membership: Membership,
+        neighbours: Callable[[], Sequence[str]],
+        call: Call,
+        timeout_seconds: float,
+    ) -> None:
+        self._source = source
+        self._membership = membership
+        self._neighbours = neighbours
+        self._call = call
+        self._timeout_seconds = timeout_seconds
+        self._planner: Planner | None = None
+
+    async def next_page(
+        self, shards: Sequence[Shard], selection: Selection, snapshot: SnapshotMode, wait_seconds: float
+    ) -> Page:
+        """The page after `shards`; without any, the start of a feed. It may be empty before `wait_seconds` are over.
+
+        Raises `CursorError`, `CursorExpiredError` and `Unavailable`.
+        """
+        if shards:
+            try:
+                page, rewind = await self._advance(shards, selection, wait_seconds)
+            except CursorExpiredError:
+                if snapshot != "when_needed":
+                    raise
+            else:
+                if not (rewind and snapshot == "when_needed"):
+                    return page
+        return (await self._advance([starting_shard(snapshot=snapshot != "never")], selection, 0.0))[0]
+
+    async def _advance(self, shards: Sequence[Shard], selection: Selection, wait_seconds: float) -> tuple[Page, bool]:
+        failures: dict[str, Expired | str] = {}
+        while True:
+            plan = self._plan(shards, failures)
+            wait = wait_seconds if len(plan) == 1 and not failures else 0.0
+            pages = await self._read_all({node: Read(shard, selection, wait) for node, shard in plan.items()}, failures)
+            if len(pages) == len(plan):
+                break
+        after, rewind = [page.shard for page in pages], any(page.rewind for page in pages)
+        events = with_markers(shards, after, [event for page in pages for event in page.events], rewind=rewind)
+        caught_up = not any(page.has_more for page in pages)
+        if len(plan) > 1 and caught_up and not events:
+            await trio.sleep(min(wait_seconds, SHARDED_POLL_SECONDS))
+        return Page(events, after, caught_up), rewind
+
+    def _plan(self, shards: Sequence[Shard], failures: dict[str, Expired | str]) -> dict[str, Shard]:
+        ring, plan = self._membership.ring, None
+        if ring is not None:
+            if self._planner is None or self._planner.ring is not ring:
+                self._planner = Planner(ring)
+            nodes = [self._membership.identity.node, *self._neighbours()]
+            plan = self._planner.plan(shards, [node for node in nodes if node not in failures])
+        if plan is not None:
+            return plan
+        for failure in failures.values():
+            if isinstance(failure, Expired):
+                raise CursorExpiredError(failure.message)
+        reason = next(iter(failures.values()), "some partitions have no replica that can be reached")
+        raise Unavailable(f"the change feed cannot be read here: {reason} (required 1, alive 0)", required=1, alive=0)
+
+    async def _read_all(self, requests: dict[str, Read], failures: dict[str, Expired | str]) -> list[ShardPage]:
+        pages: list[ShardPage] = []
+
+        async def read(node: str) -> None:
+            answer = await self._read(node, requests[node])
+            if isinstance(answer, ShardPage):
+                pages.append(answer)
+            else:
+                failures[node] = answer
+
+        async with trio.open_nursery() as nursery:
+            for node in requests:
+                nursery.start_soon(read, node)
+        return pages
+
+    async def _read(self, node: str, read: Read) -> ShardPage | Expired | str:
+        """A node's answer, or why it has given none."""
+        if node == self._membership.identity.node:
+            try:
+                return await self._source.read(read)
+            except EverwriteError as error:
+                return str(error)
+            except Exception:
+                # A defect, reached by a client's cursor: it must not be a way to end the node.
+                logger.exception("reading the change feed failed [event=internal]")
+                return "internal error"
+        request = Request(self._call, FEED, msgspec.msgpack.encode(read), _ANSWERS.decode)
+        answer: ShardPage | Expired | Outcome = await request(
+            node, max(read.wait_seconds, CATCH_UP_SECONDS) + self._timeout_seconds
+        )
+        if isinstance(answer, Outcome):
+            return answer.refused or f"{node} does not answer, or runs a release without the change feed"
+        return answer

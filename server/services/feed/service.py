@@ -1,0 +1,44 @@
+"""Assembles the change feed of a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from everwrite.server.replication.protocol.request_kinds import FEED
+from everwrite.server.services.feed.region_feed import RegionFeed
+from everwrite.server.services.feed.source import Source
+from everwrite.server.services.feed.subscriptions import Subscriptions
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from everwrite.api.database import Database
+    from everwrite.server.commands.auth.directory import Directory
+    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.quorum.remote import Remote
+
+__all__ = ["Feed"]
+
+
+class Feed:
+    """`subscriptions` serves clients. `source` is a watcher of the log."""
+
+    def __init__(
+        self,
+        store: Database,
+        membership: Membership,
+        arrivals: Arrivals,
+        remote: Remote,
+        directory: Directory,
+        *,
+        neighbours: Callable[[], list[str]],
+        ready_reasons: Callable[[], list[str]],
+        timeout_seconds: float,
+    ) -> None:
+        self.source = Source(
+            store, membership, arrivals, neighbours, remote.ask, ready_reasons, timeout_seconds, remote.commits
+        )
+        remote.servers[FEED] = self.source.serve
+        region = RegionFeed(self.source, membership, neighbours, remote.ask, timeout_seconds)
+        self.subscriptions = Subscriptions(region, directory)

@@ -1,0 +1,168 @@
+"""Reads the change feed of this node's store, for its own clients and for the other nodes of its region."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from everwrite.errors import CursorExpiredError, ProtocolError, Unavailable
+from everwrite.feed.cursor import Shard
+from everwrite.feed.progress import lost_origins, rewound
+from everwrite.feed.reader import FeedReader
+from everwrite.server.common.placement.ring import partitions_in
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.services.feed.acknowledgements import Acknowledgements
+from everwrite.server.services.feed.messages import Expired, Hold, Read, ShardPage
+from everwrite.server.services.feed.plan import mask_of
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.replication.protocol.membership import Membership
+    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.replication.replicator.commit_waits import CommitWaits
+    from everwrite.server.requests.quorum.rpc import Call
+
+__all__ = ["CATCH_UP_SECONDS", "Source"]
+
+# How long a consumer that comes from another node waits for this one to get what it has seen there.
+CATCH_UP_SECONDS: Final = 1.5
+# Under load, this many seconds of writes share a page.
+LINGER_SECONDS: Final = 0.002
+# A commit of the node's own background work is not announced.
+RECHECK_SECONDS: Final = 0.25
+SEARCHES_MAX: Final = 2
+
+_REQUESTS: Final = msgspec.msgpack.Decoder(Read | Hold)
+
+
+class Source:
+    """Serves shards from the local log. `ready_reasons()` is empty while the node may serve clients."""
+
+    def __init__(
+        self,
+        store: Database,
+        membership: Membership,
+        arrivals: Arrivals,
+        neighbours: Callable[[], Sequence[str]],
+        call: Call,
+        ready_reasons: Callable[[], Sequence[str]],
+        timeout_seconds: float,
+        commits: CommitWaits,
+    ) -> None:
+        self._store = store
+        self._commits, self._timeout_seconds = commits, timeout_seconds
+        self._reader = FeedReader(store)
+        self._membership = membership
+        self._arrivals = arrivals
+        self._ready_reasons = ready_reasons
+        self._acknowledgements = Acknowledgements(
+            store, self._reader, membership, arrivals, neighbours, call, timeout_seconds
+        )
+        self._searches = trio.CapacityLimiter(SEARCHES_MAX)
+        # The committed position at which readers began to wait, and what wakes them.
+        self._waiting: tuple[int, trio.Event] | None = None
+        self.watches_log = False
+        self._regions: dict[int, str] = {}
+        self._authors: dict[int, str] = {}
+
+    def log_grew(self) -> None:
+        """The store may have committed changes."""
+        if self._waiting is not None and self._reader.committed > self._waiting[0]:
+            self._waiting[1].set()
+            self._waiting, self.watches_log = None, False
+
+    async def serve(self, payload: bytes, _seconds: float) -> bytes:
+        """Answer a request of another node."""
+        try:
+            request = _REQUESTS.decode(payload)
+        except msgspec.DecodeError as error:
+            raise ProtocolError(f"a request of the change feed is malformed: {error}") from None
+        if isinstance(request, Read):
+            return msgspec.msgpack.encode(await self.read(request))
+        await self._acknowledgements.hold(request.positions)
+        return b"\1"
+
+    async def read(self, request: Read) -> ShardPage | Expired:
+        """The next page of acknowledged changes. Raises `Unavailable` if another replica should be asked."""
+        try:
+            return await self._read(request)
+        except CursorExpiredError as error:
+            return Expired(str(error))
+
+    async def _read(self, request: Read) -> ShardPage:
+        reader, shard, rewind = self._reader, request.shard, False
+        self._check_replica(shard)
+        if shard.position is None:
+            shard = reader.begin(shard)
+            return ShardPage([], shard, reader.has_more(shard))
+        if not reader.is_located(shard):
+            shard, rewind = await self._adopt(shard)
+        elif request.wait_seconds > 0 and not reader.has_more(shard):
+            with trio.move_on_after(request.wait_seconds):
+                await self._wait_for_more(shard)
+        # From here to the read nothing is awaited, so the partitions cannot move away in between.
+        partitions = self._check_replica(shard)
+        if not reader.is_located(shard):
+            return ShardPage([], shard, True, rewind)
+        self._learn_names()
+        events, shard, included = reader.read(shard, request.selection, self._regions)
+        has_more = reader.has_more(shard)
+        if events:
+            awaited = self._commits.upto(included, partitions)
+            await self._acknowledgements.wait(included, self._authors, partitions)
+            if not await self._commits.committed(awaited, self._timeout_seconds):
+                raise Unavailable("the next changes are not committed", required=1, alive=0)
+        return ShardPage(events, shard, has_more, rewind)
+
+    def _check_replica(self, shard: Shard) -> int:
+        """The shard's partitions as a bit mask. Raises `Unavailable` unless this node can serve them.
+
+        An isolated node would show an idle feed, and one that lacks a partition would show its keys deleted.
+        """
+        ring, node = self._membership.ring, self._membership.identity.node
+        if (reasons := self._ready_reasons()) or ring is None:
+            raise Unavailable(f"{node} is not ready: {'; '.join(reasons)}", required=1, alive=0)
+        held = ring.holdings(node)
+        unfilled = int.from_bytes(self._store.unfilled_partitions(ring.bits), "little")
+        complete = partitions_in(shard.partitions) <= held if shard.partitions else len(held) == ring.partitions
+        if not complete or unfilled & mask_of(shard, ring):
+            raise Unavailable(f"{node} does not hold all partitions that were asked for", required=1, alive=0)
+        return mask_of(shard, ring)
+
+    async def _adopt(self, shard: Shard) -> tuple[Shard, bool]:
+        """Find the place of a shard that was read elsewhere. Also returns whether the consumer has to be warned."""
+        with trio.move_on_after(CATCH_UP_SECONDS):
+            await self._arrivals.reach(shard.seen)
+        self._learn_names()
+        applied = self._store.applied
+        rewind = not all(self._is_on_its_way(each, shard.seen[each], applied) for each in lost_origins(shard, applied))
+        located = await trio.to_thread.run_sync(self._reader.locate, rewound(shard, applied), limiter=self._searches)
+        return located, rewind
+
+    def _is_on_its_way(self, origin: int, timestamp: int, applied: Mapping[int, int]) -> bool:
+        """Whether a delivered change that this node lacks is certain to arrive.
+
+        A change of this region was delivered only when a majority had it. It is lost all the same if its author has
+        gone on without it, as after a restore from a backup.
+        """
+        author = self._authors.get(origin)
+        if author is None or author == self._membership.identity.node:
+            return False
+        return not any(node == author and applied.get(other, 0) > timestamp for other, node in self._authors.items())
+
+    async def _wait_for_more(self, shard: Shard) -> None:
+        while not self._reader.has_more(shard):
+            if self._waiting is None:
+                self._waiting, self.watches_log = (self._reader.committed, trio.Event()), True
+            with trio.move_on_after(RECHECK_SECONDS):
+                await self._waiting[1].wait()
+        await trio.sleep(LINGER_SECONDS)
+
+    def _learn_names(self) -> None:
+        if not self._store.applied.keys() <= self._regions.keys():
+            own, names = self._membership.identity.region, origin_names(self._store)
+            self._regions = {origin: region for origin, (region, _) in names.items()}
+            self._authors = {origin: node for origin, (region, node) in names.items() if region == own}

@@ -1,0 +1,354 @@
+"""Collects status reports and key states from the whole cluster over the peer links (request kind `INSPECT`).
+
+A node without a working link to this one is asked through the nodes that report a link to it, so that a cut link or a
+hub topology does not hide it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+import hiredis
+import msgspec
+import trio
+
+from everwrite.errors import EverwriteError, Unavailable
+from everwrite.server.common.placement.view import ring_shown
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.version import software_version
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.request_kinds import HEALTH, INSPECT, answers
+from everwrite.server.requests.quorum.remote import ask_for_key, request_of
+from everwrite.server.requests.quorum.rpc import InTurn, Outcome, call_peers, everybody
+from everwrite.server.services.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
+from everwrite.server.services.inspection.key_report import key_report
+from everwrite.server.services.inspection.problems import (
+    EXPECTED_CODES,
+    OPTIONAL_CHECKS,
+    backup_age_seconds,
+    problems_of,
+)
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.common.settings.policies import Policies
+    from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.control.database_moves.service import Standby
+    from everwrite.server.control.region_health.health_agent import HealthAgent
+    from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
+    from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.services.inspection.monitor import Monitor
+
+__all__ = ["InspectedNode", "Inspector"]
+
+T = TypeVar("T")
+
+CALL_SECONDS: Final = 2.0
+# Enough for a hierarchical topology: own hub, the other hub, a node of the region, and the node itself.
+HOPS_MAX: Final = 4
+# Any number of dashboards cause at most one collection in this time.
+STATUS_SECONDS: Final = 0.25
+# A key is looked up along the routes of a collection of at most this age.
+ROUTES_SECONDS: Final = 5.0
+EVENTS_MAX: Final = 20
+UNREACHABLE: Final = "no node has a connection to it"
+SILENT: Final = "it does not answer in time"
+TOO_OLD: Final = "it is connected, but its release does not report its status"
+
+
+class InspectedNode(Protocol):
+    """The parts of a node that the inspector reads."""
+
+    @property
+    def config(self) -> NodeConfig: ...
+    @property
+    def store(self) -> Database: ...
+    @property
+    def replicator(self) -> Replicator: ...
+    @property
+    def frontend(self) -> Frontend: ...
+    @property
+    def coordination(self) -> Coordination: ...
+    @property
+    def remote(self) -> Remote: ...
+    @property
+    def ring(self) -> LocalRing: ...
+    @property
+    def regions(self) -> LocalRegions: ...
+    @property
+    def health(self) -> HealthAgent: ...
+    @property
+    def policies(self) -> Policies: ...
+    @property
+    def monitor(self) -> Monitor: ...
+    @property
+    def configuration(self) -> ConfigAgent: ...
+    @property
+    def standby(self) -> Standby: ...
+    @property
+    def sharing(self) -> UnsafeSharing: ...
+    @property
+    def state(self) -> str: ...
+    @property
+    def uptime_seconds(self) -> float: ...
+    def ready_reasons(self) -> list[str]: ...
+
+
+class _Query(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Asks for the state of `key`, for a `topic`, or else for the node's report. `route`: the remaining hops."""
+
+    route: tuple[str, ...] = ()
+    key: bytes | None = None
+    previews: tuple[str, ...] = ()
+    passed_on: bool = False
+    topic: str = ""
+
+
+class Inspector:
+    """Answers `GET /v1/cluster` and `GET /v1/cluster/key`, and the same queries of peers. Nodes are REGION/NODE.
+
+    Attributes:
+        topics: By name, functions whose results other nodes may `ask` for or `gather`.
+    """
+
+    def __init__(self, node: InspectedNode) -> None:
+        self._node = node
+        self._name = f"{node.config.region}/{node.config.node}"
+        self.topics: dict[str, Callable[[], object]] = {}
+        self._lock = trio.Lock()
+        self._collected_at = -math.inf
+        self._reports: dict[str, NodeReport | str] = {}
+        self._routes: dict[str, tuple[str, ...]] = {}
+        node.remote.servers[INSPECT] = self._serve
+
+    async def status(self) -> dict[str, Any]:
+        """The status of all regions, nodes and links. Health is as this node sees it."""
+        await self._refresh(STATUS_SECONDS)
+        config, agent, now = self._node.config, self._node.health, trio.current_time()
+        health = agent.status()
+        lags = {region: agent.health.lags(now, region) for region in agent.health.regions()}
+        last_heard = {region: min(each.values()) for region, each in lags.items() if each}
+        status = {
+            "cluster": config.cluster,
+            "region": config.region,
+            "node": config.node,
+            "at_ms": time.time_ns() // 1_000_000,
+            "latency_bounds_seconds": self._node.frontend.latency()[0],
+            **summarize(health["regions"], self._reports, last_heard),
+            "events": health["events"][-EVENTS_MAX:],
+        }
+        return {
+            **status,
+            "backup_age_seconds": backup_age_seconds(status),
+            "problems": problems_of(status),
+            "expected_error_codes": EXPECTED_CODES,
+            "failing_checks": [name for name, check in OPTIONAL_CHECKS.items() if any(check(status))],
+        }
+
+    def connected(self) -> list[str]:
+        """The nodes that `ask` can reach."""
+        return self._peers(INSPECT)
+
+    async def ask(self, node: str, topic: str, kind: type[T]) -> T | None:
+        """A connected node's answer about a topic; None if it gives none."""
+        answer = await self._ask_topic((node,), topic, kind)
+        return None if isinstance(answer, Outcome) else answer
+
+    async def gather(self, topic: str, kind: type[T], *, own_region: bool = False) -> tuple[dict[str, T], list[str]]:
+        """The answers of all nodes about a topic, and the nodes that gave none."""
+        await self._refresh(ROUTES_SECONDS)
+        routes, prefix = self._routes, f"{self._node.config.region}/" if own_region else ""
+        nodes = {name for name in self._reports if name.startswith(prefix)}
+
+        async def ask(name: str, _seconds: float) -> T | Outcome:
+            return await self._ask_topic(routes[name], topic, kind)
+
+        found = (await call_peers(ask, everybody(sorted(nodes & routes.keys())))).answers
+        return found, sorted(nodes - found.keys())
+
+    async def _ask_topic(self, route: Sequence[str], topic: str, kind: type[T]) -> T | Outcome:
+        answer = await self._send(route, _Query(topic=topic), CALL_SECONDS)
+        if isinstance(answer, Outcome):
+            return answer
+        try:
+            return msgspec.msgpack.decode(msgspec.msgpack.decode(answer, type=bytes), type=kind)
+        except msgspec.DecodeError:
+            return Outcome(None, TOO_OLD)
+
+    async def key(self, key: bytes, previews: Sequence[str], region: str | None = None) -> list[dict[str, Any]]:
+        """The state of `key` at one replica of each region, or only of `region`.
+
+        `previews`: the collection types whose elements to include. A region that does not answer has an `error`.
+        """
+        query, own = _Query(key=key, previews=tuple(previews)), self._node.config.region
+        if region != own:
+            await self._refresh(ROUTES_SECONDS)
+        routes = {self._name: (), **self._routes}
+        known = {name.partition("/")[0] for name in (self._name, *self._reports)}
+        regions = sorted(known if region is None else known & {region})
+
+        async def ask(name: str, seconds: float) -> bytes | Outcome:
+            return await self._send(routes[name], query, min(seconds, CALL_SECONDS))
+
+        async def ask_region(each: str, seconds: float) -> dict[str, Any]:
+            nodes = [name for name in routes if name.partition("/")[0] == each]
+            replies = await call_peers(ask, InTurn(lambda: nodes), trio.current_time() + 2 * CALL_SECONDS)
+            if replies.first is not None:
+                return {"region": each, "error": None, **msgspec.msgpack.decode(replies.first)}
+            reason = next((failure.refused for failure in replies.failures.values() if failure.refused), "")
+            return {"region": each, "error": reason or "the region cannot be reached"}
+
+        found = (await call_peers(ask_region, everybody(regions))).answers
+        return [found[each] for each in regions]
+
+    async def _refresh(self, age_seconds_max: float) -> None:
+        if trio.current_time() - self._collected_at <= age_seconds_max:
+            return
+        async with self._lock:
+            if trio.current_time() - self._collected_at > age_seconds_max:
+                self._reports, self._routes = await self._collect()
+                self._collected_at = trio.current_time()
+
+    async def _collect(self) -> tuple[dict[str, NodeReport | str], dict[str, tuple[str, ...]]]:
+        """Each member's report or failure, and the routes of those that answered: a breadth-first search."""
+        members = self._members()
+        latest = {self._name: self._report()}
+        reports: dict[str, NodeReport | str] = {**members, **latest}
+        routes: dict[str, tuple[str, ...]] = {self._name: ()}
+        wanted: dict[str, tuple[str, ...]] = {}
+
+        async def ask(name: str, _seconds: float) -> NodeReport | Outcome:
+            answer = await self._send(wanted[name], _Query(), CALL_SECONDS)
+            return answer if isinstance(answer, Outcome) else msgspec.msgpack.decode(answer, type=NodeReport)
+
+        for _ in range(HOPS_MAX):
+            wanted = {
+                name: (*routes[relay], name)
+                for relay, report in latest.items()
+                for name in report.peers
+                if name in members and name not in routes
+            }
+            replies = await call_peers(ask, everybody(wanted))
+            latest = replies.answers
+            reports |= latest
+            routes |= {name: wanted[name] for name in latest}
+            reports |= {name: failure.refused for name, failure in replies.failures.items()}
+        return reports, routes
+
+    def _members(self) -> dict[str, str]:
+        """Every node that a ring or the configuration names and that was not expelled, as unreachable."""
+        listed = {
+            f"{region['region']}/{node['node']}": node["state"]
+            for region in self._node.regions.shown()
+            for node in region["nodes"]
+        }
+        known = {name.partition("/")[0] for name in listed} | set(self._node.replicator.membership.left_out)
+        unmet = [f"{peer.region}/{peer.node or peer.address}" for peer in self._node.config.peers]
+        listed |= {name: "away" for name in unmet if name.partition("/")[0] not in known}
+        return {name: UNREACHABLE for name, state in listed.items() if state != "expelled"}
+
+    def _peers(self, kind: int = HEALTH) -> list[str]:
+        """The connected nodes whose release answers a kind of request; all answer HEALTH."""
+        return [
+            f"{peer.region}/{peer.node}"
+            for peer in self._node.replicator.peers
+            if any(
+                link is not None and link.session.hello is not None and answers(link.session.hello, kind)
+                for link in (peer.receiver, peer.sender)
+            )
+        ]
+
+    async def _send(self, route: Sequence[str], query: _Query, seconds: float) -> bytes | Outcome:
+        """The answer of the last node of `route`, or of this one if it is empty. A failure has a reason."""
+        hop = (route[0] if route else self._name).removeprefix(f"{self._node.config.region}/")
+        payload = msgspec.msgpack.encode(msgspec.structs.replace(query, route=tuple(route[1:])))
+        outcome = await self._node.remote.ask(hop, INSPECT, payload, seconds)
+        if outcome.data:
+            return outcome.data
+        if outcome.sent:
+            return Outcome(None, outcome.refused or SILENT)
+        # Also unsent: a request of a kind that the peer has not advertised.
+        too_old = route[0] in self._peers() and route[0] not in self._peers(INSPECT)
+        return Outcome(None, TOO_OLD if too_old else UNREACHABLE, sent=False)
+
+    async def _serve(self, payload: bytes, seconds: float) -> bytes:
+        query = msgspec.msgpack.decode(payload, type=_Query)
+        if query.route:
+            answer = await self._send(query.route[:HOPS_MAX], query, seconds)
+            if isinstance(answer, Outcome):
+                raise Unavailable(answer.refused, required=1, alive=0)
+            return answer
+        if query.topic in self.topics:
+            # Wrapped, to tell it from the report with which a release answers a topic that it does not know.
+            return msgspec.msgpack.encode(msgspec.msgpack.encode(self.topics[query.topic]()))
+        if query.key is None:
+            return msgspec.msgpack.encode(self._report())
+        node = self._node
+        if node.coordination.executes(query.key, Level.ONE):
+            return msgspec.msgpack.encode(await self._key_report(query.key, query.previews, seconds))
+        if query.passed_on:
+            raise Unavailable("this node does not serve the key", required=1, alive=0)
+        payload = msgspec.msgpack.encode(msgspec.structs.replace(query, passed_on=True))
+        return await ask_for_key(
+            node.coordination, node.remote, query.key, INSPECT, payload, writes=False, seconds=seconds
+        )
+
+    async def _key_report(self, key: bytes, previews: Sequence[str], seconds: float) -> dict[str, Any]:
+        node = self._node
+
+        async def run(words: list[bytes]) -> Any:
+            reader = hiredis.Reader(replyError=EverwriteError)
+            reader.feed(await node.remote.run_here(request_of(words), Level.ONE, 2, seconds) or b"$-1\r\n")
+            reply = reader.gets()
+            return None if isinstance(reply, EverwriteError) else reply
+
+        report = await key_report(node.store.why(key), origin_names(node.store), previews, run)
+        return {"node": node.config.node, "policy": node.policies.policy_of(key).name, **report}
+
+    def _report(self) -> NodeReport:
+        node = self._node
+        store, latency, listeners = node.store.statistics(), node.frontend.latency()[1], node.health.addresses.own
+        return NodeReport(
+            state=node.state,
+            reasons=node.ready_reasons(),
+            version=software_version(),
+            address=listeners.clients if listeners is not None else None,
+            roles=list(node.config.roles),
+            at_ms=time.time_ns() // 1_000_000,
+            uptime_seconds=node.uptime_seconds,
+            keys=store["keys"],
+            disk_bytes=store["table_bytes"] + store["log_bytes"],
+            clients=node.frontend.connected_clients,
+            reads=list(latency["read"]),
+            writes=list(latency["write"]),
+            links=links_of(node.config.region, node.replicator.statuses(trio.current_time())),
+            peers=self._peers(),
+            vitals=node.monitor.vitals(),
+            configuration_problem=node.configuration.problem(),
+            unsafe_sharing=[str(each) for each in node.sharing.active()],
+            takeovers=node.standby.problems(),
+            **self._placement(),
+        )
+
+    def _placement(self) -> Mapping[str, Any]:
+        """The fields of the report that come from the ring."""
+        host = self._node.ring
+        if host.ring is None:
+            return {}
+        shown = ring_shown(host.ring, *host.states(), host.leadership())
+        if shown["change"] is not None:
+            shown["change"] |= {"moving": len(shown["change"]["moving"])}
+        fields = {"ring": msgspec.convert(shown, RingSummary)}
+        own = next((each for each in shown["nodes"] if each["name"] == self._node.config.node), None)
+        if own is None:
+            return fields
+        same = {name: own[name] for name in ("partitions", "partitions_led", "leaving")}
+        return {**fields, **same, "partitions_filled": own["filled"]}

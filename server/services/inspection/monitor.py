@@ -1,0 +1,125 @@
+"""A node's vital signs: recent errors and hot keys, free disk space, memory, and the time of the last backup."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+import trio
+
+from everwrite.errors import StorageError
+from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.services.inspection.cluster_status import Vitals
+from everwrite.util.resources import memory_capacity, private_memory
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.requests.reactor.frontend import Frontend
+
+__all__ = ["Monitor"]
+
+SAMPLE_SECONDS: Final = 5.0
+WINDOW_SAMPLES: Final = 12
+HOT_KEYS_MAX: Final = 20
+# In a partial sample, a key that was drawn less often is probably noise.
+HOT_DRAWS_MIN: Final = 3
+# A missing key and a failed precondition are results, like a null reply.
+HTTP_RESULTS: Final = (404, 412)
+_LAST_BACKUP: Final = b"backup/last"
+
+
+class _Sample(NamedTuple):
+    """The totals at a time, and the accesses of the hottest keys since the previous sample."""
+
+    at: float
+    replies: int
+    errors: Counter[str]
+    accesses: dict[bytes, float]
+
+
+class Monitor:
+    """Keeps a minute of samples.
+
+    Args:
+        http_responses: Returns the number of responses to HTTP data requests, by status.
+        written: Tells replication of a write to the store.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        store: Database,
+        frontend: Frontend,
+        http_responses: Callable[[], Mapping[int, int]],
+        written: Callable[[], object],
+    ) -> None:
+        self.backup_max_age_seconds = config.backup_max_age_seconds
+        self._directory, self._store, self._frontend = config.data, store, frontend
+        self._http_responses, self._written = http_responses, written
+        self._samples = deque([_Sample(trio.current_time(), 0, Counter(), {})], maxlen=WINDOW_SAMPLES + 1)
+
+    async def run(self) -> None:
+        """Take samples until cancelled."""
+        while True:
+            await next_beat(SAMPLE_SECONDS)
+            self.sample()
+
+    def sample(self) -> None:
+        """Advance the window."""
+        accesses, keys = self._frontend.key_samples.take()
+        least = 1 if accesses == len(keys) else HOT_DRAWS_MIN
+        drawn = Counter(keys).most_common(2 * HOT_KEYS_MAX)
+        hot = {key: draws * accesses / len(keys) for key, draws in drawn if draws >= least}
+        self._samples.append(_Sample(trio.current_time(), *self.totals(), hot))
+
+    def totals(self) -> tuple[int, Counter[str]]:
+        """The replies to this node's Redis and HTTP clients since its start, and the errors by code."""
+        counts, http = self._frontend.reply_counts, self._http_responses()
+        failed = {f"HTTP_{status}": n for status, n in http.items() if status >= 400 and status not in HTTP_RESULTS}
+        errors = Counter(counts.errors())
+        errors.update(failed)
+        return counts.replies + sum(http.values()), errors
+
+    def hot_keys(self) -> list[tuple[float, bytes]]:
+        """Estimated accesses per second with their stored key, highest first."""
+        first, *samples = self._samples
+        accesses = Counter[bytes]()
+        for sample in samples:
+            accesses.update(sample.accesses)
+        return [(count / (samples[-1].at - first.at), key) for key, count in accesses.most_common(HOT_KEYS_MAX)]
+
+    def vitals(self) -> Vitals:
+        """The current figures; replies and errors are those of the window."""
+        first, (replies, errors) = self._samples[0], self.totals()
+        capacity = free = None
+        with suppress(OSError):
+            capacity, _, free = shutil.disk_usage(self._directory)
+        return Vitals(
+            window_seconds=trio.current_time() - first.at,
+            replies=replies - first.replies,
+            errors=dict(errors - first.errors),
+            disk_free_bytes=free,
+            disk_capacity_bytes=capacity,
+            memory_bytes=private_memory(),
+            memory_limit_bytes=memory_capacity(),
+            backup_at_ms=self._backup_at_ms(),
+            backup_max_age_seconds=self.backup_max_age_seconds,
+        )
+
+    def record_backup(self, at_ms: int) -> None:
+        """Tell the whole cluster of a complete backup of its state at this Unix time. Raises `StorageError`."""
+        at_ms = min(at_ms, self._store.now_ms())
+        if at_ms > (self._backup_at_ms() or 0):
+            self._store.system_set(_LAST_BACKUP, msgspec.msgpack.encode(at_ms))
+            self._written()
+
+    def _backup_at_ms(self) -> int | None:
+        with suppress(StorageError, msgspec.DecodeError):  # a failed store must still report
+            for _, entry in self._store.system_items(_LAST_BACKUP):
+                return msgspec.msgpack.decode(entry, type=int)
+        return None

@@ -1,0 +1,92 @@
+"""The slow commands, hot keys and big keys of many nodes, each merged into one list."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix, reserved_range_end
+from everwrite.server.services.inspection.big_keys import BigKeys, Scan
+from everwrite.util.json_bytes import shown_bytes
+
+if TYPE_CHECKING:
+    from everwrite.server.services.inspection.inspector import Inspector
+    from everwrite.server.services.inspection.monitor import Monitor
+
+__all__ = ["Workload"]
+
+ITEMS_MAX: Final = 20
+
+# As in the reply to SLOWLOG GET: id, Unix seconds, microseconds, words, the client's address and name.
+_SlowEntry = tuple[int, int, int, list[bytes], str, str]
+
+
+class Workload:
+    """Each result has `items`, and the `missing` nodes that did not answer. `visible(key)` applies the user's ACL."""
+
+    def __init__(
+        self, inspector: Inspector, monitor: Monitor, big_keys: BigKeys, slow_log: Callable[[], Iterable[object]]
+    ) -> None:
+        self._inspector = inspector
+        inspector.topics |= {
+            "slow_log": lambda: list(islice(slow_log(), ITEMS_MAX)),
+            "hot_keys": monitor.hot_keys,
+            "big_keys": lambda: big_keys.scan,
+            "scan_big_keys": big_keys.start,
+        }
+
+    async def slow_log(self) -> dict[str, Any]:
+        """The newest slow commands of the cluster."""
+        answers, missing = await self._inspector.gather("slow_log", list[_SlowEntry])
+        entries = [(node, entry) for node, log in sorted(answers.items()) for entry in log]
+        entries.sort(key=lambda each: -each[1][1])
+        items = [
+            {
+                "node": node, "at_ms": 1000 * seconds, "duration_seconds": microseconds / 1e6,
+                "command": [shown_bytes(each) for each in words], "client": address, "client_name": name,
+            }
+            for node, (_, seconds, microseconds, words, address, name) in entries[:ITEMS_MAX]
+        ]  # fmt: skip
+        return {"items": items, "missing": missing}
+
+    async def hot_keys(self, visible: Callable[[bytes], bool]) -> dict[str, Any]:
+        """The most used keys of the cluster in the last minute."""
+        answers, missing = await self._inspector.gather("hot_keys", list[tuple[float, bytes]])
+        rates, nodes = Counter[bytes](), dict[bytes, list[str]]()
+        for node, hot in sorted(answers.items()):
+            for rate, key in hot:
+                rates.update({key: rate})
+                nodes.setdefault(key, []).append(node)
+        ranked = ((key, {"per_second": rate, "nodes": nodes[key]}) for key, rate in rates.most_common())
+        return {"items": _items(ranked, visible), "missing": missing}
+
+    async def big_keys(self, visible: Callable[[bytes], bool], *, start: bool) -> dict[str, Any]:
+        """The largest keys that the latest scans in this region have found. `start` begins new scans."""
+        topic = "scan_big_keys" if start else "big_keys"
+        answers, missing = await self._inspector.gather(topic, Scan, own_region=True)
+        scans = answers.values()
+        ranked: dict[bytes, dict[str, Any]] = {}
+        for size, key, kind in sorted((each for scan in scans for each in scan.largest), reverse=True):
+            ranked.setdefault(key, {"bytes": size, "type": kind})
+        progress = [min(1.0, scan.scanned / max(scan.total, 1)) for scan in scans if scan.running]
+        started_at_ms = min((scan.started_at_ms for scan in scans if scan.started_at_ms), default=None)
+        restarted = [node for node, scan in answers.items() if started_at_ms and not scan.started_at_ms]
+        return {
+            "items": _items(ranked.items(), visible),
+            "missing": sorted([*missing, *restarted]),
+            "started_at_ms": started_at_ms,
+            "progress": min(progress, default=None),
+            "errors": {node: scan.error for node, scan in answers.items() if scan.error},
+        }
+
+
+def _items(ranked: Iterable[tuple[bytes, dict[str, Any]]], visible: Callable[[bytes], bool]) -> list[dict[str, Any]]:
+    items = []
+    for stored, fields in ranked:
+        database = database_of(stored)
+        key = stored.removeprefix(database_prefix(database))
+        if (database or reserved_range_end(stored) is None) and visible(key):
+            items.append({"key": shown_bytes(key, whole=True), "database": database_number(database), **fields})
+    return items[:ITEMS_MAX]

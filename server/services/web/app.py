@@ -1,0 +1,220 @@
+"""The ASGI application of a node: its routes, and the error responses that they share.
+
+Routes are matched on the path as it was sent, still percent-encoded: a key is one path segment whatever bytes it holds,
+so that `/v1/keys/a%2Fwhy` is the key `a/why` and never the route `why` of the key `a`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Protocol
+
+from starlette.applications import Starlette
+from starlette.convertors import Convertor, register_url_convertor
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Match, Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from everwrite.errors import EverwriteError
+from everwrite.server.control.rings.ring_changes import Pin, RingHost, Traffic
+from everwrite.server.services.feed.service import Feed
+from everwrite.server.services.inspection.monitor import Monitor
+from everwrite.server.services.web import metrics
+from everwrite.server.services.web.backup_routes import BackupNode, backup_routes
+from everwrite.server.services.web.bodies import error_response, json_response, response_of
+from everwrite.server.services.web.cluster_routes import ClusterNode, cluster_routes
+from everwrite.server.services.web.config_routes import ConfigurationHost, config_routes
+from everwrite.server.services.web.conflict_routes import JournalHost, conflict_routes
+from everwrite.server.services.web.connection import FAILURE
+from everwrite.server.services.web.dashboard_routes import dashboard_routes
+from everwrite.server.services.web.data_routes import DataHost, data_routes
+from everwrite.server.services.web.database_routes import StandbyHost, database_routes
+from everwrite.server.services.web.error_responses import ApiError, response_to
+from everwrite.server.services.web.execution import Buckets
+from everwrite.server.services.web.feed_routes import feed_routes
+from everwrite.server.services.web.home_routes import HomesHost, home_routes
+from everwrite.server.services.web.lab_routes import lab_routes
+from everwrite.server.services.web.openapi import openapi_document
+from everwrite.server.services.web.region_routes import HealthHost, RegionsHost, region_routes
+from everwrite.server.services.web.repair_routes import RepairHost, repair_routes
+from everwrite.server.services.web.ring_routes import ring_routes
+from everwrite.server.services.web.specs import describe
+
+__all__ = ["HttpNode", "make_app", "routes_of"]
+
+
+class HttpCoordination(Buckets, Protocol):
+    """The part of `coordinator.Coordination` that HTTP uses."""
+
+    @property
+    def recovering(self) -> bool: ...
+
+
+class HttpHomes(metrics.MeasuredHomes, HomesHost, Protocol):
+    """The part of `homes.Homes` that HTTP uses."""
+
+    @property
+    def home_of(self) -> Callable[[bytes], str | None]: ...
+
+
+class HttpHealth(metrics.MeasuredHealth, HealthHost, Protocol):
+    """The part of `health_agent.HealthAgent` that HTTP uses."""
+
+
+class HttpJournal(metrics.MeasuredJournal, JournalHost, Protocol):
+    """The part of `journal.Journal` that HTTP uses."""
+
+
+class HttpNode(metrics.MeasuredNode, DataHost, ClusterNode, BackupNode, Protocol):
+    """The part of a node that HTTP serves."""
+
+    @property
+    def monitor(self) -> Monitor: ...
+    @property
+    def coordination(self) -> HttpCoordination: ...
+    @property
+    def feed(self) -> Feed: ...
+    @property
+    def repairs(self) -> RepairHost: ...
+    @property
+    def ring(self) -> RingHost: ...
+    @property
+    def multi_key_traffic(self) -> Traffic: ...
+    @property
+    def pin(self) -> Pin: ...
+    @property
+    def regions(self) -> RegionsHost: ...
+    @property
+    def health(self) -> HttpHealth: ...
+    @property
+    def homes(self) -> HttpHomes: ...
+    @property
+    def configuration(self) -> ConfigurationHost: ...
+    @property
+    def standby(self) -> StandbyHost: ...
+    @property
+    def journal(self) -> HttpJournal: ...
+    @property
+    def state(self) -> str: ...
+    def ready_reasons(self) -> list[str]:
+        """Why the node can't serve now; empty when it can."""
+        ...
+
+
+class _SegmentConvertor(Convertor[str]):
+    """One path segment, still encoded; the empty one is the empty key."""
+
+    regex = "[^/]*"
+
+    def convert(self, value: str) -> str:
+        return value
+
+    def to_string(self, value: str) -> str:
+        return value
+
+
+register_url_convertor("segment", _SegmentConvertor())
+
+
+def routes_of(node: HttpNode) -> list[BaseRoute]:
+    """All routes of a node."""
+    routes = _Routes(node)
+    return [
+        Route("/livez", routes.livez),
+        Route("/readyz", routes.readyz),
+        Route("/metrics", routes.metrics),
+        Route("/openapi.json", routes.openapi),
+        Route("/v1/status", routes.status),
+        *data_routes(node),
+        *feed_routes(
+            lambda: node.feed.subscriptions, lambda: node.state == "draining", lambda: node.frontend.databases
+        ),
+        *repair_routes(node.repairs),
+        *ring_routes(node.ring, node.multi_key_traffic, node.pin),
+        *region_routes(node.regions, node.health),
+        *home_routes(node.homes),
+        *database_routes(node.standby),
+        *conflict_routes(node.policies, node.journal, node.configuration),
+        *config_routes(node.configuration),
+        *backup_routes(node),
+        *cluster_routes(node),
+        *lab_routes(lambda: node.lab),
+        *dashboard_routes(),
+    ]
+
+
+def make_app(node: HttpNode) -> ASGIApp:
+    """The ASGI application of a node. The server below it must give `raw_path`."""
+    app = Starlette(
+        routes=routes_of(node),
+        exception_handlers={
+            HTTPException: _http_error,
+            ApiError: _known_error,
+            EverwriteError: _known_error,
+            Exception: _unexpected_error,
+        },
+    )
+    app.router.redirect_slashes = False
+
+    async def on_raw_path(scope: Scope, receive: Receive, send: Send) -> None:
+        await app({**scope, "path": scope["raw_path"].decode("latin-1")}, receive, send)
+
+    return on_raw_path
+
+
+class _Routes:
+    def __init__(self, node: HttpNode) -> None:
+        self.node = node
+        self._document = cache(lambda app: openapi_document(app.routes))
+
+    async def livez(self, _request: Request) -> Response:
+        """Liveness probe: 200 while the process answers."""
+        return json_response({"live": True})
+
+    @describe(other_statuses={503: "Not ready; `reasons` says why."})
+    async def readyz(self, request: Request) -> Response:
+        """Readiness probe: 200 if the node can serve, else 503."""
+        reasons = self.node.ready_reasons()
+        shown = {"ready": not reasons, "reasons": reasons, "recovering": self.node.coordination.recovering}
+        # HAProxy takes a 404 to mean: send no new clients, but leave the present ones alone.
+        if self.node.state == "draining" and request.query_params.get("draining") == "404":
+            return json_response(shown, 404)
+        return json_response(shown, 503 if reasons else 200)
+
+    @describe(response=str, media_type="text/plain")
+    async def metrics(self, _request: Request) -> Response:
+        """Get the metrics in the Prometheus text format."""
+        return Response(metrics.render(self.node), media_type=metrics.CONTENT_TYPE)
+
+    async def status(self, _request: Request) -> Response:
+        """Get the state of this node and of its peers."""
+        return json_response(self.node.status())
+
+    async def openapi(self, request: Request) -> Response:
+        """Get the OpenAPI document of these routes."""
+        return json_response(self._document(request.app))
+
+
+async def _http_error(request: Request, error: Exception) -> Response:
+    assert isinstance(error, HTTPException)
+    path = request.scope["path"]
+    if error.status_code == 404 and "endpoint" not in request.scope:
+        hint = "; a slash in a key is written %2F" if path.startswith("/v1/keys/") else ""
+        error = HTTPException(404, f"there is nothing at {path[:200]}{hint}")
+    elif error.status_code == 405:
+        # Starlette names only the methods of the first route with this path.
+        same = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
+        allowed = ", ".join(sorted({method for route in same for method in route.methods}))
+        error = HTTPException(405, f"{request.method} is not allowed at {path[:200]}", {"allow": allowed})
+    return response_of(response_to(error))
+
+
+async def _known_error(_request: Request, error: Exception) -> Response:
+    return response_of(response_to(error))
+
+
+async def _unexpected_error(_request: Request, _error: Exception) -> Response:
+    return error_response(500, "internal_error", FAILURE)

@@ -1,0 +1,57 @@
+"""What the routes of the HTTP interface share: JSON out, and small bodies in."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import aclosing
+from typing import Final, TypeVar
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from everwrite.server.services.web.specs import decode_json
+from everwrite.server.services.web.text import Reply, error_json
+
+__all__ = ["BODY_BYTES_MAX", "error_response", "json_body", "json_response", "response_of", "small_body"]
+
+BODY_BYTES_MAX: Final = 64 << 10
+
+T = TypeVar("T")
+
+
+def json_response(content: object, status: int = 200) -> Response:
+    """An answer in JSON."""
+    return Response(json.dumps(content).encode() + b"\n", status, media_type="application/json")
+
+
+def error_response(
+    status: int, code: str, message: str, headers: Mapping[str, str] | None = None, **details: object
+) -> Response:
+    """An error, as `error_json` has it."""
+    return Response(error_json(code, message, **details), status, headers, "application/json")
+
+
+def response_of(reply: Reply) -> Response:
+    """A `Reply` for Starlette."""
+    response = Response(reply.body, reply.status)
+    response.raw_headers += reply.headers
+    return response
+
+
+async def json_body(request: Request, kind: type[T], example: str) -> T:
+    """The small JSON body of a request as `kind`. Raises an error that shows the `example`."""
+    return decode_json(await small_body(request), kind, example)
+
+
+async def small_body(request: Request) -> bytes:
+    """The body of a request that says what shall be done. Raises HTTPException when it is over BODY_BYTES_MAX."""
+    body = b""
+    # Left to the collector, the generator would outlive the request that it reads.
+    async with aclosing(request.stream()) as stream:
+        async for piece in stream:
+            body += piece
+            if len(body) > BODY_BYTES_MAX:
+                raise HTTPException(400, f"the body has at most {BODY_BYTES_MAX} bytes")
+    return body

@@ -1,0 +1,103 @@
+"""The whole cluster from one node: its status, its workload, and one key in every region."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from urllib.parse import quote, urlencode
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.services.inspection.key_report import PREVIEWS, preview_command
+from everwrite.server.services.web.bodies import json_response
+from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
+from everwrite.server.services.web.specs import Parameter, describe, parse_key, parse_query
+from everwrite.util.json_bytes import shown_bytes
+
+if TYPE_CHECKING:
+    from everwrite.server.services.admin.access import Access
+    from everwrite.server.services.inspection.inspector import Inspector
+    from everwrite.server.services.inspection.workload import Workload
+    from everwrite.server.services.web.lab_routes import LabHost
+
+__all__ = ["ClusterNode", "cluster_routes"]
+
+# The key is not a path segment, because browsers remove the segments . and ..
+_KEY_QUERY: Final = (
+    Parameter("key", "The key.", parse=lambda text: parse_key(quote(text, encoding="latin-1").encode()), required=True),
+    Parameter("region", "Ask only this region."),
+)
+
+
+class ClusterNode(Protocol):
+    """The parts of a node that these routes use. `lab` is None outside `everwrite lab`."""
+
+    @property
+    def access(self) -> Access: ...
+    @property
+    def inspector(self) -> Inspector: ...
+    @property
+    def workload(self) -> Workload: ...
+    @property
+    def lab(self) -> LabHost | None: ...
+
+
+def cluster_routes(node: ClusterNode) -> list[Route]:
+    """The routes of /v1/cluster."""
+
+    async def status(_request: Request) -> Response:
+        """Get the status of all regions, nodes and links."""
+        return json_response(await node.inspector.status())
+
+    @describe(query=_KEY_QUERY)
+    async def key_by_region(request: Request) -> Response:
+        """Get a key's value in each region, and why it won."""
+        query = parse_query(request.scope["query_string"], _KEY_QUERY)
+        key, only = query["key"], query.get("region")
+        access, user = node.access, request.scope[USER_KEY]
+        request.scope[AUTHORIZE_KEY](user, (b"EW.WHY", key))
+        previews = [kind for kind in PREVIEWS if access.policy.check(user, preview_command(kind, key)) is None]
+        regions = await node.inspector.key(key, previews, only)
+        if not regions:
+            raise HTTPException(404, f"there is no region {str(only)[:100]!r}")
+        if node.lab is not None and only is None:
+            regions = [await _across_cut(node.lab, request, key, each) if each["error"] else each for each in regions]
+        return json_response({"key": shown_bytes(key, whole=True), "regions": regions})
+
+    def visible(request: Request) -> Callable[[bytes], bool]:
+        return lambda key: node.access.policy.check(request.scope[USER_KEY], [b"TYPE", key]) is None
+
+    async def slow_log(_request: Request) -> Response:
+        """List the newest slow commands of all nodes."""
+        return json_response(await node.workload.slow_log())
+
+    async def hot_keys(request: Request) -> Response:
+        """List the most used keys of the last minute."""
+        return json_response(await node.workload.hot_keys(visible(request)))
+
+    async def big_keys(request: Request) -> Response:
+        """List the largest keys that the last scan of this region has found."""
+        return json_response(await node.workload.big_keys(visible(request), start=False))
+
+    async def scan_big_keys(_request: Request) -> Response:
+        """Start a scan of this region for its largest keys."""
+        return json_response(await node.workload.big_keys(lambda _key: False, start=True))
+
+    return [
+        Route("/v1/cluster", status),
+        Route("/v1/cluster/key", key_by_region),
+        Route("/v1/cluster/slow-log", slow_log),
+        Route("/v1/cluster/hot-keys", hot_keys),
+        Route("/v1/cluster/big-keys", big_keys),
+        Route("/v1/cluster/big-keys", scan_big_keys, methods=["POST"]),
+    ]
+
+
+async def _across_cut(lab: LabHost, request: Request, key: bytes, failed: dict[str, Any]) -> dict[str, Any]:
+    """Ask an isolated region of a lab on its HTTP port, as the same user, so that divergence stays visible."""
+    target = "/v1/cluster/key?" + urlencode({"key": key, "region": failed["region"]})
+    answer = await lab.get(failed["region"], target, request.headers.get("authorization"))
+    return failed if answer is None else dict(answer["regions"][0])

@@ -1,0 +1,121 @@
+"""The configuration of all regions over HTTP: see it and its versions, change it, and have another region lead."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.errors import VersionError
+from everwrite.server.common.settings.global_config import Document
+from everwrite.server.common.settings.global_settings import Value, flat, nested, taken
+from everwrite.server.common.settings.instance_settings import SECTION
+from everwrite.server.control.config_sync.config_agent import Wish
+from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.specs import describe
+
+__all__ = ["ConfigurationHost", "config_routes"]
+
+
+class ConfigurationHost(Protocol):
+    """What a node gives of the configuration; see `config_agent.ConfigAgent`."""
+
+    @property
+    def document(self) -> Document:
+        """What the node goes by."""
+        ...
+
+    async def change(self, wish: Wish) -> Document:
+        """Have something else hold."""
+        ...
+
+
+class ConfigChange(msgspec.Struct, forbid_unknown_fields=True):
+    """What shall hold: all `settings`, or those of a `version`, and then `changes` by path; null takes one out."""
+
+    changes: dict[str, Value | None] = {}
+    settings: dict[str, Any] | None = None
+    version: int | None = None
+    expect: int | None = None
+
+
+class ConfigLeader(msgspec.Struct, forbid_unknown_fields=True):
+    """The region that shall lead; with `force`, also without a majority."""
+
+    region: str
+    force: bool = False
+
+
+def config_routes(host: ConfigurationHost) -> list[Route]:
+    """The routes of /v1/config, and /v1/weights: the part that name servers read without an admin right."""
+
+    async def show(_request: Request) -> Response:
+        """Get the cluster-wide configuration."""
+        return json_response(_shown(host.document))
+
+    async def weights(_request: Request) -> Response:
+        """Get the weights of the regions."""
+        shown = _shown(host.document)
+        regions = shown["settings"].get("regions", {})
+        found = {
+            name: {"weight": each["weight"]}
+            for name, each in regions.items()
+            if isinstance(each, dict) and "weight" in each
+        }
+        return json_response(shown | {"settings": {"regions": found}})
+
+    async def history(_request: Request) -> Response:
+        """List the versions of the configuration."""
+        return json_response(
+            [
+                {"version": each.version, "at_ms": each.at_ms, "by": each.by, "settings": nested(each.settings)}
+                for each in host.document.history
+            ]
+        )
+
+    @describe(body=ConfigChange)
+    async def change(request: Request) -> Response:
+        """Change the cluster-wide configuration."""
+        body = await json_body(request, ConfigChange, '{"changes": {"regions.apac.weight": 0.5}, "expect": 3}')
+        if body.settings is not None and body.version is not None:
+            raise HTTPException(400, "settings and version are mutually exclusive: each is a complete configuration")
+        if path := next((path for path in body.changes if path.startswith(SECTION)), None):
+            raise HTTPException(400, f"{path[:100]} is read-only: `everwrite database` changes it")
+        settings = None if body.settings is None else flat(body.settings)
+        changes = {path: None if value is None else taken(path, value) for path, value in body.changes.items()}
+        return await _answer(Wish(changes, settings, body.version, "", body.expect))
+
+    @describe(body=ConfigLeader)
+    async def lead(request: Request) -> Response:
+        """Make another region the configuration leader."""
+        body = await json_body(request, ConfigLeader, '{"region": "apac"}')
+        if not body.region:
+            raise HTTPException(400, "region is empty: it must name the new leader region")
+        return await _answer(Wish(leader=body.region, forced=body.force))
+
+    async def _answer(wish: Wish) -> Response:
+        try:
+            return json_response(_shown(await host.change(wish)))
+        except VersionError as error:
+            return error_response(409, "other_version", str(error), version=host.document.version)
+
+    return [
+        Route("/v1/weights", weights),
+        Route("/v1/config", show),
+        Route("/v1/config", change, methods=["POST"]),
+        Route("/v1/config/history", history),
+        Route("/v1/config/lead", lead, methods=["POST"]),
+    ]
+
+
+def _shown(document: Document) -> dict[str, Any]:
+    return {
+        "version": document.version,
+        "leader": document.leader or None,
+        "term": document.term,
+        "settings": nested(document.settings),
+    }

@@ -1,0 +1,60 @@
+"""Serves the dashboard's static files."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import resources
+from pathlib import PurePath
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.services.web.specs import describe
+
+__all__ = ["dashboard_routes"]
+
+_MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+_HEADERS: Final = {
+    # Trusted Types without a policy make every assignment of a string to innerHTML and the like throw.
+    "content-security-policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; "
+        "trusted-types 'none'"
+    ),
+    "cross-origin-opener-policy": "same-origin",
+    "referrer-policy": "same-origin",
+    # The files of two releases must not mix after an upgrade.
+    "cache-control": "no-store",
+}
+
+
+def dashboard_routes() -> list[Route]:
+    """The routes of the page and its files."""
+
+    @describe(response=str, media_type="text/html")
+    async def page(_request: Request) -> Response:
+        """Open the dashboard."""
+        return _response("index.html")
+
+    @describe(response=str, media_type="*/*")
+    async def file(request: Request) -> Response:
+        """Get a script, style sheet or image of the dashboard."""
+        return _response(request.path_params["name"])
+
+    return [Route("/", page), Route("/dashboard/{name}", file)]
+
+
+@cache
+def _files() -> dict[str, bytes]:
+    entries = resources.files("everwrite.server.services.web.dashboard").iterdir()
+    return {entry.name: entry.read_bytes() for entry in entries if PurePath(entry.name).suffix in _MEDIA_TYPES}
+
+
+def _response(name: str) -> Response:
+    content = _files().get(name)
+    if content is None:
+        raise HTTPException(404, f"the dashboard has no file {name[:100]!r}")
+    return Response(content, headers=_HEADERS, media_type=_MEDIA_TYPES[PurePath(name).suffix])

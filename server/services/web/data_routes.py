@@ -1,0 +1,228 @@
+"""The data routes of the ASGI application: every operation, key scans, and `why`."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import aclosing
+from typing import Any, Final, Protocol
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.requests.scatter.key_pages import KeyPages
+from everwrite.server.services.web.bodies import json_response, response_of
+from everwrite.server.services.web.conflict_routes import PoliciesHost
+from everwrite.server.services.web.error_responses import ApiError, bad_request
+from everwrite.server.services.web.execution import (
+    FORWARD_WHOLE,
+    OPERATIONS,
+    TOKEN_HEADER,
+    Commands,
+    DataNode,
+    Execution,
+    decoded,
+)
+from everwrite.server.services.web.guard import AUTHORIZE_KEY, USER_KEY
+from everwrite.server.services.web.operations import Operation, json_reply
+from everwrite.server.services.web.specs import (
+    CONSISTENCY,
+    LIMIT,
+    LIMIT_DEFAULT,
+    UNPARSED,
+    Binary,
+    Parameter,
+    binary,
+    choice,
+    describe,
+    parse_key,
+    parse_query,
+)
+from everwrite.server.services.web.text import Reply
+from everwrite.server.services.web.type_operations import Page
+from everwrite.util.json_bytes import shown_bytes
+
+__all__ = ["VALUE_BYTES_MAX", "DataHost", "data_routes"]
+
+VALUE_BYTES_MAX: Final = 64 << 20
+JSON_BYTES_MAX: Final = 16 << 20
+# What all request bodies under way may hold together; a client over it is told to try again.
+BODIES_BYTES_MAX = 256 << 20
+
+
+class _Sessions(Commands, Protocol):
+    async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]: ...
+
+
+class DataHost(DataNode, Protocol):
+    """The part of a node that these routes use."""
+
+    @property
+    def sessions(self) -> _Sessions: ...
+    @property
+    def policies(self) -> PoliciesHost: ...
+    @property
+    def key_pages(self) -> KeyPages: ...
+    def origin_names(self) -> Mapping[int, tuple[str, str]]: ...
+
+
+def _last_key(cursor: str) -> bytes:
+    try:
+        if re.fullmatch("k[A-Za-z0-9_-]*", cursor):
+            return base64.urlsafe_b64decode(cursor[1:] + "==")
+    except binascii.Error:
+        pass
+    raise ValueError("must be the cursor of the previous page")
+
+
+_SCAN_QUERY: Final = (
+    Parameter("prefix", "Only keys that begin with this.", parse=lambda text: text.encode("latin-1")),
+    choice("type", "Only keys of this type.", ("string", "hash", "set", "zset", "list", "stream", "ReJSON-RL")),
+    Parameter(
+        "cursor", "The cursor of the previous page. It is valid at any node, and never expires.", parse=_last_key
+    ),
+    LIMIT,
+    CONSISTENCY,
+)
+
+
+def data_routes(node: DataHost) -> list[Route]:
+    """The routes of /v1/keys and /v1/batch."""
+    bodies = _Bodies()
+
+    @describe(query=_SCAN_QUERY, response=Page[Binary])
+    async def scan(request: Request) -> Response:
+        """List keys in byte order."""
+        query = parse_query(request.scope["query_string"], _SCAN_QUERY)
+        prefix, level = query.get("prefix", b""), query.get("consistency")
+        if level is not None and level.of_regions:
+            raise bad_request("a scan reads one region: its consistency is ONE, LOCAL_QUORUM or ALL")
+        keys, last = await node.key_pages.page(
+            prefix,
+            query.get("cursor"),
+            query.get("limit", LIMIT_DEFAULT),
+            query.get("type", ""),
+            level or node.coordination.level_of([prefix]),
+        )
+        cursor = None if last is None else "k" + base64.urlsafe_b64encode(last).decode().rstrip("=")
+        return response_of(json_reply(Page([binary(key) for key in keys], cursor)))
+
+    async def why(request: Request) -> Response:
+        """Explain why a key holds its value."""
+        key = parse_key(request.path_params["key"].encode("latin-1"))
+        if node.legacy.is_needed(key, Level.ONE, writes=False, forwarded=USER_KEY not in request.scope):
+            return response_of(await node.legacy.why(key))
+        result = await node.sessions.execute([b"EW.EXPLAIN", key], Level.ONE, None)
+        found = msgspec.msgpack.decode(decoded(result.reply))
+        dot = found["visible"]
+        held_by = {} if dot is None else await node.sessions.held_by(key, {dot["origin"]: dot["timestamp"]})
+        shown = presentable(found, node.origin_names())
+        assert isinstance(shown, dict)
+        return json_response(shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by})
+
+    return [
+        Route("/v1/keys", scan),
+        *(
+            Route(each.path.replace("}", ":segment}"), _endpoint(node, each, bodies), methods=[each.method])
+            for each in OPERATIONS
+        ),
+        Route("/v1/keys/{key:segment}/why", why),
+    ]
+
+
+def _endpoint(node: DataNode, operation: Operation, bodies: _Bodies) -> Callable[[Request], Awaitable[Response]]:
+    async def endpoint(request: Request) -> Response:
+        scope, kind = request.scope, operation.spec.body
+        headers = dict(scope["headers"])
+        if TOKEN_HEADER in headers:
+            headers[TOKEN_HEADER] = b",".join(value for name, value in scope["headers"] if name == TOKEN_HEADER)
+        bytes_max = VALUE_BYTES_MAX if kind in UNPARSED else JSON_BYTES_MAX
+        body = b"" if kind is None else await bodies.read(request, bytes_max)
+        # Without a user the request comes from another node, which has authorized it.
+        user, authorize = scope.get(USER_KEY, b""), scope.get(AUTHORIZE_KEY, lambda _user, _command: None)
+        execution = Execution(node, operation)
+        step = execution.begin(
+            scope["raw_path"].split(b"/"),
+            scope["query_string"],
+            headers,
+            body,
+            user,
+            authorize,
+            forwarded=USER_KEY not in scope,
+        )
+        if step is FORWARD_WHOLE:
+            step = await execution.forward_whole()
+        while not isinstance(step, Reply):
+            result = await node.sessions.execute(
+                step,
+                execution.level,
+                execution.positions,
+                within_ms=execution.within_ms,
+                cached=execution.cached,
+            )
+            step = execution.resume_session(result)
+        return response_of(step)
+
+    endpoint.__name__, endpoint.__doc__ = operation.handler.__name__, operation.handler.__doc__
+    vars(endpoint)["spec"] = operation.spec
+    return endpoint
+
+
+class _Bodies:
+    """Reads request bodies within a shared budget."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+
+    async def read(self, request: Request, bytes_max: int) -> bytes:
+        pieces: list[bytes] = []
+        size = 0
+        try:
+            # Left to the collector, the generator would outlive the request that it reads.
+            async with aclosing(request.stream()) as stream:
+                async for piece in stream:
+                    size += len(piece)
+                    self._bytes += len(piece)
+                    if size > bytes_max:
+                        raise HTTPException(413, f"this body has at most {bytes_max} bytes")
+                    if self._bytes > BODIES_BYTES_MAX:
+                        message = f"the values being received hold more than {BODIES_BYTES_MAX} bytes; try again"
+                        raise ApiError(503, "overloaded", message, retry=True, outcome="not applied")
+                    pieces.append(piece)
+            return b"".join(pieces)
+        finally:
+            self._bytes -= size
+
+
+def presentable(value: Any, names: Mapping[int, tuple[str, str]]) -> object:
+    """What `why` says, for JSON: origins named, and 64-bit numbers as text, since many parsers round these."""
+    if isinstance(value, bytes):
+        return shown_bytes(value)
+    if isinstance(value, Mapping):
+        if value and all(isinstance(key, int) for key in value):
+            return [_origin(origin, names) | {"timestamp": str(timestamp)} for origin, timestamp in value.items()]
+        shown: dict[str, object] = {}
+        for key, item in value.items():
+            if key == "origin":
+                shown |= _origin(item, names)
+            elif key == "timestamp" or (key == "value" and isinstance(item, int)):
+                shown[key] = str(item)
+            else:
+                shown[key if isinstance(key, str) else str(shown_bytes(key))] = presentable(item, names)
+        return shown
+    if isinstance(value, list | tuple):
+        return [presentable(item, names) for item in value]
+    return value
+
+
+def _origin(origin: int, names: Mapping[int, tuple[str, str]]) -> dict[str, object]:
+    shown: dict[str, object] = {"origin": f"{origin:016x}"}
+    if origin in names:
+        shown["region"], shown["node"] = names[origin]
+    return shown

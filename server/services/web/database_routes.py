@@ -1,0 +1,118 @@
+"""The instances of regional databases over HTTP: list them, take one over, hand it back, and inspect lost writes."""
+
+from __future__ import annotations
+
+import base64
+from typing import Annotated, Final, Protocol
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
+from everwrite.server.control.database_moves.messages import Discard, Order, Show, ShowLate, Transfer
+from everwrite.server.services.web.bodies import json_body, json_response
+from everwrite.server.services.web.error_responses import bad_request
+from everwrite.server.services.web.specs import Parameter, choice, describe, parse_query
+
+__all__ = ["StandbyHost", "database_routes"]
+
+Number = Annotated[int, msgspec.Meta(ge=1, lt=DATABASES)]
+RegionName = Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
+
+
+class StandbyHost(Protocol):
+    """The part of `standby.service.Standby` that HTTP uses."""
+
+    region: str
+
+    async def order(self, order: Order) -> bytes | None:
+        """The result of an order in JSON; None while it runs."""
+        ...
+
+
+class InstanceChoice(msgspec.Struct, forbid_unknown_fields=True):
+    """The instance of a regional `database` that belongs to `region`."""
+
+    database: Number
+    region: RegionName
+    force: bool = False
+
+
+class SealedChoice(msgspec.Struct, forbid_unknown_fields=True):
+    """A `database` with a home, or the instance of a regional one that belongs to `region`."""
+
+    database: Number
+    region: RegionName | None = None
+    force: bool = False
+
+
+class InstanceTakeover(InstanceChoice, kw_only=True):
+    """The region `to`, by default the node's, is to serve the instance as the database `alias`."""
+
+    alias: Number
+    to: RegionName | None = None
+
+
+def _cursor(text: str) -> bytes:
+    try:
+        return base64.b64decode(text, b"-_", validate=True)
+    except ValueError:
+        raise ValueError("must be the cursor of the previous page") from None
+
+
+_QUERY: Final = (
+    choice("database", "The database. Default: 1.", [str(number) for number in range(1, DATABASES)]),
+    Parameter("region", "The region whose instance was taken over; none for a database with a home."),
+    Parameter("cursor", "The cursor of the previous page.", parse=_cursor),
+)
+_RUNNING: Final = {202: "Still running: repeat the request to wait for its result."}
+_EXAMPLE: Final = '{"database": 1, "region": "apac"}'
+
+
+def database_routes(host: StandbyHost) -> list[Route]:
+    """The routes of /v1/databases."""
+
+    async def answer(order: Order) -> Response:
+        result = await host.order(order)
+        return json_response({"running": True}, 202) if result is None else json_response(msgspec.json.decode(result))
+
+    async def show(_request: Request) -> Response:
+        """List the instances of the regional databases, and the databases whose home was sealed."""
+        return await answer(Show())
+
+    @describe(body=InstanceTakeover, other_statuses=_RUNNING)
+    async def take_over(request: Request) -> Response:
+        """Serve a lost region's instance in another region."""
+        body = await json_body(request, InstanceTakeover, '{"database": 1, "region": "apac", "alias": 9}')
+        if (to := body.to or host.region) == body.region:
+            raise bad_request(f"{to} cannot take over its own database: name another region")
+        return await answer(Transfer(body.database, body.region, to, body.alias, body.force))
+
+    @describe(body=InstanceChoice, other_statuses=_RUNNING)
+    async def hand_back(request: Request) -> Response:
+        """Return an instance to its region."""
+        body = await json_body(request, InstanceChoice, _EXAMPLE)
+        return await answer(Transfer(body.database, body.region, body.region, 0, body.force))
+
+    @describe(query=_QUERY, other_statuses=_RUNNING)
+    async def unreplicated(request: Request) -> Response:
+        """List a page of the writes that a takeover or a sealed move has left out."""
+        query = parse_query(request.scope["query_string"], _QUERY)
+        number, region = int(query.get("database", 1)), query.get("region", ALL_REGIONS)
+        return await answer(ShowLate(number, region, query.get("cursor", b"")))
+
+    @describe(body=SealedChoice, other_statuses=_RUNNING)
+    async def discard(request: Request) -> Response:
+        """Delete the sealed generations of an instance."""
+        body = await json_body(request, SealedChoice, _EXAMPLE)
+        return await answer(Discard(body.database, body.region or ALL_REGIONS, body.force))
+
+    return [
+        Route("/v1/databases", show),
+        Route("/v1/databases/take-over", take_over, methods=["POST"]),
+        Route("/v1/databases/hand-back", hand_back, methods=["POST"]),
+        Route("/v1/databases/unreplicated", unreplicated),
+        Route("/v1/databases/discard", discard, methods=["POST"]),
+    ]

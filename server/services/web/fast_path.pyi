@@ -1,0 +1,21 @@
+from typing import Any, Self, final
+
+from everwrite.server.services.web.adapter import Respond
+from everwrite.server.services.web.guard import Guard
+from everwrite.server.services.web.operations import Operation
+from everwrite.server.services.web.parser import ParsedRequest
+
+BUSY: str
+ISOLATION: list[tuple[bytes, bytes]]
+KEY: bytes
+KEY_BYTES_MAX: int
+OPERATIONS: tuple[Operation, ...]
+RAW_TYPE: tuple[bytes, bytes]
+REVALIDATE: tuple[bytes, bytes]
+TAGGED_BYTES_MAX: int
+
+@final
+class DataFastPath:
+    def __new__(cls, node: Any, guard: Guard) -> Self: ...
+    def start(self, request: ParsedRequest, certified: bool, respond: Respond) -> bool: ...
+    def flush(self) -> None: ...

@@ -1,0 +1,222 @@
+"""Authentication and authorization of HTTP requests. Each route needs the right to one Redis command."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_to_bytes
+
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from everwrite.server.commands.auth.directory import NO_PASSWORD
+from everwrite.server.commands.auth.logins import TooManyLogins
+from everwrite.server.commands.auth.policy import denial_text
+from everwrite.server.commands.auth.rules import DEFAULT
+from everwrite.server.services.web.adapter import CERTIFIED_KEY
+from everwrite.server.services.web.bodies import error_response
+from everwrite.server.services.web.error_responses import ApiError
+from everwrite.server.services.web.execution import OPERATIONS
+from everwrite.server.services.web.operations import KEY
+
+if TYPE_CHECKING:
+    from everwrite.server.services.admin.access import Access
+    from everwrite.server.services.web.origins import Origins
+
+__all__ = [
+    "AUTHORIZE_KEY",
+    "CREDENTIAL_KEY",
+    "ISOLATION",
+    "OPEN",
+    "RULES",
+    "USER_KEY",
+    "Guard",
+    "command_of",
+    "rule_of",
+]
+
+OPEN: Final = ()
+ADMIN: Final = (b"EW.ADMIN",)
+STATUS: Final = (b"INFO",)
+# In the scope of an authorized request: its user, the credential that `Logins.verify` returned, and
+# `authorize(user, command)`, which raises `ApiError`.
+USER_KEY: Final = "everwrite.user"
+CREDENTIAL_KEY: Final = "everwrite.credential"
+AUTHORIZE_KEY: Final = "everwrite.authorize"
+
+# The command that stands for each route. A route without a rule needs ADMIN.
+RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
+    ("GET", "/livez"): OPEN,
+    ("GET", "/readyz"): OPEN,
+    ("GET", "/openapi.json"): STATUS,
+    **{(each.method, re.sub("{.*?}", "{}", each.path)): each.right for each in OPERATIONS},
+    ("GET", "/v1/keys"): (b"SCAN", b"0"),
+    ("GET", "/v1/keys/{}/why"): (b"EW.WHY", KEY),
+    ("GET", "/v1/conflicts"): (b"EW.CONFLICTS",),
+    ("GET", "/v1/conflicts/{}"): (b"EW.CONFLICTS",),
+    ("GET", "/v1/regions/missed"): (b"EW.CONFLICTS",),
+    ("GET", "/v1/changes"): (b"EW.CHANGES",),  # its handler also checks each key
+    ("GET", "/metrics"): STATUS,
+    **{("GET", path): STATUS for path in ("/", "/dashboard/{}", "/v1/cluster", "/v1/lab")},
+    ("GET", "/v1/cluster/key"): STATUS,  # its handler also checks EW.WHY of the key
+    ("GET", "/v1/cluster/slow-log"): (b"SLOWLOG", b"GET"),
+    **{("GET", f"/v1/cluster/{path}"): (b"SCAN", b"0") for path in ("hot-keys", "big-keys")},  # and TYPE of each key
+    ("POST", "/v1/cluster/big-keys"): ADMIN,
+    ("POST", "/v1/backup/completed"): ADMIN,
+    ("POST", "/v1/lab"): ADMIN,
+    **{("GET", f"/v1/backup{path}"): ADMIN for path in ("", "/position", "/table", "/log")},
+    **{(method, "/v1/backup/snapshot"): ADMIN for method in ("POST", "DELETE")},
+    **{
+        ("GET", f"/v1/{path}"): STATUS
+        for path in (
+            "status", "health", "listeners", "share", "regions", "regions/drain", "regions/converged",
+            "homes", "buckets", "ring", "repair", "weights", "databases",
+        )
+    },
+    **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history", "databases/unreplicated")},
+    **{
+        ("POST", f"/v1/{path}"): ADMIN
+        for path in (
+            "buckets", "config", "config/lead", "share", "homes", "repair", "ring/plan", "ring/apply", "ring/pin",
+            "regions/expel", "regions/drain", "regions/converged", "regions/fail", "regions/restore", "regions/plan",
+            "databases/take-over", "databases/hand-back", "databases/discard",
+        )
+    },
+}  # fmt: skip
+
+# One header each: Chromium does not ask for a password if a header has several challenges.
+_CHALLENGES: Final = (b'Basic realm="Everwrite", charset="UTF-8"', b"Bearer")
+# No page of another origin may load a response as a script, an image or a frame.
+ISOLATION: Final = [
+    (b"x-content-type-options", b"nosniff"),
+    (b"cross-origin-resource-policy", b"same-origin"),
+    (b"x-frame-options", b"DENY"),
+]
+
+
+def rule_of(method: str, pattern: str) -> tuple[bytes, ...]:
+    """The rule of a route; `pattern` has `{}` for each parameter."""
+    return RULES.get(("GET" if method == "HEAD" else method, pattern), ADMIN)
+
+
+def command_of(method: str, raw_path: bytes) -> tuple[bytes, ...]:
+    """The command whose right a request needs; empty if it needs none."""
+    segments, key = raw_path.decode("latin-1").split("/"), b""
+    if len(segments) == 3 and segments[1] == "dashboard":
+        segments[2] = "{}"
+    if len(segments) > 3 and segments[2] in ("keys", "conflicts"):
+        key, segments[3] = unquote_to_bytes(segments[3]), "{}"
+        if len(segments) == 6 and (method, "/".join(segments)) not in RULES:
+            segments[5] = "{}"  # a field or member
+    rule = rule_of(method, "/".join(segments))
+    return tuple(key if each is KEY else each for each in rule)
+
+
+def _unauthorized(message: str) -> Response:
+    response = error_response(401, "unauthorized", message)
+    response.raw_headers += [(b"www-authenticate", challenge) for challenge in _CHALLENGES]
+    return response
+
+
+class Guard:
+    """ASGI middleware that passes a request to `app` only if its origin and its user are allowed to make it.
+
+    With `requires_certificate`, only the probes are served to a client without a verified TLS certificate.
+    """
+
+    def __init__(self, app: ASGIApp, access: Access, origins: Origins, *, requires_certificate: bool = False) -> None:
+        self._requires_certificate = requires_certificate
+        self._app, self._access, self._origins = app, access, origins
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_isolated(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message = {**message, "headers": [*message.get("headers", ()), *ISOLATION]}
+            await send(message)
+
+        async def receive_authorized() -> Message:
+            message = await receive()
+            if USER_KEY in scope and message["type"] == "http.request" and not message.get("more_body"):
+                self._authorize_again(scope)
+            return message
+
+        await (await self._refusal(scope) or self._app)(scope, receive_authorized, send_isolated)
+
+    def _authorize_again(self, scope: Scope) -> None:
+        """Raise `ApiError` if the login or its right was revoked while the body arrived, which can take hours."""
+        if not self._access.directory.is_valid(scope[USER_KEY], scope[CREDENTIAL_KEY]):
+            raise ApiError(403, "forbidden", "the login is no longer valid")
+        scope[AUTHORIZE_KEY](scope[USER_KEY], command_of(scope["method"], scope["raw_path"]))
+
+    async def _refusal(self, scope: Scope) -> Response | None:
+        access, method, headers = self._access, scope["method"], dict(scope["headers"])
+        command = command_of(method, scope["raw_path"])
+        anonymous = not (command and access.policy.requires_login)
+        if reason := self._origins.refusal(headers, method, anonymous=anonymous, probe=not command):
+            return error_response(403, "foreign_origin", reason)
+        if not command:
+            return None
+        if self._requires_certificate and not scope.get(CERTIFIED_KEY):
+            return error_response(403, "certificate_required", "a TLS client certificate is required")
+        client = "{}:{}".format(*scope.get("client") or ("unknown", 0))
+        user, password = self._credentials(headers.get(b"authorization", b""))
+        # Without a password, credentials that name no user are meant for something else, such as a proxy.
+        if anonymous and (password is None or user not in access.directory.users):
+            user, scope[CREDENTIAL_KEY] = DEFAULT, NO_PASSWORD
+        elif password is None:
+            return _unauthorized("authentication is required: use Basic or Bearer")
+        else:
+            try:
+                scope[CREDENTIAL_KEY] = await access.logins.verify(user, password, client, "http")
+                if scope[CREDENTIAL_KEY] is None:
+                    return _unauthorized("invalid user or password")
+            except TooManyLogins as error:
+                return error_response(429, "too_many_logins", str(error), {"retry-after": "1"})
+        if (denial := access.policy.check(user, command)) is not None:
+            access.audit.denied(user, client, "http", *denial)
+            return error_response(403, "forbidden", denial_text(user, *denial).removeprefix("NOPERM "))
+        scope[USER_KEY], scope[AUTHORIZE_KEY] = user, partial(self.authorize, client=client)
+        if command == ADMIN and method not in ("GET", "HEAD"):
+            access.audit.acted(user, client, b"%s %s" % (method.encode(), scope["raw_path"]))
+        return None
+
+    def user_of(self, method: str, headers: Mapping[bytes, bytes], *, certified: bool) -> bytes | None:
+        """For the fast path: the user of a request whose origin, certificate and password pass without waiting.
+
+        None for all others, which have to go through the middleware: it hashes passwords, refuses and audits.
+        """
+        access = self._access
+        anonymous = not access.policy.requires_login
+        if self._origins.refusal(headers, method, anonymous=anonymous, probe=False):
+            return None
+        if self._requires_certificate and not certified:
+            return None
+        if anonymous and b"authorization" not in headers:
+            return DEFAULT
+        user, password = self._credentials(headers.get(b"authorization", b""))
+        return None if password is None or access.logins.recall(user, password) is None else user
+
+    def authorize(self, user: bytes, command: Sequence[bytes], *, client: str | None) -> None:
+        """Raise `ApiError` unless `user` may run a command. A denial is audited if there is a `client` address."""
+        if (denial := self._access.policy.check(user, command)) is not None:
+            if client is not None:
+                self._access.audit.denied(user, client, "http", *denial)
+            raise ApiError(403, "forbidden", denial_text(user, *denial).removeprefix("NOPERM "))
+
+    def _credentials(self, header: bytes) -> tuple[bytes, bytes | None]:
+        """The user and password of an Authorization header. A bearer token is "user:password", or a password."""
+        scheme, _, token = header.partition(b" ")
+        token = token.strip()
+        if scheme.lower() == b"basic":
+            try:
+                user, _, password = base64.b64decode(token, validate=True).partition(b":")
+            except ValueError:
+                return DEFAULT, None
+            return user or DEFAULT, password
+        if scheme.lower() != b"bearer":
+            return DEFAULT, None
+        user, colon, password = token.partition(b":")
+        return (user, password) if colon and user in self._access.directory.users else (DEFAULT, token)

@@ -1,0 +1,67 @@
+"""The homes of buckets over HTTP: see them, and move one."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, Protocol
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
+from everwrite.server.services.web.bodies import json_body, json_response
+from everwrite.server.services.web.specs import describe
+
+__all__ = ["HomesHost", "home_routes"]
+
+
+class HomesHost(Protocol):
+    """What a node gives of the homes."""
+
+    def shown(self) -> list[dict[str, Any]]:
+        """Every bucket that has a home, see docs/reference/http.md."""
+        ...
+
+    async def move(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None, seal: bool) -> None:
+        """Move a home; see `homes.Homes.move`."""
+        ...
+
+
+class HomeMove(msgspec.Struct, forbid_unknown_fields=True):
+    """A move of a `prefix` or a `database`; without a `region` the keys have no home afterwards."""
+
+    prefix: Annotated[str, msgspec.Meta(min_length=1, max_length=PREFIX_CHARACTERS_MAX)] | None = None
+    database: Annotated[int, msgspec.Meta(ge=1, lt=DATABASES)] | None = None
+    region: Annotated[str, msgspec.Meta(min_length=1)] | None = None
+    force: bool = False
+    failover: Literal["manual", "automatic"] | None = None
+    seal: bool = False
+
+    def __post_init__(self) -> None:
+        if (self.prefix is None) == (self.database is None):
+            raise ValueError("give either `prefix` or `database`")
+
+    @property
+    def stored_prefix(self) -> bytes:
+        """The prefix of the stored keys that move."""
+        return database_prefix(self.database or 0) + (self.prefix or "").encode()
+
+
+def home_routes(host: HomesHost) -> list[Route]:
+    """The routes of /v1/homes."""
+
+    async def show(_request: Request) -> Response:
+        """List the buckets and databases that have a home region."""
+        return json_response(host.shown())
+
+    @describe(body=HomeMove)
+    async def move(request: Request) -> Response:
+        """Move the home region of a bucket or database."""
+        body = await json_body(request, HomeMove, '{"prefix": "orders:", "region": "apac"}')
+        automatic = None if body.failover is None else body.failover == "automatic"
+        await host.move(body.stored_prefix, body.region or "", force=body.force, automatic=automatic, seal=body.seal)
+        return json_response(host.shown())
+
+    return [Route("/v1/homes", show), Route("/v1/homes", move, methods=["POST"])]

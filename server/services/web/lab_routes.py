@@ -1,0 +1,59 @@
+"""The controls of `everwrite lab` over HTTP, for the dashboard. A node outside a lab has none."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal, Protocol
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from everwrite.errors import EverwriteError
+from everwrite.server.services.web.bodies import error_response, json_body, json_response
+from everwrite.server.services.web.specs import describe
+
+__all__ = ["LabHost", "lab_routes"]
+
+
+class LabHost(Protocol):
+    """The lab that started a node; see `labs.node_link.LabLink`."""
+
+    async def run(self, command: str, arguments: list[str]) -> dict[str, Any]: ...
+    async def get(self, region: str, target: str, authorization: str | None) -> Any: ...
+
+
+class LabCommand(msgspec.Struct, forbid_unknown_fields=True):
+    """A command of the lab, with regions or nodes as its arguments; `load` takes `start` or `stop`."""
+
+    command: Literal["cut", "heal", "kill", "start", "recover", "load"]
+    arguments: list[str] = []
+
+
+def lab_routes(lab_of: Callable[[], LabHost | None]) -> list[Route]:
+    """The routes of /v1/lab."""
+
+    async def show(_request: Request) -> Response:
+        """Get the lab's nodes, cut links and demo load, or `{"active": false}` outside a lab."""
+        lab = lab_of()
+        return json_response({"active": False}) if lab is None else await _run(lab, "overview", [])
+
+    @describe(body=LabCommand)
+    async def control(request: Request) -> Response:
+        """In a lab, cut or heal links, kill or start nodes, or switch the demo load."""
+        lab = lab_of()
+        if lab is None:
+            raise HTTPException(404, "this node was not started by `everwrite lab`")
+        body = await json_body(request, LabCommand, '{"command": "cut", "arguments": ["us-east", "apac"]}')
+        return await _run(lab, body.command, body.arguments)
+
+    return [Route("/v1/lab", show), Route("/v1/lab", control, methods=["POST"])]
+
+
+async def _run(lab: LabHost, command: str, arguments: list[str]) -> Response:
+    try:
+        return json_response({"active": True, **await lab.run(command, arguments)})
+    except EverwriteError as error:
+        return error_response(409, "lab_refused", str(error))

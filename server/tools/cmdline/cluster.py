@@ -1,0 +1,203 @@
+"""`everwrite cluster`: generate the files of all nodes from one cluster file."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from everwrite.errors import ConfigError
+from everwrite.server.tools.cmdline.login import login_options
+from everwrite.server.tools.cmdline.node_api import NodeAddress, call_node
+from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.ring import traffic_lines
+
+if TYPE_CHECKING:
+    from everwrite.server.common.settings.bundles import Bundle
+    from everwrite.server.common.settings.cluster_file import Cluster, Member
+
+__all__ = ["cluster"]
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+NODE = "NODE=ADDRESS[,SETTING=VALUE]"
+
+
+@click.group()
+def cluster() -> None:
+    """Generate each node's files from one cluster file.
+
+    See docs/guides/deployment.md. These commands only write files; they contact no node unless given --node.
+    """
+
+
+def _file_options(command: Command) -> Command:
+    directory = click.option(
+        "--directory", type=click.Path(path_type=Path, file_okay=False), metavar="DIR",
+        help="The cluster directory.  [default: the cluster's name, beside FILE]",
+    )  # fmt: skip
+    return click.argument("file", type=click.Path(path_type=Path))(directory(output_option(command)))
+
+
+@cluster.command()
+@_file_options
+def init(file: Path, directory: Path | None, output: str) -> None:
+    """Write a bundle for each node of the cluster file FILE.
+
+    The first run generates the certificate authority and the password. Later runs keep them, update the bundles, and
+    renew certificates that expire within 90 days.
+    """
+    from everwrite.server.common.settings.bundles import write_bundles
+    from everwrite.server.common.settings.cluster_file import parse_cluster
+    from everwrite.server.common.settings.config import read_text
+
+    parsed = parse_cluster(read_text(file), str(file))
+    directory = directory or file.parent / parsed.name
+    _report(parsed, directory, write_bundles(parsed, directory), output)
+
+
+@cluster.command("add-node")
+@_file_options
+@click.argument("region")
+@click.argument("members", nargs=-1, required=True, metavar=f"{NODE}...")
+@click.option(
+    "--node", "address", type=NodeAddress(), metavar="HOST:PORT",
+    help="HTTP address of a node of REGION, to ask which commands the new nodes would break.",
+)  # fmt: skip
+@login_options
+def add_node(
+    file: Path, region: str, members: tuple[str, ...], directory: Path | None, output: str, address: str | None
+) -> None:
+    """Add nodes to REGION in FILE, and write their bundles.
+
+    Once started, they join the region's ring and receive their share of the keys. No other node needs a restart.
+    If that would separate keys that the region's transactions or scripts use together, they wait for `everwrite ring
+    apply`.
+    """
+    _add(file, region, members, directory, output, new_region=False, address=address)
+
+
+@cluster.command("add-region")
+@_file_options
+@click.argument("region")
+@click.argument("members", nargs=-1, required=True, metavar=f"{NODE}...")
+def add_region(file: Path, region: str, members: tuple[str, ...], directory: Path | None, output: str) -> None:
+    """Add REGION with its nodes to FILE, and write their bundles.
+
+    Once started, they copy all data from the other regions. No other node needs a restart.
+    """
+    _add(file, region, members, directory, output, new_region=True)
+
+
+def _add(
+    file: Path,
+    region: str,
+    nodes: tuple[str, ...],
+    directory: Path | None,
+    output: str,
+    *,
+    new_region: bool,
+    address: str | None = None,
+) -> None:
+    from everwrite.server.common.settings.bundles import FOUNDERS_FILE, write_bundles
+    from everwrite.server.common.settings.cluster_file import parse_cluster, with_nodes
+    from everwrite.server.common.settings.config import read_text
+
+    text, entries = read_text(file), dict(map(_node, nodes))
+    before = parse_cluster(text, str(file))
+    directory = directory or file.parent / before.name
+    regions = list(dict.fromkeys(member.region for member in before.members))
+    if not (directory / FOUNDERS_FILE).exists():
+        raise ConfigError(f"{directory}: is not a cluster directory: run `everwrite cluster init`, or give --directory")
+    if new_region and region in regions:
+        raise ConfigError(f"{file}: has region {region} already: use `everwrite cluster add-node`")
+    if not new_region and region not in regions:
+        raise ConfigError(
+            f"{file}: has no region {region}, only {', '.join(regions)}: use `everwrite cluster add-region`"
+        )
+    if len(entries) < len(nodes):
+        raise ConfigError("a node is named twice")
+    if taken := [member.name for member in before.members if member.name in entries]:
+        raise ConfigError(f"{file}: has {', '.join(taken)} already: `everwrite cluster init` writes its bundle again")
+    text = with_nodes(text, str(file), region, entries)
+    after = parse_cluster(text, str(file))
+    added = {each.name for each in after.members} - {each.name for each in before.members}
+    plan = None if address is None else _plan(address, region, [each for each in after.members if each.name in added])
+    bundles = write_bundles(after, directory, new_region=region if new_region else None)
+    _replace_text(file, text)
+    _report(after, directory, [bundle for bundle in bundles if bundle.node in added], output, plan)
+    if output == "json" or new_region:
+        return
+    data_nodes = [each for each in after.members if each.region == region and "data" in each.setting("roles")]
+    if plan is not None:
+        for line in traffic_lines(plan):
+            click.echo(line)
+    elif any(each.name in entries and len(data_nodes) > each.setting("replication_factor") for each in data_nodes):
+        echo_line(
+            f"{region} will be sharded: the keys of one transaction or script then need a common {{hash tag}}. If its "
+            "traffic lacks one, the new nodes wait for an operator; --node or `everwrite ring plan` lists that traffic."
+        )
+
+
+def _plan(address: str, region: str, members: list[Member]) -> Any:
+    """The answer of a running node to `POST /v1/ring/plan` for adding `members`."""
+    peers = (member.peer() for member in members)
+    added = [
+        {"name": each.node, "address": each.address, "weight": each.weight, "rack": each.rack, "roles": each.roles}
+        for each in peers
+    ]
+    plan = call_node(address, "POST", "/v1/ring/plan", json.dumps({"add": added}).encode())
+    if plan["region"] != region:
+        raise ConfigError(f"--node: {address} is in region {plan['region']}, not in {region}")
+    return plan
+
+
+def _node(text: str) -> tuple[str, dict[str, Any]]:
+    (name, _, address), *settings = (part.partition("=") for part in text.split(","))
+    if not (name and address and all(key and value for key, _, value in settings)):
+        raise click.UsageError(f"{text!r} must be {NODE}")
+    return name, {"address": address, **{key: _value(key, value) for key, _, value in settings}}
+
+
+def _value(key: str, text: str) -> Any:
+    """A setting from the command line, as the type that it has in TOML."""
+    if key == "roles":
+        return text.split("+")
+    try:
+        value = json.loads(text)
+    except (ValueError, RecursionError):
+        return text
+    is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    return value if is_number and key != "rack" else text
+
+
+def _replace_text(file: Path, text: str) -> None:
+    from everwrite.server.common.settings.certs import replace_file
+
+    try:
+        replace_file(file.resolve(), text.encode(), mode=file.stat().st_mode & 0o777)
+    except OSError as error:
+        raise ConfigError(f"{file}: can't be written: {error.strerror}") from error
+
+
+def _report(parsed: Cluster, directory: Path, bundles: list[Bundle], output: str, plan: Any = None) -> None:
+    from everwrite.server.tools.labs.view import columns
+
+    if output == "json":
+        nodes = [bundle._asdict() for bundle in bundles]
+        shown = {"cluster": parsed.name, "directory": directory, "nodes": nodes}
+        if plan is not None:
+            shown["multi_key_traffic"] = plan.get("multi_key_traffic")
+        click.echo(json.dumps(shown, indent=2, default=str))
+        return
+    rows = [("region", "node", "address", "bundle", "status")]
+    rows += [(each.region, each.node, each.address, str(each.path), each.status) for each in bundles]
+    click.echo(columns(rows))
+    echo_line(f"Install each bundle as /etc/everwrite on its host. Keep {directory} private, and back it up.")
+    echo_line(
+        f"To log in, use {directory / 'password'}" + (f" and {directory / 'ca.pem'}." if parsed.client_tls else ".")
+    )

@@ -1,0 +1,285 @@
+"""`everwrite config`: the settings that hold in all regions, their versions, and who may change them."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from everwrite.errors import ConfigError, UnreachableError
+from everwrite.server.tools.cmdline.exabgp import exabgp
+from everwrite.server.tools.cmdline.haproxy import haproxy
+from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
+
+__all__ = ["config"]
+
+LOOK_SECONDS = 0.5
+
+expect_option = click.option(
+    "--expect", type=click.IntRange(0), metavar="VERSION", help="Only if this is the current version."
+)
+
+
+@click.group()
+def config() -> None:
+    """Show and change cluster-wide settings.
+
+    `show` prints the settings of a single node. docs/reference/settings.md lists both kinds.
+    """
+
+
+config.add_command(exabgp)
+config.add_command(haproxy)
+
+
+@config.command()
+@click.argument("paths", nargs=-1, metavar="[PATH ...]")
+@node_option
+@output_option
+def get(paths: tuple[str, ...], address: str, output: str) -> None:
+    """Show the current settings.
+
+    Shows all of them, or those at or below each PATH.
+    """
+    found = call_node(address, "GET", "/v1/config")
+    if output == "json" and not paths:
+        click.echo(json.dumps(found, indent=2))
+        return
+    settings = _flat(found["settings"])
+    chosen = {
+        path: value
+        for path, value in settings.items()
+        if not paths or any(path == each or path.startswith(f"{each}.") for each in paths)
+    }
+    if paths and not chosen:
+        raise ConfigError(f"{', '.join(paths)}: not set in version {found['version']}")
+    if output == "json":
+        click.echo(json.dumps(chosen, indent=2))
+        return
+    if not paths:
+        _tell(found)
+    for path, value in sorted(chosen.items()):
+        echo_line(f"{path}={_text(value)}")
+
+
+@config.command("set")
+@click.argument("pairs", nargs=-1, metavar="[PATH=VALUE ...]")
+@click.option("--file", type=click.Path(path_type=Path), help="TOML, or JSON (.json), with the complete settings.")
+@expect_option
+@node_option
+@output_option
+def set_settings(pairs: tuple[str, ...], file: Path | None, expect: int | None, address: str, output: str) -> None:
+    """Change settings atomically in all regions.
+
+    For example `regions.apac.weight=0.5` or `buckets.cart:.policy=siblings`. `PATH=` removes a setting.
+    """
+    from everwrite.server.common.settings.global_settings import flat, nested, parse_pairs, read_file
+
+    if not pairs and file is None:
+        raise click.UsageError("give a setting, such as regions.apac.weight=0.5, or --file")
+    body: dict[str, Any] = {"changes": parse_pairs(pairs)}
+    if file is not None:
+        content = read_file(file)
+        try:
+            body["settings"] = nested(flat(content))
+        except ConfigError as error:
+            raise ConfigError(f"{file}: {error}") from None
+    _change(address, body, expect, output)
+
+
+@config.command()
+@click.argument("version", type=click.IntRange(1))
+@click.option("--with-nodes", is_flag=True, help="Also return the rings to the nodes of that version.")
+@click.option("--dry-run", is_flag=True, help="Only show the settings that would change.")
+@expect_option
+@node_option
+@output_option
+def rollback(version: int, with_nodes: bool, dry_run: bool, expect: int | None, address: str, output: str) -> None:
+    """Restore an earlier VERSION as a new version."""
+    body: dict[str, Any] = {"version": version}
+    if with_nodes:
+        kept = {each["version"]: each["settings"] for each in call_node(address, "GET", "/v1/config/history")}
+        if "nodes" not in kept.get(version, {}):
+            raise ConfigError(f"version {version} lists no nodes, or is not retained: see `everwrite config history`")
+        body = {"settings": {name: table for name, table in kept[version].items() if name != "rings"}}
+    if dry_run:
+        _preview_rollback(address, version, expect, output, with_nodes=with_nodes)
+    else:
+        _change(address, body, expect, output)
+
+
+def _preview_rollback(address: str, version: int, expect: int | None, output: str, *, with_nodes: bool) -> None:
+    from everwrite.server.common.settings.instance_settings import with_instances_of
+    from everwrite.server.common.settings.ring_settings import with_rings_of
+
+    kept = {each["version"]: each["settings"] for each in call_node(address, "GET", "/v1/config/history")}
+    if version not in kept:
+        raise ConfigError(f"version {version} is not retained: see `everwrite config history`")
+    if expect not in (None, max(kept)):
+        raise ConfigError(f"the current version is {max(kept)}, not {expect}")
+    before, after = (_flat(kept[each] | {"rings": {}}) for each in (max(kept), version))
+    after = with_instances_of(after, before)
+    _tell_differences(before, after if with_nodes else with_rings_of(after, before), output)
+    if output != "json":
+        click.echo(DRY_RUN_NOTE)
+
+
+@config.command()
+@node_option
+@output_option
+def history(address: str, output: str) -> None:
+    """List the retained versions and their changes.
+
+    The newest comes last.
+    """
+    versions = call_node(address, "GET", "/v1/config/history")
+    if output == "json":
+        click.echo(json.dumps(versions, indent=2))
+        return
+    for number, each in enumerate(versions):
+        _tell_version(each, versions[number - 1] if number else None)
+
+
+@config.command()
+@click.argument("versions", nargs=-1, type=click.IntRange(0), metavar="[FROM [TO]]")
+@node_option
+@output_option
+def diff(versions: tuple[int, ...], address: str, output: str) -> None:
+    """Compare two versions.
+
+    By default, the previous version and the current one.
+    """
+    if len(versions) > 2:
+        raise click.UsageError("name at most two versions")
+    known = {0: {}} | {each["version"]: each for each in call_node(address, "GET", "/v1/config/history")}
+    newest = max(known)
+    before, after = (*versions, *((newest,) if versions else (max(0, newest - 1), newest)))[:2]
+    if missing := {before, after} - known.keys():
+        kept = ", ".join(str(each) for each in sorted(known) if each)
+        raise ConfigError(f"version {min(missing)} is not retained; retained versions: {kept or 'none yet'}")
+    _tell_differences(known[before].get("settings", {}), known[after].get("settings", {}), output)
+
+
+def _tell_differences(before: Any, after: Any, output: str) -> None:
+    from everwrite.server.common.settings.global_settings import differences
+
+    found = differences(_flat(before), _flat(after))
+    if output == "json":
+        click.echo(json.dumps([{"path": path, "before": old, "after": new} for path, old, new in found], indent=2))
+        return
+    for line in _lines(found):
+        echo_line(line)
+
+
+@config.command()
+@click.argument("region")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Bypass consensus after permanent quorum loss.")
+def lead(region: str, address: str, output: str, force: bool) -> None:
+    """Make REGION the configuration leader.
+
+    Works also when the current leader is down. A majority of the regions must agree, or etcd if it is used. Changes
+    that the previous leader has not committed are discarded.
+    """
+    body = json.dumps({"region": region, "force": force}).encode()
+    _tell_found(call_node(address, "POST", "/v1/config/lead", body), output)
+
+
+@config.command()
+@node_option
+@output_option
+def watch(address: str, output: str) -> None:
+    """Print each new version that a node applies.
+
+    Runs until interrupted.
+    """
+    last: dict[str, Any] | None = None
+    while True:
+        try:
+            versions = call_node(address, "GET", "/v1/config/history")
+        except UnreachableError:
+            # It may be restarted meanwhile; at first it's a mistake.
+            if last is None:
+                raise
+            versions = []
+        if last is None:
+            last = versions[-1] if versions else {"version": 0, "settings": {}}
+            _tell_watched(last, None, output)
+        for each in versions:
+            if each["version"] > last["version"]:
+                _tell_watched(each, last, output)
+                last = each
+        time.sleep(LOOK_SECONDS)
+
+
+def _change(address: str, body: dict[str, Any], expect: int | None, output: str) -> None:
+    found = call_node(address, "POST", "/v1/config", json.dumps(body | {"expect": expect}).encode())
+    _tell_found(found, output)
+
+
+# ---- what is shown ----
+
+
+def _flat(tables: Any) -> dict[str, Any]:
+    """Settings by path, also such as this release doesn't know."""
+    found: dict[str, Any] = {}
+    for name, item in tables.items():
+        if isinstance(item, dict):
+            found |= {f"{name}.{path}": value for path, value in _flat(item).items()}
+        else:
+            found[name] = item
+    return found
+
+
+def _text(value: Any) -> str:
+    return (
+        {True: "on", False: "off"}[value]
+        if isinstance(value, bool)
+        else f"{value:g}"
+        if isinstance(value, int | float)
+        else str(value)
+    )
+
+
+def _tell_found(found: Any, output: str) -> None:
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+    else:
+        _tell(found)
+
+
+def _tell(found: Any) -> None:
+    who = f"{found['leader']} leads in term {found['term']}" if found["leader"] else "no settings have been made yet"
+    echo_line(f"version {found['version']}, {who}")
+
+
+def _tell_version(each: Mapping[str, Any], before: Mapping[str, Any] | None) -> None:
+    from everwrite.server.common.settings.global_settings import differences
+
+    made = f", {shown_time(each['at_ms'])}, by {each['by']}" if "by" in each else ""
+    echo_line(f"version {each['version']}{made}")
+    # Of the oldest one that is kept nobody knows what it has changed.
+    known = before["settings"] if before is not None else {}
+    for line in _lines(differences(_flat(known), _flat(each["settings"]))):
+        echo_line(f"  {line}")
+
+
+def _tell_watched(each: Mapping[str, Any], before: Mapping[str, Any] | None, output: str) -> None:
+    if output == "json":
+        click.echo(json.dumps(each))
+    else:
+        _tell_version(each, before)
+
+
+def _lines(found: Iterable[tuple[str, Any, Any]]) -> Iterable[str]:
+    for path, before, after in found:
+        if before is not None:
+            yield f"- {path}={_text(before)}"
+        if after is not None:
+            yield f"+ {path}={_text(after)}"

@@ -1,0 +1,295 @@
+"""`everwrite conflicts`: see what lost against concurrent writes, bring it back, and try another policy on it."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import click
+
+from everwrite.errors import ConfigError, ServerError
+from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
+from everwrite.util.choices import parse_choice
+from everwrite.util.quantities import plural
+from everwrite.util.terminal import escape
+
+__all__ = ["bucket", "conflicts", "why"]
+
+VALUE_SHOWN = 60
+RULES = ("lww", "type", "expiry", "replace")
+
+
+# ---- buckets ----
+
+
+@click.group()
+def bucket() -> None:
+    """Show and change conflict policies by key prefix."""
+
+
+@bucket.command("list")
+@node_option
+@output_option
+def show_buckets(address: str, output: str) -> None:
+    """Show the buckets that have a policy."""
+    _tell_buckets(call_node(address, "GET", "/v1/buckets"), output)
+
+
+@bucket.command("set")
+@click.argument("prefix")
+@click.argument("settings", nargs=-1, required=True, metavar="policy=lww|siblings|custom [resolver=MODULE:FUNCTION]")
+@node_option
+@output_option
+def set_bucket(prefix: str, settings: tuple[str, ...], address: str, output: str) -> None:
+    """Set the policy for the keys with PREFIX.
+
+    It applies in all regions. lww: the last writer wins, and losers go to the conflict journal. siblings: concurrent
+    values are kept until a write that has seen them. custom: a resolver merges them on read. Values written under
+    another policy stay readable.
+    """
+    given = dict(setting.partition("=")[::2] for setting in settings)
+    if unknown := given.keys() - {"policy", "resolver"}:
+        raise click.BadParameter(f"{min(unknown)} is not a bucket setting: use policy or resolver")
+    body = json.dumps({"prefix": prefix, **given}).encode()
+    _tell_buckets(call_node(address, "POST", "/v1/buckets", body), output)
+
+
+@bucket.command("clear")
+@click.argument("prefix")
+@node_option
+@output_option
+def clear_bucket(prefix: str, address: str, output: str) -> None:
+    """Remove a bucket's policy.
+
+    The policy of the next shorter prefix then applies, or lww.
+    """
+    _tell_buckets(call_node(address, "POST", "/v1/buckets", json.dumps({"prefix": prefix}).encode()), output)
+
+
+def _tell_buckets(buckets: Any, output: str) -> None:
+    from everwrite.server.tools.labs.view import columns
+
+    if output == "json":
+        click.echo(json.dumps(buckets, indent=2))
+        return
+    rows = [("prefix", "policy", "resolver")]
+    rows += [(each["prefix"], each["policy"], each["resolver"] or "-") for each in buckets]
+    click.echo(columns(rows))
+
+
+# ---- the journal ----
+
+
+@click.group()
+def conflicts() -> None:
+    """Inspect conflicts, and restore lost values."""
+
+
+def _filters(command: Any) -> Any:
+    for option in (
+        click.option(
+            "--limit",
+            type=click.IntRange(1, 10_000),
+            default=100,
+            show_default=True,
+            help="Maximum number of conflicts.",
+        ),
+        click.option("--until", "until_ms", type=int, metavar="MS", help="Resolved before this Unix time in ms."),
+        click.option("--since", "since_ms", type=int, metavar="MS", help="Resolved since this Unix time in ms."),
+        click.option("--rule", type=click.Choice(RULES, case_sensitive=False), help="Resolved by this rule."),
+        click.option("--region", help="The losing write came from this region."),
+        click.option("--prefix", help="Only keys with this prefix."),
+    ):
+        command = option(command)
+    return command
+
+
+def _find(address: str, **filters: Any) -> Any:
+    query = urlencode({name: value for name, value in filters.items() if value is not None})
+    return call_node(address, "GET", f"/v1/conflicts?{query}")
+
+
+@conflicts.command("list")
+@_filters
+@node_option
+@output_option
+def show_conflicts(address: str, output: str, **filters: Any) -> None:
+    """List the newest conflicts on a node."""
+    from everwrite.server.tools.labs.view import columns
+
+    found = _find(address, **filters)
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+        return
+    rows = [("id", "key", "rule", "lost", "written in", "at", "won")]
+    for each in found:
+        loser, winner = each["loser"], each["winner"]
+        rows.append(
+            (
+                each["id"], _shown(each["key"]), each["rule"], _lost(each), _place(loser), shown_time(loser["at_ms"]),
+                f"{'a replacement' if each['rule'] == 'replace' else _shown(winner['value'])} in {_place(winner)}",
+            )
+        )  # fmt: skip
+    click.echo(columns(rows))
+
+
+@conflicts.command("show")
+@click.argument("name", metavar="ID")
+@node_option
+def show_conflict(name: str, address: str) -> None:
+    """Show one conflict in full, as JSON."""
+    click.echo(json.dumps(call_node(address, "GET", f"/v1/conflicts/{quote(name, safe='')}"), indent=2))
+
+
+@conflicts.command()
+@_filters
+@node_option
+def export(address: str, **filters: Any) -> None:
+    """Print conflicts with full values, as JSON lines."""
+    for each in _find(address, **filters):
+        click.echo(json.dumps(call_node(address, "GET", f"/v1/conflicts/{each['id']}")))
+
+
+@conflicts.command()
+@click.argument("names", nargs=-1, required=True, metavar="ID ...")
+@node_option
+def restore(names: tuple[str, ...], address: str) -> None:
+    """Restore a losing value in all regions.
+
+    It is written again, as an ordinary write.
+    """
+    several = [call_node(address, "GET", f"/v1/conflicts/{quote(name, safe='')}") for name in names]
+    # A set or a map may be there in several parts, of which the newest has to come first: it stays.
+    several.sort(key=lambda found: "" if found["type"] == "string" else found["id"], reverse=True)
+    # A value in a JSON document is overwritten, so there the newest comes last.
+    paths = [found for found in several if _is_json_path(found)]
+    for found in [*(found for found in several if not _is_json_path(found)), *reversed(paths)]:
+        key = _bytes(found["key"])
+        value = found["loser"]["value"]
+        path = f"/v1/keys/{quote(key, safe='')}"
+        replaces = found["rule"] == "replace"
+        if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
+            raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
+        if found["type"] != "string":
+            # Even without its content: the key may still have it, beside what shows.
+            content = json.dumps(found.get("content") or []).encode()
+            call_node(address, "PUT", f"{path}?type={quote(found['type'])}{'&replace=true' * replaces}", content)
+            result = f"has {_shown(value)} again" if _is_json_path(found) else f"is a {found['type']}"
+            echo_line(f"{_shown(found['key'])} {result}")
+            continue
+        call_node(address, "DELETE" if value is None else "PUT", path, None if value is None else _bytes(value))
+        echo_line(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
+
+
+def _is_json_path(conflict: Any) -> bool:
+    """Whether two writes of the same path in a document have conflicted."""
+    return (conflict["type"], conflict["rule"]) == ("json", "lww")
+
+
+@conflicts.command()
+@click.option("--bucket", "prefix", required=True, help="The bucket's key prefix.")
+@click.option("--policy", required=True, metavar="lww|siblings|custom:MODULE:FUNCTION", help="The policy to try.")
+@click.option("--apply", "applies", is_flag=True, help="Also set the policy for the bucket.")
+@click.option(
+    "--limit", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Maximum number of conflicts."
+)
+@node_option
+@output_option
+def replay(prefix: str, policy: str, applies: bool, limit: int, address: str, output: str) -> None:
+    """Replay a bucket's conflicts under another policy."""
+    from everwrite.server.tools.labs.view import columns
+
+    name, _, resolver = policy.partition(":")
+    try:
+        name = parse_choice(name, ("lww", "siblings", "custom"))
+    except ValueError:
+        name = ""
+    if not name or (name == "custom") != bool(resolver):
+        raise click.BadParameter("must be lww, siblings or custom:MODULE:FUNCTION", param_hint="--policy")
+    rows = [("key", "shows", "would show")]
+    for each in _find(address, prefix=prefix, rule="lww", limit=limit):
+        whole = call_node(address, "GET", f"/v1/conflicts/{each['id']}")
+        rows.append((_shown(whole["key"]), _shown(whole["winner"]["value"]), _otherwise(whole, name, resolver)))
+    if output == "json":
+        click.echo(json.dumps([dict(zip(rows[0], row, strict=True)) for row in rows[1:]], indent=2))
+    else:
+        differ = sum(row[1] != row[2] for row in rows[1:])
+        click.echo(columns([rows[0], *(row for row in rows[1:] if row[1] != row[2])]))
+        echo_line(f"{differ} of {plural(len(rows) - 1, 'conflict')} would have been resolved differently")
+    if applies:
+        body = json.dumps({"prefix": prefix, "policy": name, "resolver": resolver}).encode()
+        call_node(address, "POST", "/v1/buckets", body)
+        echo_line(f"{prefix} has the policy {name} now", err=output == "json")
+
+
+def _otherwise(conflict: Any, policy: str, resolver: str) -> str:
+    """What a key would have shown."""
+    writes = [each for each in (conflict["loser"], conflict["winner"]) if each["value"] is not None]
+    if conflict["type"] != "string":
+        return _shown(conflict["winner"]["value"])  # policies apply to strings only
+    if policy == "lww" or len(writes) < 2:
+        return _shown(conflict["winner"]["value"]) if policy == "lww" or not writes else _shown(writes[0]["value"])
+    if policy == "siblings":
+        return " and ".join(_shown(each["value"]) for each in writes)
+    from everwrite.server.requests.conflicts.resolver_worker import Question, Sibling, resolve
+
+    siblings = [
+        Sibling(
+            _bytes(each["value"]), each["region"], each["node"], each["at_ms"], int(each["origin"], 16),
+            int(each["timestamp"]),
+        )
+        for each in writes
+    ]  # fmt: skip
+    answer = resolve(Question(resolver, siblings))
+    return f"no value ({answer.reason})" if answer.value is None else _shown_bytes(answer.value)
+
+
+# ---- one key ----
+
+
+@click.command()
+@click.argument("key")
+@node_option
+def why(key: str, address: str) -> None:
+    """Explain why a key has its value.
+
+    Shows its writer, the writes that lost, the rule that decided, and the nodes that have it.
+    """
+    click.echo(json.dumps(call_node(address, "GET", f"/v1/keys/{quote(key, safe='')}/why"), indent=2))
+
+
+# ---- what is shown ----
+
+
+def _bytes(shown: Any) -> bytes:
+    """The bytes that `bodies.shown_bytes` has shown whole. Raises ConfigError when they weren't."""
+    if "text" in shown:
+        return str(shown["text"]).encode()
+    if "base64" in shown:
+        return base64.b64decode(shown["base64"])
+    raise ConfigError(f"a value of {shown.get('bytes')} bytes is too large to show in full")
+
+
+def _shown(value: Any) -> str:
+    if value is None:
+        return "nothing"
+    return f"{value['bytes']} bytes" if "bytes" in value else _shown_bytes(_bytes(value))
+
+
+def _shown_bytes(value: bytes) -> str:
+    text = escape(value)
+    return text if len(text) <= VALUE_SHOWN else f"{text[:VALUE_SHOWN]}..."
+
+
+def _lost(conflict: Any) -> str:
+    if conflict["value_left_out"]:
+        return "a large value"
+    has_value = conflict["type"] == "string" or conflict["loser"]["value"] is not None
+    return _shown(conflict["loser"]["value"]) if has_value else f"a {conflict['type']}"
+
+
+def _place(write: Any) -> str:
+    return str(write["region"] or write["origin"])

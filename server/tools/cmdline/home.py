@@ -1,0 +1,106 @@
+"""`everwrite home`: see in which regions buckets are written, and move one."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import click
+
+from everwrite.crdt.database_keys import DATABASES
+from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.options import output_option, shown_time
+
+__all__ = ["home"]
+
+_database_option = click.option("--database", is_flag=True, help="PREFIX is the number of a Redis database.")
+
+
+@click.group()
+def home() -> None:
+    """Show and move the home regions of buckets and databases."""
+
+
+@home.command("list")
+@node_option
+@output_option
+def show(address: str, output: str) -> None:
+    """Show the buckets and databases that have a home region."""
+    _tell(call_node(address, "GET", "/v1/homes"), output)
+
+
+@home.command()
+@click.argument("prefix")
+@click.argument("region")
+@node_option
+@output_option
+@_database_option
+@click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
+@click.option(
+    "--seal",
+    is_flag=True,
+    help="With --force and --database: never merge the old home's late writes; see `everwrite database unreplicated`.",
+)
+@click.option(
+    "--failover",
+    type=click.Choice(["manual", "automatic"]),
+    help="Whether a majority of the regions elects another home when this one fails. Default: as before, or manual.",
+)
+def move(
+    prefix: str,
+    region: str,
+    address: str,
+    output: str,
+    *,
+    database: bool,
+    force: bool,
+    seal: bool,
+    failover: str | None,
+) -> None:
+    """Make REGION the home of the keys with PREFIX.
+
+    No write is lost: writes wait, up to their deadline, until the new home has all writes of the old one. Every node of
+    every region must acknowledge the move.
+    """
+    fields = _keys(prefix, database=database) | ({"failover": failover} if failover else {})
+    _tell(_move(address, fields | ({"seal": True} if seal else {}), region, force=force), output)
+
+
+@home.command()
+@click.argument("prefix")
+@node_option
+@output_option
+@_database_option
+@click.option("--force", is_flag=True, help="Skip unreachable nodes.")
+def clear(prefix: str, address: str, output: str, database: bool, force: bool) -> None:
+    """Let every region write the keys with PREFIX."""
+    _tell(_move(address, _keys(prefix, database=database), None, force=force), output)
+
+
+def _keys(prefix: str, *, database: bool) -> dict[str, object]:
+    if not database:
+        return {"prefix": prefix}
+    if prefix not in map(str, range(1, DATABASES)):
+        raise click.UsageError(f"--database takes a number from 1 to {DATABASES - 1}, not {prefix!r}")
+    return {"database": int(prefix)}
+
+
+def _move(address: str, fields: dict[str, object], region: str | None, *, force: bool) -> Any:
+    body = json.dumps({**fields, "region": region, "force": force}).encode()
+    return call_node(address, "POST", "/v1/homes", body)
+
+
+def _tell(homes: Any, output: str) -> None:
+    from everwrite.server.tools.labs.view import columns
+
+    if output == "json":
+        click.echo(json.dumps(homes, indent=2))
+        return
+    rows = [("prefix", "home", "since", "failover")]
+    for each in homes:
+        since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
+        since = "not finished: move it again" if each["moving"] else since
+        since += ", being copied: writes wait" if each.get("sealing") else ""
+        name = f"database {each['database']}" if each.get("database") else each["prefix"]
+        rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
+    click.echo(columns(rows))

@@ -1,0 +1,157 @@
+"""`everwrite lane`: what only the stores of an expelled region have, and how it is written anew."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.util.quantities import plural
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.tools.lane import Addition, Part, Shown
+
+__all__ = ["lane"]
+
+_SHOWN_CHARACTERS: Final = 40
+
+
+@click.command()
+@click.argument("expelled", metavar="EXPELLED...", type=click.Path(path_type=Path), nargs=-1, required=True)
+@click.option(
+    "--into",
+    "into",
+    metavar="STORE",
+    type=click.Path(path_type=Path),
+    required=True,
+    multiple=True,
+    help="Data directory of an up-to-date node; for a sharded region, repeat it for every node.",
+)
+@click.option("--replay", is_flag=True, help="Write the keys to STORE; otherwise it is not changed.")
+@click.option("--incomplete", is_flag=True, help="Continue despite missing directories or updates.")
+@output_option
+def lane(expelled: tuple[Path, ...], into: tuple[Path, ...], replay: bool, incomplete: bool, output: str) -> None:
+    """Recover unreplicated writes of an expelled region.
+
+    EXPELLED are the data directories of all nodes of the expelled region. STORE is that of any other node, or of a new
+    node of the region that has caught up. All these nodes must be stopped. For each key, shows its value in STORE, and
+    the value that it would have if the writes had been replicated. With --replay that value is written to STORE as a
+    new write, which replicates when its node starts. Later writes win over older ones, and deletes are not undone.
+
+    In a sharded region each node has a part of the keys: give --into for every node.
+
+    --incomplete continues although directories, and so some keys, are missing, and although STORE lacks updates of a
+    node that was removed or replaced. Use it only if no other node has those updates: they are replayed as new writes,
+    and would win over later ones.
+    """
+    import everwrite
+    from everwrite.tools.lane import additions
+    from everwrite.tools.lane import replay as write_anew
+
+    with ExitStack() as stack:
+        others = [stack.enter_context(everwrite.open(path, create=False)) for path in expelled]
+        stores = [stack.enter_context(everwrite.open(path, create=False)) for path in into]
+        for path, store in zip(into, stores, strict=True):
+            _check_caught_up(others, store, path, incomplete=incomplete)
+        found = (write_anew if replay else additions)(_parts(others), _parts(stores), incomplete=incomplete)
+        if output == "json":
+            for addition in found:
+                click.echo(json.dumps(_as_json(addition)))
+            return
+        written = left = 0
+        for addition in found:
+            echo_line(_line(addition))
+            written += not addition.by_hand
+            left += bool(addition.by_hand)
+    click.echo(
+        f"{plural(written, 'key')} {'written' if replay else 'to write with --replay'}, {left} to resolve manually"
+    )
+
+
+def _parts(stores: Sequence[Database]) -> list[Part]:
+    """The stores, each with what its node has of the keys."""
+    from everwrite.server.replication.replicator.bootstrap import filled_partitions
+    from everwrite.tools.lane import Part
+
+    return [Part(store, filled_partitions(store)) for store in stores]
+
+
+def _check_caught_up(others: Sequence[Database], store: Database, folder: Path, *, incomplete: bool) -> None:
+    """Raise ConfigError when the store has yet to get anything: it would be written twice then, and win over newer.
+
+    `incomplete`: what nobody writes as any more won't come.
+    """
+    from everwrite.errors import ConfigError
+    from everwrite.server.common.placement.file import RingFile, decode_rings
+    from everwrite.server.replication.protocol.expulsions import is_over, is_over_for_good
+    from everwrite.server.replication.protocol.reports import origin_names
+    from everwrite.tools.lane import beyond
+
+    known = RingFile(folder, "ring").load()
+    rings = {ring.region: ring for ring in decode_rings(known)} if known is not None else {}
+    for origin in beyond(others, store):
+        if is_over_for_good(store, origin):
+            continue
+        if not is_over(store, origin, rings):
+            raise ConfigError(
+                f"{store.path}: it lacks updates of the store {origin >> 16:012x}, which wasn't expelled and may "
+                "still send them: let its node run until it has caught up, or expel the region (everwrite region expel)"
+            )
+        if not incomplete:
+            raise ConfigError(
+                f"{store.path}: it lacks updates of the store {origin >> 16:012x}, that of "
+                f"{'/'.join(origin_names(store)[origin])}, which has left its region or was replaced; other nodes may "
+                "still send them: let the node run until it has caught up, or add --incomplete if no node has them"
+            )
+
+
+def _line(addition: Addition) -> str:
+    hint = f"  ({addition.by_hand})" if addition.by_hand else ""
+    return f"{_text(addition.key)}: {_summary(addition.now)} -> {_summary(addition.then)}{hint}"
+
+
+def _summary(shown: Shown) -> str:
+    if shown.value is None:
+        return "nothing"
+    if isinstance(shown.value, dict | set):
+        return f"{shown.kind} of {len(shown.value)}"
+    text = repr(shown.value).removeprefix("b")
+    return text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."
+
+
+def _as_json(addition: Addition) -> dict[str, Any]:
+    return {
+        "key": _text(addition.key),
+        "now": {
+            "type": addition.now.kind,
+            "value": _plain(addition.now.value),
+            "expires_at_ms": addition.now.deadline_ms,
+        },
+        "then": {
+            "type": addition.then.kind,
+            "value": _plain(addition.then.value),
+            "expires_at_ms": addition.then.deadline_ms,
+        },
+        "by_hand": addition.by_hand or None,
+    }
+
+
+def _plain(value: Any) -> Any:
+    """A value as JSON has it: bytes that are no text with \\x.. in it."""
+    if isinstance(value, bytes):
+        return _text(value)
+    if isinstance(value, dict):
+        return [[_plain(name), _plain(each)] for name, each in value.items()]
+    if isinstance(value, set | tuple):
+        return [_plain(each) for each in (sorted(value) if isinstance(value, set) else value)]
+    return value
+
+
+def _text(value: bytes) -> str:
+    return value.decode("utf-8", "backslashreplace")

@@ -1,0 +1,76 @@
+"""`everwrite ring migrate`: move stopped nodes to another placement rule."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import ExitStack
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from everwrite.server.tools.cmdline.options import output_option
+
+__all__ = ["migrate"]
+
+
+@click.command()
+@click.argument("paths", metavar="STORE...", type=click.Path(path_type=Path), nargs=-1, required=True)
+@click.option(
+    "--to", "rule", type=click.Choice(["slots", "hash-tags", "whole-key"]), default="hash-tags", show_default=True,
+    help="The new placement rule. Without this option, stores with slots keep them.",
+)  # fmt: skip
+@click.option("--pin", "pins", multiple=True, metavar="PREFIX", help="Keep a bucket on one replica set; name them all.")
+@click.option(
+    "--pin-database", "databases", type=click.IntRange(0, 15), multiple=True, metavar="NUMBER",
+    help="Keep a Redis database on one replica set; name them all.",
+)  # fmt: skip
+@click.option(
+    "--exchange", type=click.Path(path_type=Path, file_okay=False), metavar="DIRECTORY",
+    help="Where the nodes of a sharded cluster leave keys for each other.",
+)  # fmt: skip
+@click.option("--cancel", is_flag=True, help="Keep the old rule; only while no node of the cluster has finished.")
+@output_option
+def migrate(
+    paths: tuple[Path, ...],
+    rule: str,
+    pins: tuple[str, ...],
+    exchange: Path | None,
+    cancel: bool,
+    output: str,
+    databases: tuple[int, ...] = (),
+) -> None:
+    """Change how keys map to partitions, offline.
+
+    STORE are the data directories of stopped nodes. Stop the whole cluster, and run the same command for every node of
+    every region. In a sharded cluster a node finishes once the exchange directory has the files of all data nodes;
+    until then the exit status is 1. Repeat the command after copying these files, and after any interruption.
+    """
+    import everwrite
+    from everwrite.crdt.database_keys import database_pin
+    from everwrite.server.replication.protocol import placement_migration
+
+    with ExitStack() as stack:
+        stores = [stack.enter_context(everwrite.open(path, create=False, background=False)) for path in paths]
+        defaulted = click.get_current_context().get_parameter_source("rule") is click.core.ParameterSource.DEFAULT
+        if defaulted and any(store.placement.slots for store in stores):
+            rule = "slots"
+        if cancel:
+            results = [placement_migration.Migration(store, exchange).cancel() for store in stores]
+        else:
+            prefixes = [*map(os.fsencode, pins), *map(database_pin, databases)]
+            results = placement_migration.migrate(
+                stores, exchange, hash_tags=rule != "whole-key", pins=prefixes, slots=rule == "slots"
+            )
+    for each in results:
+        if output == "json":
+            click.echo(json.dumps(asdict(each)))
+        elif each.waits_for:
+            click.echo(
+                f"{each.node}: exported; repeat when {exchange} has the current files of {', '.join(each.waits_for)}"
+            )
+        else:
+            click.echo(f"{each.node}: places keys by {each.placement}")
+    if any(each.waits_for for each in results):
+        click.get_current_context().exit(1)

@@ -1,0 +1,334 @@
+"""`everwrite region`: see the regions, take one out of service or declare it failed, and give one up that is gone for
+good."""
+
+from __future__ import annotations
+
+import getpass
+import json
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import click
+
+from everwrite.errors import ServerError, UnreachableError
+from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
+from everwrite.util.quantities import plural
+
+__all__ = ["region"]
+
+LOOK_SECONDS = 0.1
+KEYS_SHOWN = 20
+
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only show the plan and what prevents it.")
+
+
+@click.group()
+def region() -> None:
+    """List, drain, fail over and expel regions."""
+
+
+@region.command("list")
+@node_option
+@output_option
+def show(address: str, output: str) -> None:
+    """List the regions, their nodes and connections."""
+    _tell(call_node(address, "GET", "/v1/regions"), output)
+
+
+@region.command()
+@click.argument("name", metavar="REGION")
+@click.option("--to", metavar="REGION", required=True, help="The region that takes over its writes.")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Skip unreachable nodes, which may still accept writes.")
+@dry_run_option
+def drain(name: str, to: str, address: str, output: str, force: bool, dry_run: bool) -> None:
+    """Take a region out of service without losing a write.
+
+    Its clients' writes are forwarded to another region; they can still read locally. Convergence of all regions is then
+    verified, after which the region can be stopped.
+    """
+    if dry_run:
+        _tell_plan(address, output, {"action": "drain", "region": name, "to": to}, force=force)
+        return
+    again = f"`everwrite region drain {name} --to {to}` resumes it, `everwrite region restore {name}` undoes it"
+    body = json.dumps({"region": name, "to": to, "force": force}).encode()
+    with _when_cut_short(f"the node continues the operation: `everwrite region list` shows if {name} is drained"):
+        found = call_node(address, "POST", "/v1/regions/drain", body)
+        while found["state"] == "running" and not found["drained"]:
+            found = _look_again(address, "/v1/regions/drain")
+    if found["drained"] and output != "json":
+        echo_line(f"writes in {name} are now forwarded to {to}")
+    with _when_cut_short(f"{name} is drained, and its nodes continue to transfer their rights: {again}"):
+        _follow_drain(address, found, name, to, again)
+    with _when_cut_short(f"{name} is drained, but may still have unreplicated writes: {again}"):
+        found = _prove(address)
+    if found["state"] != "done":
+        raise ServerError(
+            f"{address}: {name} is drained, but convergence was not verified: {found['reason']}. Before it is "
+            "stopped permanently, `everwrite region converged` should succeed"
+        )
+    if output == "json":
+        click.echo(json.dumps(call_node(address, "GET", "/v1/regions"), indent=2))
+    else:
+        echo_line(f"{name} has no unreplicated writes: it can be stopped, and expelled if it will not return")
+
+
+def _follow_drain(address: str, found: Any, name: str, to: str, again: str) -> None:
+    """Wait until a drain is done; says on standard error how far it is. Raises `ServerError` when it fails."""
+    shown = ""
+    while found["state"] == "running":
+        line = (
+            f"{', '.join(found['nodes_left'])} still to hand over rights of bounded counters: "
+            f"{plural(found['counters'], 'counter')} so far"
+        )
+        if found["nodes_left"] and line != shown:
+            echo_line(line, err=True)
+            shown = line
+        found = _look_again(address, "/v1/regions/drain")
+    if (found["region"], found["to"]) != (name, to):
+        raise ServerError(f"{address} was restarted, or drains another region: {again}")
+    if found["state"] != "done" and found["drained"]:
+        raise ServerError(
+            f"{address}: {name} is drained, but the transfer of rights is incomplete: {found['reason']}. {again}"
+        )
+    if found["state"] != "done":
+        raise ServerError(f"{address}: {name} isn't drained: {found['reason']}")
+
+
+@contextmanager
+def _when_cut_short(truth: str) -> Iterator[None]:
+    """Say how things stand when somebody interrupts the command, or the node gives no answer."""
+    try:
+        yield
+    except (KeyboardInterrupt, UnreachableError):
+        click.echo(truth, err=True)
+        raise
+
+
+@region.command()
+@click.argument("name", metavar="REGION")
+@click.option("--reason", default="", help="A reason to show to operators.")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Even if no other region is up.")
+@dry_run_option
+def fail(name: str, reason: str, address: str, output: str, force: bool, dry_run: bool) -> None:
+    """Declare a region failed, whatever its health.
+
+    `everwrite dns` sends clients elsewhere until `everwrite region restore`. The region is not stopped, and its
+    connected clients can continue.
+    """
+    if dry_run:
+        _tell_plan(address, output, {"action": "fail", "region": name}, force=force)
+        return
+    body = json.dumps({"region": name, "by": _user(), "reason": reason, "force": force}).encode()
+    regions = call_node(address, "POST", "/v1/regions/fail", body)
+    if output == "json":
+        click.echo(json.dumps(regions, indent=2))
+    else:
+        echo_line(f"{name} counts as unhealthy until `everwrite region restore {name}`")
+
+
+@region.command()
+@click.argument("name", metavar="REGION")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Skip unreachable nodes.")
+@dry_run_option
+def restore(name: str, address: str, output: str, force: bool, dry_run: bool) -> None:
+    """Return a drained or failed region to service."""
+    if dry_run:
+        _tell_plan(address, output, {"action": "restore", "region": name}, force=force)
+        return
+    body = json.dumps({"region": name, "force": force}).encode()
+    _tell(call_node(address, "POST", "/v1/regions/restore", body), output)
+
+
+@region.command()
+@click.argument("name", metavar="REGION", required=False)
+@node_option
+@output_option
+def missed(name: str | None, address: str, output: str) -> None:
+    """List the writes that a failed region had not replicated.
+
+    They are known once the region has recovered and sent them.
+    """
+    found = [each for each in call_node(address, "GET", "/v1/regions/missed") if name in (None, each["region"])]
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+        return
+    for each in found:
+        _tell_missed(each)
+    if not found:
+        echo_line(f"this node has not seen {name or 'any region'} fail")
+
+
+@region.command()
+@click.argument("name", metavar="REGION")
+@node_option
+@output_option
+@click.option("--force", is_flag=True, help="Even if it is connected, or another region is not.")
+@dry_run_option
+def expel(name: str, address: str, output: str, force: bool, dry_run: bool) -> None:
+    """Remove a permanently lost region.
+
+    Tombstone garbage collection and majorities of regions no longer wait for it. Its stores are refused from then on;
+    it may rejoin with empty ones. Its unreplicated writes stay in its data directories, and `everwrite lane` recovers
+    them.
+    """
+    # Older nodes refuse a request with the field dry_run.
+    body = {"region": name, "force": force} | ({"dry_run": True} if dry_run else {})
+    regions = call_node(address, "POST", "/v1/regions/expel", json.dumps(body).encode())
+    _tell(regions, output)
+    if dry_run and output != "json":
+        echo_line(f"would expel {name}, and refuse its stores permanently")
+        for each in regions:
+            if each["drained_to"] == name:
+                echo_line(f"would refuse writes in {each['region']}, which is drained to {name}")
+            if each["region"] == name and each["homes"]:
+                echo_line(f"would refuse writes to the buckets whose home it is: {', '.join(each['homes'])}")
+        click.echo(DRY_RUN_NOTE)
+
+
+@region.command()
+@node_option
+@output_option
+def converged(address: str, output: str) -> None:
+    """Verify up to which time all regions have converged.
+
+    Once all writes acknowledged before the start have replicated, each node in the region of --node compares digests
+    with the other regions. Differences are repaired.
+    """
+    found = _prove(address)
+    if found["state"] != "done":
+        raise ServerError(f"{address}: convergence was not verified: {found['reason']}")
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+        return
+    echo_line(f"{', '.join(found['regions'])} converged up to {shown_time(found['as_of_ms'])}")
+    if found["keys_differed"]:
+        echo_line(f"{plural(found['keys_differed'], 'key')} differed at first, usually because of concurrent writes")
+
+
+def _prove(address: str) -> Any:
+    """Have a node prove that all regions are equal; what came of it."""
+    found = call_node(address, "POST", "/v1/regions/converged")
+    before = found.get("ended", 0)
+    while found["state"] == "running":
+        # Others may ask for proofs all the time. The second that ends has begun after this one was asked for.
+        if found.get("ended", 0) >= before + 2:
+            return found | {"state": "failed" if found["reason"] else "done"}
+        found = _look_again(address, "/v1/regions/converged")
+    return found
+
+
+def _look_again(address: str, path: str) -> Any:
+    time.sleep(LOOK_SECONDS)
+    return call_node(address, "GET", path)
+
+
+def _tell(regions: Any, output: str) -> None:
+    from everwrite.server.tools.labs.view import columns
+
+    if output == "json":
+        click.echo(json.dumps(regions, indent=2))
+        return
+    rows = [("region", "node", "store", "state")]
+    rows += [
+        (
+            each["region"],
+            node["node"],
+            node["store"] or "unknown",
+            node["state"] + (f", drained to {each['drained_to']}" if each["drained_to"] else ""),
+        )
+        for each in regions
+        for node in each["nodes"]
+    ]
+    click.echo(columns(rows))
+    for line in _left_behind(regions):
+        echo_line(line)
+
+
+def _left_behind(regions: Any) -> list[str]:
+    """What nobody writes any more, since it was to be written in a region that was expelled, and how to mend it."""
+    lines = []
+    for gone in [each["region"] for each in regions if {node["state"] for node in each["nodes"]} == {"expelled"}]:
+        for each in regions:
+            if each["drained_to"] == gone:
+                name = each["region"]
+                lines.append(f"{name} is drained to {gone}, which is gone: `everwrite region restore {name}`")
+            if each["region"] == gone:
+                lines += [
+                    f"{name} is written in {gone}, which is gone: `everwrite home move {_home_argument(name)} REGION`"
+                    for name in each["homes"]
+                ]
+    return lines
+
+
+def _home_argument(name: str) -> str:
+    return f"--{name}" if name.startswith("database ") else f"'{name}'"
+
+
+def _user() -> str:
+    """Who calls, as the system knows him."""
+    try:
+        return getpass.getuser()[:100]
+    except (KeyError, OSError):  # one without a name
+        return "somebody"
+
+
+def _tell_plan(address: str, output: str, asked: dict[str, str], *, force: bool) -> None:
+    """Show what something would do; exit status 1 when it can't be done."""
+    found = call_node(address, "POST", "/v1/regions/plan", json.dumps(asked).encode())
+    prevented = [each for each in found["obstacles"] if not (force and each["forced"])]
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+    else:
+        for each in found["obstacles"]:
+            echo_line(f"prevented: {each['why']}" + (" (--force overrides this)" if each["forced"] else ""))
+        for line in [*found["effects"], *_circumstances(found)]:
+            echo_line(line)
+        click.echo("nothing was changed")
+    if prevented:
+        raise SystemExit(1)
+
+
+def _circumstances(found: Any) -> list[str]:
+    """What there is to know before a region is out of service."""
+    if found["action"] == "restore" or not found["effects"]:
+        return []
+    name, majority = found["region"], found["majority"]
+    lines = [
+        f"{each['node']} lacks {plural(each['changes'], 'change')} of {name}, {each['seconds']:.1f} s"
+        for each in found["lag"]
+    ] or [f"no node of another region reports its lag behind {name}"]
+    enough = "enough" if majority["enough"] else "too few"
+    lines.append(
+        f"without {name} {majority['left']} of {plural(majority['regions'], 'region')} can be reached: {enough} for "
+        f"GLOBAL_QUORUM and SERIAL, which need {majority['required']}"
+    )
+    if found["away"]:
+        lines.append(f"unreachable in {name}: {', '.join(found['away'])}")
+    return lines
+
+
+def _tell_missed(found: Any) -> None:
+    name, count, bound = found["region"], found["writes"], "" if found["exact"] else "at least "
+    writes_have = bound + plural(count, "unreplicated write has", "unreplicated writes have")
+    ended = f"{name} failed at {shown_time(found['ended_ms'])}"
+    state = {
+        "away": "its unreplicated writes will be known when it recovers",
+        "arriving": f"{writes_have} arrived so far, and more may follow",
+        "complete": f"{writes_have} now arrived" if count or bound else "all writes were replicated",
+        "given up": f"it was expelled; {bound}{plural(count, 'write')} had arrived late",
+    }[found["state"]]
+    echo_line(f"{ended}: {state}")
+    for each in found["keys"][:KEYS_SHOWN]:
+        key = each["key"].get("text", each["key"])
+        echo_line(f"  {shown_time(each['at_ms'])} {each['node']} {key}")
+    if found["writes"] > KEYS_SHOWN:
+        echo_line(f"  ... {found['writes'] - KEYS_SHOWN} more, of which --output json shows some")

@@ -1,0 +1,258 @@
+"""`everwrite import` and `everwrite export`."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import re
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from everwrite.errors import ConfigError
+from everwrite.server.commands.auth.passwords import read_password_file
+from everwrite.server.tools.cmdline.login import LOGIN_HINT, Login, current_login, login_options
+from everwrite.server.tools.cmdline.options import echo_line, output_option, stop_on_signal
+from everwrite.server.tools.cmdline.progress import ProgressLine
+from everwrite.util.quantities import plural
+
+if TYPE_CHECKING:
+    from everwrite.server.tools.transfer.connection import Endpoint
+    from everwrite.server.tools.transfer.report import Report
+
+__all__ = ["export", "import_"]
+
+SOURCE_PASSWORD_VARIABLE: Final = "EVERWRITE_SOURCE_PASSWORD"
+_SOURCE_HINT: Final = f"give the source's password in --source-password-file or {SOURCE_PASSWORD_VARIABLE}"
+_FILE: Final[dict[str, Any]] = {"type": click.Path(path_type=Path), "metavar": "FILE"}
+# The newest RDB version that each server loads.
+_FORMATS: Final = {"redis-6": 9, "redis-7.0": 10, "redis-7.2": 11, "redis-7.4": 12, "valkey-8": 11, "valkey-9": 80}
+
+
+@click.command("import")
+@click.argument("source")
+@click.option(
+    "--to", "target", metavar="URL", default="redis://127.0.0.1:7379", show_default=True,
+    help="Redis address of any node, as a redis:// or rediss:// URL.",
+)  # fmt: skip
+@click.option("--follow", is_flag=True, help="Keep applying the source's changes until Ctrl-C or SIGTERM.")
+@click.option("--verify", is_flag=True, help="Compare both sides afterwards.")
+@click.option("--verify-only", is_flag=True, help="Compare both sides, and write nothing.")
+@click.option("--scan", is_flag=True, help="Read the source with SCAN instead of PSYNC, so that it does not fork.")
+@click.option("--flush", is_flag=True, help="Delete all keys of the target, once the source is read. Never resumes.")
+@click.option("--dry-run", is_flag=True, help="Check the rights, read the source and count its keys; write nothing.")
+@click.option(
+    "--source-password-file", **_FILE,
+    help=f"File whose first line is the source's password.  [default: the password in ${SOURCE_PASSWORD_VARIABLE}]",
+)  # fmt: skip
+@click.option("--source-tls-ca", **_FILE, help="Use TLS to the source, and trust this certificate authority.")
+@click.option("--source-tls-cert", **_FILE, help="Use TLS to the source, and present this client certificate.")
+@click.option("--source-tls-key", **_FILE, help="Private key of --source-tls-cert, unless that file contains it.")
+@login_options
+@output_option
+def import_(
+    source: str,
+    target: str,
+    source_password_file: Path | None,
+    source_tls_ca: Path | None,
+    source_tls_cert: Path | None,
+    source_tls_key: Path | None,
+    output: str,
+    **flags: bool,
+) -> None:
+    """Import from Redis, Valkey or KeyDB.
+
+    Copies all databases and functions into a running cluster.
+
+    SOURCE is a redis://[USER@]HOST:PORT or rediss:// URL, an RDB or append-only file (also in gzip or zstd), or an AOF
+    directory. Its keys replace those of the same name. An import that was stopped during --follow resumes; run it
+    without --follow to finish it. The exit status is 1 if a key was skipped or differs.
+    """
+    from everwrite.server.tools.transfer.importing import Options, import_file, import_server
+
+    is_url = "://" in source
+    if flags["verify_only"] and (flags["follow"] or flags["flush"] or flags["dry_run"]):
+        raise click.UsageError("--verify-only writes nothing, so it excludes --follow, --flush and --dry-run")
+    if not is_url and (flags["follow"] or flags["scan"]):
+        raise click.UsageError("--follow and --scan need a redis:// URL as SOURCE")
+    if not is_url and re.fullmatch(r".+:\d+", source) and not Path(source).exists():
+        raise click.UsageError("SOURCE is no file; write a server as redis://HOST:PORT")
+
+    def source_password() -> bytes:
+        if source_password_file:
+            return read_password_file(source_password_file)[0]
+        return os.fsencode(os.environ.get(SOURCE_PASSWORD_VARIABLE, ""))
+
+    to = _node(target, "--to")
+    stop = threading.Event()
+    options = Options(stop=stop, on_following=lambda: stop_on_signal(stop), **flags)
+    with _progress(output) as report:
+        if is_url:
+            login, password = Login(None, None, source_tls_ca, source_tls_cert, source_tls_key), source_password()
+            credentials = ("default", password) if password else None
+            import_server(
+                _endpoint(source, "SOURCE", 6379, login, lambda: credentials, _SOURCE_HINT), to, options, report
+            )
+        else:
+            import_file(Path(source), to, options, report)
+    if options.dry_run:
+        line = "would resume from the checkpoint" if report.resumed else f"would import {_contents(report)}"
+        line += f", after deleting {plural(report.would_delete, 'key')}" * options.flush
+        line += f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
+        _finish(report, output, [line, "dry run: nothing was changed"], dry_run=True, would_delete=report.would_delete)
+        return
+    lines = []
+    if not options.verify_only:
+        lines.append(
+            f"imported {_contents(report)}"
+            + f", replayed {plural(report.commands, 'command')}" * bool(report.commands)
+            + f", copied {plural(report.recopied, 'changed key')}" * bool(report.recopied)
+            + f"; {plural(report.expired, 'key')} had expired" * bool(report.expired)
+            + f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
+        )
+    if options.verify or options.verify_only:
+        lines.append(
+            f"verified {plural(report.verified, 'key')}: {plural(report.different, 'differs', 'differ')}"
+            + f"; {plural(report.only_in_target, 'is', 'are')} only in the target" * bool(report.only_in_target)
+        )
+    _finish(report, output, lines)
+
+
+@click.command()
+@click.argument("path", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False))
+@click.option(
+    "--from", "source", metavar="URL", default="redis://127.0.0.1:7379", show_default=True,
+    help="Redis address of any node, as a redis:// or rediss:// URL.",
+)  # fmt: skip
+@click.option(
+    "--for", "server", type=click.Choice(list(_FORMATS)),
+    help="The server that has to load the file.  [default: the oldest Redis that can hold the data]",
+)  # fmt: skip
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@login_options
+@output_option
+def export(path: Path, source: str, server: str | None, force: bool, output: str) -> None:
+    """Export a running cluster to an RDB file.
+
+    The file has all databases and functions, and Redis can load it.
+
+    Keys are read one after the other: stop the writers for a consistent file. The exit status is 1 if a key was
+    skipped.
+    """
+    from everwrite.server.tools.transfer.exporting import export_file
+
+    if path.exists() and not force:
+        raise ConfigError(f"{path} exists: add --force to replace it")
+    with _progress(output) as report:
+        version = export_file(_node(source, "--from"), path, _FORMATS.get(server or ""), report)
+    oldest = next(name for name, newest in _FORMATS.items() if newest >= version)
+    line = f"exported {_contents(report)} to {path}"
+    line += f" (RDB version {version}: {oldest} or later)" + f"; {report.skipped:,} SKIPPED" * bool(report.skipped)
+    _finish(report, output, [line], path=str(path), rdb_version=version)
+
+
+def _node(url: str, option: str) -> Endpoint:
+    login = current_login()
+    return _endpoint(url if "://" in url else f"redis://{url}", option, 7379, login, login.credentials, LOGIN_HINT)
+
+
+def _endpoint(
+    url: str, option: str, port: int, login: Login, credentials: Callable[[], tuple[str, bytes] | None], hint: str
+) -> Endpoint:
+    """The server at `url`, by default on `port`. A user or password in the URL wins over `credentials`."""
+    from everwrite.client.addresses import parse_target
+    from everwrite.server.tools.transfer.connection import Endpoint
+
+    try:
+        parsed = parse_target([url], None, None)
+    except ConfigError as error:
+        raise ConfigError(f"{option}: {error}") from None
+    address, *others = parsed.regions[parsed.home]
+    if others or parsed.options or parsed.database:
+        raise ConfigError(f"{option}: name one server, without a database or options: all databases are copied")
+
+    def merged() -> tuple[str, bytes] | None:
+        given = credentials()
+        user, password = given or ("default", b"")
+        if not (given or parsed.username or parsed.password):
+            return None
+        return parsed.username or user, password if parsed.password is None else parsed.password.encode()
+
+    merged()  # report an unusable password file now
+    has_port = re.search(r":\d+(/\d*)?$", url.strip().rpartition("@")[2])
+    tls = login.tls if parsed.tls or login.implies_tls else None
+    return Endpoint(address.host, address.port if has_port else port, tls, merged, hint)
+
+
+def _status_line(state: dict[str, Any]) -> str:
+    phase = state["phase"]
+    if state["lag_seconds"] is not None and phase != "verifying":
+        size = "" if state["lag_bytes"] is None else f", {plural(state['lag_bytes'], 'byte')}"
+        down = " (disconnected)" * (state["method"] == "psync" and not size)
+        counts = f"{plural(state['commands'], 'command')}, {plural(state['recopied'], 'key')} copied again"
+        return f"{phase}{down}: lag {state['lag_seconds']:.1f} s{size}; {counts}"
+    if phase == "replaying":
+        return f"{phase}: {plural(state['commands'], 'command')}"
+    share = "" if state["fraction"] is None else f", {state['fraction']:.0%}"
+    count = state["verified" if phase == "verifying" else "keys"]
+    return f"{phase}: {plural(count, 'key')}{share}" if count else phase
+
+
+@contextmanager
+def _progress(output: str) -> Iterator[Report]:
+    """A report whose messages and state appear on standard error. SIGTERM interrupts as Ctrl-C does."""
+    from everwrite.server.tools.transfer.report import Report
+
+    line, lock, done = ProgressLine(), threading.Lock(), threading.Event()
+
+    def notify(text: str) -> None:
+        with lock:
+            line.clear()
+            echo_line(json.dumps({"message": text}) if output == "json" else text, err=True)
+
+    def show() -> None:
+        while not done.wait(1.0 if output == "json" else 0.25):
+            state = report.counters()
+            with lock:
+                if output == "json":
+                    click.echo(json.dumps(state), err=True)
+                else:
+                    line.show(_status_line(state))
+
+    report = Report(notify)
+    # A batch is thousands of small objects without cycles.
+    gc.set_threshold(200_000)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    ticker = threading.Thread(target=show, name="progress", daemon=True)
+    ticker.start()
+    try:
+        yield report
+    except KeyboardInterrupt:
+        notify(f"interrupted after {plural(report.keys, 'key')}; the command can be repeated")
+        raise
+    finally:
+        done.set()
+        ticker.join()
+        line.clear()
+
+
+def _contents(report: Report) -> str:
+    return f"{plural(report.keys, 'key')} and {plural(report.functions, 'function library', 'function libraries')}"
+
+
+def _finish(report: Report, output: str, lines: list[str], **more: object) -> None:
+    report.begin("done")
+    if output == "json":
+        details = {"ok": report.ok, "problems": report.problems, "warnings": report.warnings}
+        click.echo(json.dumps(report.counters() | details | more))
+    else:
+        for line in lines:
+            echo_line(line)
+    if not report.ok:
+        click.get_current_context().exit(1)

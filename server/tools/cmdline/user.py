@@ -1,0 +1,202 @@
+"""`everwrite user`: manage users with the ACL commands of a node's Redis port."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar
+
+import click
+
+from everwrite.errors import AuthenticationError, ProtocolError, ServerError
+from everwrite.server.commands.auth.passwords import digest_of, read_password_file
+from everwrite.server.tools.cmdline.login import LOGIN_HINT, current_login, login_options
+from everwrite.server.tools.cmdline.node_api import TIMEOUT_SECONDS, NodeAddress
+from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option
+
+__all__ = ["user"]
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+# The client keeps trying an unreachable node for the whole timeout of a call, so the first call gets a short one.
+LOGIN_SECONDS = 3.0
+
+
+class _RedisAddress(NodeAddress):
+    schemes: ClassVar[dict[str, int]] = {"redis": 7379, "rediss": 7379}
+    tls_scheme = "rediss://"
+    other_scheme, other_hint = "http", "this command uses the node's Redis port, not its HTTP port"
+
+
+def _options(command: Command) -> Command:
+    return click.option(
+        "--node", "address", type=_RedisAddress(), metavar="HOST:PORT", default="127.0.0.1:7379", show_default=True,
+        help="Redis address of any node, or its redis:// or rediss:// URL.",
+    )(login_options(output_option(command)))  # fmt: skip
+
+
+@click.group()
+def user() -> None:
+    """List, create, change and delete ACL users."""
+
+
+@user.command("list")
+@_options
+def list_users(address: str, output: str) -> None:
+    """List the users and their rules.
+
+    Passwords that a node has from --password-file or its environment are not stored, and are not counted.
+    """
+    from everwrite.server.tools.labs.view import columns
+    from everwrite.util.terminal import escape
+
+    [names] = _acl(address, ("USERS",))
+    replies = _acl(address, *(("GETUSER", name) for name in names))
+    users = [_described(name, reply) for name, reply in zip(names, replies, strict=True) if reply is not None]
+    if output == "json":
+        click.echo(json.dumps(users, indent=2))
+        return
+    rows = [("user", "state", "stored passwords", "rules")]
+    for each in users:
+        passwords = "nopass" if each["nopass"] else str(len(each["passwords"]))
+        rules = " ".join([_rules(each), *(f"({_rules(selector)})" for selector in each["selectors"])])
+        rows.append((escape(each["name"]), "on" if each["enabled"] else "off", passwords, escape(rules)))
+    click.echo(columns(rows))
+
+
+@user.command()
+@click.argument("name")
+@_options
+def show(name: str, address: str, output: str) -> None:
+    """Show the rules and password hashes of the user NAME."""
+    [reply] = _acl(address, ("GETUSER", os.fsencode(name)))
+    if reply is None:
+        raise ServerError(f"{address}: there is no user {name!r}")
+    found = _described(os.fsencode(name), reply)
+    if output == "json":
+        click.echo(json.dumps(found, indent=2))
+        return
+    lines = [("user", name), ("state", "on" if found["enabled"] else "off")]
+    lines += [
+        ("password", each) for each in found["passwords"] or ["any (nopass)" if found["nopass"] else "none stored"]
+    ]
+    lines += [(field, found[field] or "none") for field in ("commands", "keys", "channels")]
+    lines += [("selector", _rules(each)) for each in found["selectors"]]
+    for label, value in lines:
+        echo_line(f"{label:9} {value}")
+
+
+# Rules such as -hset begin with a hyphen, so this command has no -h.
+@user.command("set", context_settings={"ignore_unknown_options": True, "help_option_names": ["--help"]})
+@click.argument("name")
+@click.argument("rules", nargs=-1, type=click.UNPROCESSED)
+@click.option("--ask-password", is_flag=True, help="Prompt for a password to add.")
+@click.option(
+    "--add-password-file", "added", type=click.Path(path_type=Path), metavar="FILE",
+    help="Add each line of this file as a password.",
+)  # fmt: skip
+@click.option(
+    "--remove-password-file", "removed", type=click.Path(path_type=Path), metavar="FILE",
+    help="Remove the passwords in this file.",
+)  # fmt: skip
+@_options
+def set_user(
+    name: str,
+    rules: tuple[str, ...],
+    ask_password: bool,
+    added: Path | None,
+    removed: Path | None,
+    address: str,
+    output: str,
+) -> None:
+    """Create or change the user NAME by Redis's ACL RULES, in order.
+
+    A new user is off and has no rights. The rule `reset` starts over, and `resetpass` removes all passwords.
+
+    \b
+        everwrite user set shop on '~shop:*' +@all -@dangerous --ask-password
+    """
+    for word in (name, *rules):
+        if word.startswith((">", "<")):
+            raise click.UsageError(
+                "other processes can see arguments: give passwords with --ask-password, --add-password-file or "
+                "--remove-password-file"
+            )
+        if word.startswith("--"):
+            raise click.NoSuchOption(word.partition("=")[0])
+    changes = [(b"!", each) for each in read_password_file(removed)] if removed else []
+    changes += [(b"#", each) for each in read_password_file(added)] if added else []
+    if ask_password:
+        typed = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
+        changes.append((b"#", os.fsencode(typed)))
+    hashes = [operator + digest_of(password).hex().encode() for operator, password in changes]
+    _acl(address, ("SETUSER", *map(os.fsencode, (name, *rules)), *hashes))
+    # The user is not read back: the change may have revoked this very login.
+    echo_line(json.dumps({"name": name, "saved": True}) if output == "json" else f"saved user {name}")
+
+
+@user.command()
+@click.argument("name")
+@click.option("--dry-run", is_flag=True, help="Only show whether the user exists.")
+@_options
+def delete(name: str, dry_run: bool, address: str, output: str) -> None:
+    """Delete the user NAME, if it exists, and close its connections."""
+    if dry_run:
+        if name == "default":
+            raise click.ClickException("the user default cannot be deleted")
+        exists = _acl(address, ("GETUSER", os.fsencode(name))) != [None]
+        if output == "json":
+            echo_line(json.dumps({"name": name, "deleted": False, "would_delete": exists, "dry_run": True}))
+        else:
+            echo_line(f"would delete user {name}" if exists else f"there is no user {name}")
+            click.echo(DRY_RUN_NOTE)
+        return
+    [count] = _acl(address, ("DELUSER", os.fsencode(name)))
+    text = f"deleted user {name}" if count else f"there is no user {name}"
+    echo_line(json.dumps({"name": name, "deleted": bool(count)}) if output == "json" else text)
+
+
+def _acl(address: str, *subcommands: tuple[str | bytes, ...]) -> list[Any]:
+    """Run ACL subcommands at a node and return their replies."""
+    from everwrite.client import Client
+
+    login = current_login()
+    username, password = login.credentials() or (None, None)
+    tls = login.tls if address.startswith("rediss://") or login.implies_tls else None
+    with Client(address, username=username, password=password, ssl=tls, learn_nodes=False) as client:
+        try:
+            client.execute("ACL", "WHOAMI", timeout=LOGIN_SECONDS)
+        except AuthenticationError as error:
+            if not str(error).startswith("NOPERM"):
+                problem = "invalid user or password" if username else "a password is required"
+                raise AuthenticationError(f"{address}: {problem}: {LOGIN_HINT}") from None
+        except (ProtocolError, ConnectionError, TimeoutError) as error:
+            hint = "name a node's Redis address with --node, as rediss://HOST:PORT if it uses TLS"
+            raise type(error)(f"{error}\n{hint}") from None
+        return [client.execute("ACL", *words, timeout=TIMEOUT_SECONDS) for words in subcommands]
+
+
+def _described(name: bytes, reply: dict[bytes, Any]) -> dict[str, Any]:
+    """A reply of ACL GETUSER as a JSON object."""
+    return {
+        "name": _text(name),
+        "enabled": b"on" in reply[b"flags"],
+        "nopass": b"nopass" in reply[b"flags"],
+        "passwords": [_text(each) for each in reply[b"passwords"]],
+        **_selector(reply),
+        "selectors": [_selector(each) for each in reply[b"selectors"]],
+    }
+
+
+def _selector(reply: dict[bytes, Any]) -> dict[str, str]:
+    return {field: _text(reply[field.encode()]) for field in ("keys", "channels", "commands")}
+
+
+def _rules(selector: dict[str, Any]) -> str:
+    return " ".join(filter(None, (selector[field] for field in ("keys", "channels", "commands"))))
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="backslashreplace")

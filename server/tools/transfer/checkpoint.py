@@ -1,0 +1,76 @@
+"""The key in the target from which `import --follow` resumes; docs/internals/formats/import.md has its format."""
+
+from __future__ import annotations
+
+import secrets
+from typing import Final
+
+import msgspec
+
+from everwrite.errors import ConfigError, ServerError
+from everwrite.server.tools.transfer.connection import Connection
+
+__all__ = ["CHECKPOINT_PREFIX", "Checkpoint", "Position"]
+
+CHECKPOINT_PREFIX: Final = b"everwrite:import:"
+_VERSION: Final = 1
+
+
+class Position(msgspec.Struct, kw_only=True):
+    """How far the target follows its source.
+
+    Invariant: the target is right as of the offset `applied`, except for keys that the source's commands between
+    `applied` and `sent` name.
+    """
+
+    version: int = _VERSION
+    # Tells the writes of two processes apart.
+    run: str = ""
+    # The target held no other keys, so those that the source lacks may be deleted.
+    exclusive: bool = False
+    # "loading" until the snapshot is complete, then "psync" or "scan".
+    state: str = "loading"
+    replication_id: str = ""
+    applied: int = 0
+    sent: int = 0
+    # The database that is selected at `applied`.
+    database: int = 0
+    skipped: int = 0
+
+
+class Checkpoint:
+    """The checkpoint of `source` in `target`. `found` is the position that it had, if it existed."""
+
+    def __init__(self, target: Connection, source: str) -> None:
+        self.key = CHECKPOINT_PREFIX + source.encode()
+        self._target = target
+        self._run = secrets.token_hex(8)
+        self._stored: bytes | None = target.call(b"GET", self.key, database=0)
+        try:
+            self.found = None if self._stored is None else msgspec.json.decode(self._stored, type=Position)
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"the key {self} of the target is no checkpoint ({error}): delete it") from None
+        if self.found and self.found.version != _VERSION:
+            raise ConfigError(f"the key {self} of the target was written by a newer release")
+
+    def __str__(self) -> str:
+        return self.key.decode()
+
+    def save(self, position: Position) -> None:
+        """Store a position. Raises ServerError if another process has changed or deleted the checkpoint."""
+        position.run = self._run
+        value = msgspec.json.encode(position)
+        if value == self._stored:
+            return
+        condition = (b"NX",) if self._stored is None else (b"IFEQ", self._stored)
+        # After a retry, the condition fails on this call's own write.
+        saved = self._target.call(b"SET", self.key, value, *condition, database=0)
+        if not saved and self._target.call(b"GET", self.key, database=0) != value:
+            raise ServerError(f"the key {self} was changed: another import has taken over, or the target was flushed")
+        self._stored = value
+
+    def remove(self) -> None:
+        """Delete the key, if this process has seen or written it."""
+        if self._stored is not None:
+            self._target.call(b"DELIFEQ", self.key, self._stored, database=0)
+            self._stored = None

@@ -1,0 +1,74 @@
+"""Writes the keys and functions of a running cluster to an RDB file."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from pathlib import Path
+from typing import BinaryIO
+
+from everwrite.errors import ConfigError, EverwriteError, StorageError
+from everwrite.server.commands.rdb.files import FileWriter
+from everwrite.server.commands.rdb.values import Document, Unsupported
+from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.key_set import KeySet
+from everwrite.server.tools.transfer.preflight import check_readable
+from everwrite.server.tools.transfer.report import Report
+from everwrite.server.tools.transfer.scanner import Scanner
+
+__all__ = ["export_file"]
+
+
+def export_file(source: Endpoint, path: Path, version: int | None, report: Report) -> int:
+    """Replace `path`, atomically, by an RDB file of at most `version`, and return the version that it has.
+
+    Only its owner may read the file. Raises StorageError if it cannot be written.
+    """
+    report.method = "scan"
+    path = path.resolve()
+    if path.exists() and not path.is_file():
+        raise ConfigError(f"{path} is not a regular file")
+    with Connection(source, report.notify) as connection:
+        partial: Path | None = None
+        try:
+            descriptor, name = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
+            partial = Path(name)
+            with os.fdopen(descriptor, "w+b") as file:
+                version = _write(Scanner(connection, report), file, version, report)
+                file.flush()
+                os.fsync(descriptor)
+            partial.replace(path)
+        except EverwriteError:
+            raise
+        except OSError as error:
+            raise StorageError(f"cannot write {path}: {error.strerror}") from None
+        finally:
+            if partial is not None:
+                partial.unlink(missing_ok=True)
+    return version
+
+
+def _write(source: Scanner, file: BinaryIO, version: int | None, report: Report) -> int:
+    check_readable(source)
+    writer = FileWriter(file, version)
+    report.begin("exporting")
+    for name, code in source.libraries().items():
+        try:
+            writer.library(code)
+            report.functions += 1
+        except Unsupported as error:
+            report.skip(None, f"the function library {name.decode(errors='replace')}: {error}")
+    # A scan repeats keys when a partition moves, and Redis refuses a file that has a key twice.
+    with KeySet() as seen:
+        for database, keys in source.key_batches():
+            for entry in source.read(database, seen.add_new(database, keys)):
+                try:
+                    if entry.value is not None:
+                        writer.entry(entry)
+                        report.keys += 1
+                    if isinstance(entry.value, Document):
+                        report.warn("the file has JSON documents, so only a server with a JSON module can load it")
+                except Unsupported as error:
+                    report.skip(entry, str(error))
+    writer.finish()
+    return writer.version

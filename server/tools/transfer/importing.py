@@ -1,0 +1,395 @@
+"""An import from start to end: from a file, or from a server by PSYNC or by scanning."""
+
+from __future__ import annotations
+
+import math
+import re
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from everwrite.errors import ConfigError, ConnectionLostError, ProtocolError, ServerError
+from everwrite.server.commands.rdb.files import FileReader, check_file, write_file
+from everwrite.server.commands.rdb.values import Entry, RdbError
+from everwrite.server.tools.transfer.checkpoint import Checkpoint, Position
+from everwrite.server.tools.transfer.comparison import ONLY_IN_TARGET, differences
+from everwrite.server.tools.transfer.connection import Connection, Endpoint
+from everwrite.server.tools.transfer.inputs import open_input, open_reader, reading
+from everwrite.server.tools.transfer.loader import Loader
+from everwrite.server.tools.transfer.preflight import check_distinct, check_readable, check_source, check_writable
+from everwrite.server.tools.transfer.replica import PsyncRefused, ReplicaLink
+from everwrite.server.tools.transfer.report import Report
+from everwrite.server.tools.transfer.scanner import Scanner
+from everwrite.util.quantities import plural
+
+__all__ = ["Options", "import_file", "import_server"]
+
+_PASS_PAUSE_SECONDS: Final = 1.0
+_REPAIR_KEYS: Final = 1000
+_SCANNING_INSTEAD: Final = "scanning instead, which gives no snapshot of one moment"
+
+
+@dataclass
+class Options:
+    """The flags of `everwrite import`. With `follow`, `on_following` is called after the first copy; `stop` ends it."""
+
+    follow: bool = False
+    scan: bool = False
+    flush: bool = False
+    verify: bool = False
+    verify_only: bool = False
+    stop: threading.Event = field(default_factory=threading.Event)
+    on_following: Callable[[], None] = lambda: None
+    dry_run: bool = False
+
+
+def import_file(path: Path, to: Endpoint, options: Options, report: Report) -> None:
+    """Import an RDB file, or an append-only file or its directory; see `open_input`.
+
+    Raises FormatError, before it writes anything, if a file is truncated or damaged.
+    """
+    report.method = "file"
+    with open_input(path, report, must_be_whole=options.flush) as file, Connection(to, report.notify) as connection:
+        target = _checked_target(connection, options, report)
+        if options.flush or options.dry_run:
+            _rehearse_file(file, target, options, report)
+        if options.dry_run:
+            return
+        if options.flush:
+            _flush(target, report)
+        exclusive = options.verify_only or options.flush or _is_unused(target, report)
+        if not options.verify_only:
+            _load_file(file, target, exclusive, report)
+        if options.verify or options.verify_only:
+            reader = open_reader(file, "verifying", report)
+            _verify_keys(reader.entries(), target, exclusive, report)
+            _verify_libraries(reader.libraries, target, report)
+
+
+def import_server(source: Endpoint, to: Endpoint, options: Options, report: Report) -> None:
+    """Import from a running server, or resume from the checkpoint that an earlier `follow` has left."""
+    with Connection(source, report.notify) as theirs, Connection(to, report.notify) as ours:
+        check_source(theirs, report, follow=options.follow and not options.scan)
+        check_distinct(theirs, ours, writes=not options.verify_only)
+        origin, target = Scanner(theirs, report), _checked_target(ours, options, report)
+        if verifies := options.verify or options.verify_only:
+            check_readable(origin)
+        exclusive = options.verify_only or _ServerImport(origin, target, options, report).run()
+        if verifies and not options.dry_run:
+            total, report.verified = origin.size(), 0
+            report.begin("verifying", lambda: min(report.verified / total, 1) if total else None)
+            _verify_keys(origin.entries(), target, exclusive, report)
+            _verify_libraries(origin.libraries().values(), target, report)
+
+
+def _checked_target(connection: Connection, options: Options, report: Report) -> Scanner:
+    connection.needs_all_databases = options.flush or options.verify or options.verify_only
+    target = Scanner(connection, report)
+    if options.flush or options.follow or options.dry_run:
+        check_writable(connection, report, all_keys=options.flush)
+    if options.verify or options.verify_only:
+        check_readable(target)
+    return target
+
+
+def _rehearse_file(file: BinaryIO, target: Scanner, options: Options, report: Report) -> None:
+    """Decode all of a file, and count for a dry run. Raises ConfigError if a flush would only delete keys."""
+    reader, now_ms = open_reader(file, "checking", report), time.time() * 1000
+    keys = expired = 0
+    for entry in reader.entries():
+        if not target.connection.has_database(entry.database):
+            report.skip(entry, f"the target has no database {entry.database}")
+        elif 0 < entry.expiry_ms <= now_ms:
+            expired += 1
+        else:
+            keys += 1
+    if options.flush and not keys and not _is_empty(target):
+        raise ConfigError(
+            "the source has no keys to import, so --flush would only empty the target; nothing was changed. If that "
+            "is intended, run FLUSHALL on the target first"
+        )
+    if options.dry_run:
+        report.keys, report.expired, report.functions = keys, expired, len(reader.libraries)
+        report.would_delete = sum(len(batch) for _, batch in target.key_batches()) if options.flush else 0
+
+
+def _is_empty(target: Scanner) -> bool:
+    return next(target.key_batches(), None) is None
+
+
+def _flush(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> None:
+    report.begin("flushing")
+    # Their imports would resume as if their keys were still there.
+    for key in target.checkpoints() - {own_checkpoint}:
+        target.connection.call(b"DEL", key, database=0)
+    target.delete_keys()
+
+
+def _is_unused(target: Scanner, report: Report, own_checkpoint: bytes = b"") -> bool:
+    """Whether the target has no keys, and no other import is writing to it."""
+    others = target.checkpoints() - {own_checkpoint}
+    for key in sorted(others):
+        report.warn(
+            f"the target has {key.decode(errors='replace')}, the checkpoint of an unfinished import, which this one "
+            "does not resume; if both write the same keys, or that one began with an empty target, it can change or "
+            "delete this import's keys"
+        )
+    return not others and _is_empty(target)
+
+
+def _load_file(file: BinaryIO, target: Scanner, empty: bool, report: Report) -> FileReader:
+    reader, loader = open_reader(file, "loading", report), Loader(target.connection, report)
+    loader.load(reader.entries(), absent=empty)
+    loader.load_code(reader.libraries, reader.scripts)
+    return reader
+
+
+def _verify_keys(entries: Iterable[Entry], target: Scanner, exclusive: bool, report: Report) -> None:
+    for entry, reason in differences(entries, target, report):
+        report.only_in_target += reason == ONLY_IN_TARGET
+        if exclusive or reason != ONLY_IN_TARGET:
+            report.differ(entry, reason)
+
+
+def _verify_libraries(codes: Iterable[bytes], target: Scanner, report: Report) -> None:
+    for code in set(codes) - set(target.libraries().values()):
+        name = re.search(rb"name=(\w+)", code)
+        report.differ(None, f"the function library {name[1].decode() if name else ''} is missing or differs")
+
+
+class _ServerImport:
+    """The steps of `import_server` that write."""
+
+    def __init__(self, source: Scanner, target: Scanner, options: Options, report: Report) -> None:
+        self._source = source
+        self._target = target
+        self._options = options
+        self._report = report
+        self._loader = Loader(target.connection, report)
+        self._checkpoint = Checkpoint(target.connection, str(source.connection.endpoint))
+        self._earlier = None if options.flush else self._checkpoint.found
+
+    def run(self) -> bool:
+        """Returns whether the target holds only the source's keys."""
+        with ReplicaLink(self._source.connection.endpoint, self._report.notify) as link:
+            position = self._by_psync(link)
+        position = position or self._by_scan()
+        if self._options.dry_run:
+            return False
+        if self._options.follow:
+            self._report.notify(
+                f"stopped; the target keeps the checkpoint {self._checkpoint}. Run the same command"
+                f"{' without --flush' * self._options.flush} to resume; leave out --follow to finish, before the "
+                "application uses the target"
+            )
+        else:
+            self._checkpoint.remove()
+        return position.exclusive
+
+    def _plan_copy(self, *, scans: bool) -> Position:
+        """The position that a full copy begins at. Raises ConfigError if the target does not allow one."""
+        options = self._options
+        # Others may have written to the target since, so only the operator may decide to delete its keys.
+        if self._earlier and not _is_empty(self._target):
+            raise ConfigError(
+                "an earlier import cannot be resumed, so the target may have keys that the source has deleted. Add "
+                f"--flush to delete all keys of the target and start over, or delete its key {self._checkpoint}"
+            )
+        shard = self._source.connection.info(b"cluster").get("cluster_enabled") == "1"
+        if shard:
+            self._report.warn("the source is a node of Redis Cluster: import each primary")
+        deletes = scans and options.follow
+        if deletes and shard:
+            raise ConfigError(
+                "following by scans deletes the keys that the source lacks, so it cannot import a node of Redis Cluster"
+            )
+        empty = options.flush or _is_unused(self._target, self._report, self._checkpoint.key)
+        position = Position(exclusive=empty and not shard)
+        if deletes and not position.exclusive:
+            raise ConfigError(
+                "following by scans deletes the keys that the source lacks, so it needs one source and an empty "
+                "target: add --flush to delete all keys of the target"
+            )
+        return position
+
+    def _begin_copy(self, position: Position) -> None:
+        # Before the flush, so that no earlier position survives a part of it.
+        if self._options.follow or self._checkpoint.found:
+            self._checkpoint.save(position)
+        if self._options.flush:
+            _flush(self._target, self._report, self._checkpoint.key)
+
+    def _resume(self, position: Position) -> None:
+        self._report.resumed = True
+        self._report.skipped = position.skipped
+        if position.skipped:
+            skipped = plural(position.skipped, "key or command", "keys or commands")
+            self._report.warn(f"earlier runs of this import have skipped {skipped}")
+        if not self._options.dry_run:
+            self._checkpoint.save(position)
+
+    def _begin_following(self) -> None:
+        self._report.begin("following")
+        self._report.notify("following the source; Ctrl-C catches up and stops, a second one stops at once")
+        self._source.connection.patience_seconds = self._target.connection.patience_seconds = math.inf
+        self._options.on_following()
+
+    def _request(self, link: ReplicaLink, found: Position | None) -> bool | None:
+        """Whether the source continues at the position `found`; None if it does not serve PSYNC."""
+        connection, resumable = self._source.connection, found if found and found.state == "psync" else None
+        for attempt in connection.attempts():
+            try:
+                return link.request(resumable.replication_id, resumable.applied) if resumable else link.request()
+            except PsyncRefused as error:
+                connection.failure = str(error)
+                break
+            except ConnectionLostError as error:
+                connection.failure = str(error)
+                # Some proxies answer PSYNC by closing the connection.
+                if attempt >= 2 and not resumable and not re.search("LOADING|NOMASTERLINK|BUSY", str(error)):
+                    break
+        if resumable:
+            raise ServerError(f"cannot resume: {connection.failure}")
+        self._report.warn(f"{connection.failure}; {_SCANNING_INSTEAD}")
+        return None
+
+    def _by_psync(self, link: ReplicaLink) -> Position | None:
+        found, report = self._earlier, self._report
+        if self._options.scan or (found and found.state == "scan"):
+            return None
+        report.begin("waiting for the source")
+        continues = self._request(link, found)
+        if continues is None:
+            return None
+        report.method = "psync"
+        if self._options.follow or continues:
+            check_readable(self._source, follow=True)
+        if found and continues:
+            self._resume(position := found)
+            link.start()
+        elif not self._copy_snapshot(link, position := self._plan_copy(scans=False)):
+            return None
+        if self._options.dry_run or not (self._options.follow or continues):
+            return position
+        # The command table is slow to import.
+        from everwrite.server.tools.transfer.follower import Follower
+
+        follower = Follower(link, self._source, self._target, self._checkpoint, position, report)
+        report.lag = follower.lag
+        if self._options.follow:
+            self._begin_following()
+            while not self._options.stop.is_set():
+                follower.advance()
+        report.begin("catching up")
+        follower.catch_up()
+        return position
+
+    def _download(self, link: ReplicaLink, file: BinaryIO) -> bool:
+        """Returns False if the source cannot save a snapshot."""
+        self._report.begin("downloading")
+        try:
+            link.download(file)
+        except (ConnectionLostError, ProtocolError):
+            if self._source.connection.info(b"persistence").get("rdb_last_bgsave_status") != "err":
+                raise
+            self._report.warn(f"the source cannot save a snapshot; {_SCANNING_INSTEAD}")
+            return False
+        return True
+
+    def _copy_snapshot(self, link: ReplicaLink, position: Position) -> bool:
+        """Returns False, with the target unchanged, if the source has no snapshot that can be read."""
+        options, name = self._options, f"the snapshot of {self._source.connection.endpoint}"
+        with reading(name), tempfile.TemporaryFile() as file:
+            if not self._download(link, file):
+                return False
+            position.applied = position.sent = link.received
+            if options.follow and not options.dry_run:
+                link.start()
+            else:
+                link.close()
+            try:
+                check_file(file)
+                if options.flush or options.dry_run:
+                    _rehearse_file(file, self._target, options, self._report)
+            except RdbError as error:
+                self._report.warn(f"{name}: {error}; {_SCANNING_INSTEAD}")
+                return False
+            if options.dry_run:
+                return True
+            self._begin_copy(position)
+            reader = _load_file(file, self._target, position.exclusive, self._report)
+        position.state, position.replication_id = "psync", link.replication_id
+        position.database = max(int(reader.auxiliary.get(b"repl-stream-db", 0)), 0)
+        if self._options.follow:
+            position.skipped = self._report.skipped
+            self._checkpoint.save(position)
+        return True
+
+    def _copy_by_scan(self, position: Position) -> None:
+        source, options, report = self._source, self._options, self._report
+        total = source.size()
+        if not (options.flush or options.dry_run):
+            self._begin_copy(position)
+            report.begin("scanning", lambda: min(report.keys / total, 1) if total else None)
+            self._loader.load(source.entries())
+            self._loader.load_code(source.libraries().values())
+            return
+        # All keys are read before the first one is deleted.
+        with reading(f"the copy of {source.connection.endpoint}"), tempfile.TemporaryFile() as file:
+            report.begin("scanning")
+            write_file(file, source.libraries().values(), source.entries())
+            _rehearse_file(file, self._target, options, report)
+            if not options.dry_run:
+                self._begin_copy(position)
+                _load_file(file, self._target, False, report)  # a scan may repeat a key
+
+    def _by_scan(self) -> Position:
+        found, options, report = self._earlier, self._options, self._report
+        check_readable(self._source)
+        report.method = "scan"
+        started = time.time()
+        if found and found.state != "loading" and found.exclusive:
+            found.state, found.skipped = "scan", 0
+            self._resume(position := found)
+        else:
+            self._copy_by_scan(position := self._plan_copy(scans=True))
+            position.state = "scan"
+        if options.dry_run or not (options.follow or report.resumed):
+            return position
+        # The target has all changes from before the start of the last complete pass.
+        report.lag = lambda: (None, time.time() - started)
+        if options.follow:
+            self._checkpoint.save(position)
+            self._begin_following()
+            while not options.stop.wait(_PASS_PAUSE_SECONDS):
+                started = self._repair(position)
+        report.begin("catching up")
+        started = self._repair(position)
+        return position
+
+    def _repair(self, position: Position) -> float:
+        """One pass that makes the target equal to the source. Returns when it began, in Unix seconds."""
+        started = time.time()
+        batch: list[Entry] = []
+
+        def write() -> None:
+            position.applied += 1  # so that the save notices another process
+            self._checkpoint.save(position)
+            self._loader.replace(batch)
+            self._report.recopied += len(batch)
+            batch.clear()
+
+        self._report.verified = 0
+        for entry, reason in differences(self._source.entries(), self._target, self._report):
+            batch.append(entry._replace(value=None) if reason == ONLY_IN_TARGET else entry)
+            if len(batch) >= _REPAIR_KEYS:
+                write()
+        write()
+        wanted, present = self._source.libraries(), self._target.libraries()
+        if wanted != present:
+            self._loader.load_code(wanted.values())
+        return started

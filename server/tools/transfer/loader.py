@@ -1,0 +1,150 @@
+"""Writes whole keys and functions to the target. Every write replaces, so it can be repeated."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from everwrite.client.replies import ErrorReply
+from everwrite.errors import ConnectionLostError
+from everwrite.server.commands.rdb.commands import Command
+from everwrite.server.commands.rdb.types import commands_of
+from everwrite.server.commands.rdb.values import Entry
+from everwrite.server.tools.transfer.batch import Batch
+from everwrite.server.tools.transfer.connection import Connection, is_transient, pack
+from everwrite.server.tools.transfer.report import Report
+
+__all__ = ["ARGUMENT_BYTES_MAX", "Loader"]
+
+_BATCHES_IN_FLIGHT: Final = 3
+# A longer argument makes a node close the connection.
+ARGUMENT_BYTES_MAX: Final = 64 << 20
+
+
+class Loader:
+    """Writes to `target`, and tells `report` what it refuses. Raises what `Connection.call` raises."""
+
+    def __init__(self, target: Connection, report: Report) -> None:
+        self._target = target
+        self._report = report
+
+    def load(self, entries: Iterable[Entry], *, absent: bool = False) -> None:
+        """Write the keys of a first copy, except those that have expired. `absent`: the target has none of them.
+
+        `entries` must not use the target's connection.
+        """
+        self._write(self._batches(entries, first=True, absent=absent))
+
+    def replace(self, entries: Iterable[Entry]) -> None:
+        """Replace keys that have changed, or delete those without a value."""
+        self._write(self._batches(entries))
+
+    def load_code(self, libraries: Iterable[bytes], scripts: Iterable[bytes] = ()) -> None:
+        """Load function libraries, replacing those of the same name, and scripts."""
+        functions = [(b"FUNCTION", b"LOAD", b"REPLACE", code) for code in libraries]
+        self._report.functions = len(functions)
+        for words in (*functions, *((b"SCRIPT", b"LOAD", code) for code in scripts)):
+            [reply] = self._target.pipeline([words])
+            self._target.check_permission(reply)
+            if isinstance(reply, ErrorReply):
+                first_line = words[-1][:60].partition(b"\n")[0].decode(errors="replace")
+                self._report.functions -= words[0] == b"FUNCTION"
+                self._report.skip(None, f"the Lua code that begins with '{first_line}': {reply}")
+
+    def _batches(self, entries: Iterable[Entry], *, first: bool = False, absent: bool = False) -> Iterator[Batch]:
+        rest = iter(entries)
+        entry = next(rest, None)
+        while entry is not None:
+            if not self._target.has_database(entry.database):
+                self._report.skip(entry, f"the target has no database {entry.database}")
+                entry = next(rest, None)
+                continue
+            batch, now_ms = Batch(entry.database), int(time.time() * 1000) if first else 0
+            entry = batch.fill(entry, rest, now_ms, partial(self._commands, now_ms, absent))
+            self._report.keys += batch.keys * first
+            if batch.owners:
+                yield batch
+
+    def _commands(self, now_ms: int, absent: bool, entry: Entry) -> list[Command]:
+        _, key, value, expiry_ms, _ = entry
+        if value is None or 0 < expiry_ms <= now_ms:
+            self._report.expired += value is not None
+            return [(b"DEL", key)] if value is None else []
+        commands = commands_of(key, value, expiry_ms, replace=not absent)
+        if any(map(_is_too_large, commands)):
+            self._report.skip(entry, "a value is larger than 64 MiB")
+            return []
+        return commands
+
+    def _write(self, batches: Iterator[Batch]) -> None:
+        # The node works on earlier batches while the next one is read and encoded.
+        in_flight: deque[Batch] = deque()
+        for batch in batches:
+            in_flight.append(batch)
+            self._advance(in_flight, keep=_BATCHES_IN_FLIGHT)
+        self._advance(in_flight, keep=0)
+
+    def _send(self, batch: Batch) -> None:
+        self._target.send(b"".join([*map(pack, self._target.select(batch.database)), batch.data]))
+
+    def _advance(self, in_flight: deque[Batch], keep: int) -> None:
+        """With `keep`, send the newest batch. Then read the replies of all batches but the newest `keep`."""
+        failed: list[Entry] = []
+        refused: list[Entry] = []
+        try:
+            if keep:
+                self._send(in_flight[-1])
+            while len(in_flight) > (0 if failed or refused else keep):
+                self._settle(in_flight[0], failed, refused)
+                in_flight.popleft()
+        except ConnectionLostError:
+            failed += [entry for batch in in_flight for entry in batch.owners]
+            in_flight.clear()
+        if failed:
+            self._retry(failed, refused)
+        for entry in refused:
+            self._report.keys = max(self._report.keys - 1, 0)
+            # No part of a collection stays.
+            self._target.pipeline([(b"DEL", entry.key)], entry.database)
+
+    def _settle(self, batch: Batch, failed: list[Entry], refused: list[Entry]) -> None:
+        """Read a batch's replies, and add its keys to those that may be retried and those that may not."""
+        selects = len(self._target.select(batch.database))
+        replies = self._target.receive(selects + len(batch.owners))
+        if selects:
+            self._target.check_permission(replies.pop(0))
+        if ErrorReply not in map(type, replies):
+            return
+        self._target.has_failed(replies)
+        errors = [pair for pair in zip(batch.owners, replies, strict=True) if isinstance(pair[1], ErrorReply)]
+        failed += [entry for entry, error in errors if is_transient(error)]
+        handled = {id(entry) for entry in failed}
+        for entry, error in errors:
+            self._target.check_permission(error)
+            if id(entry) not in handled:
+                handled.add(id(entry))
+                refused.append(entry)
+                self._report.skip(entry, str(error))
+
+    def _retry(self, failed: list[Entry], refused: list[Entry]) -> None:
+        attempts = self._target.attempts()
+        next(attempts)
+        while failed:
+            next(attempts)
+            entries, failed = {entry[:2]: entry for entry in failed}, []
+            for batch in self._batches(entries.values()):
+                with suppress(ConnectionLostError):
+                    self._send(batch)
+                    self._settle(batch, failed, refused)
+                    continue
+                failed += batch.owners
+
+
+def _is_too_large(words: Command) -> bool:
+    # A large element of a collection has a command of its own, except in a stream.
+    checked = len(words) <= 5 or words[0] == b"XADD"
+    return checked and any(isinstance(word, bytes) and len(word) > ARGUMENT_BYTES_MAX for word in words)

@@ -1,0 +1,91 @@
+"""What a transfer has done so far."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from everwrite.server.commands.rdb.files import describe
+from everwrite.server.commands.rdb.values import Entry
+
+__all__ = ["Report"]
+
+_LISTED_MAX: Final = 100
+_REMEMBERED_MAX: Final = 10_000
+
+
+class Report:
+    """Counters that a progress display may read from another thread. Messages go to `notify` as they occur."""
+
+    def __init__(self, notify: Callable[[str], None]) -> None:
+        self.notify = notify
+        self.phase = "connecting"
+        # "file", "psync" or "scan".
+        self.method = ""
+        self.resumed = False
+        self.keys = self.expired = self.functions = self.skipped = 0
+        # Commands of the replication stream that were replayed, and keys that were copied again instead.
+        self.commands = self.recopied = 0
+        self.verified = self.different = self.only_in_target = 0
+        # The keys of the target that a dry run with --flush would delete.
+        self.would_delete = 0
+        # How far the phase is, from 0 to 1, and the lag in bytes and seconds; each returns None if it is unknown.
+        self.fraction: Callable[[], float | None] = lambda: None
+        self.lag: Callable[[], tuple[int | None, float] | None] = lambda: None
+        self.problems: list[dict[str, Any]] = []
+        self.warnings: list[str] = []
+        self._seen: set[int] = set()
+        self._started = time.monotonic()
+
+    def begin(self, phase: str, fraction: Callable[[], float | None] = lambda: None) -> None:
+        """Enter a phase."""
+        self.phase, self.fraction = phase, fraction
+
+    def skip(self, entry: Entry | None, reason: str) -> None:
+        """Report a key, or without one a function or a command, that was not transferred."""
+        # A follower meets a key at each change.
+        identity = hash((entry[:2] if entry else None, reason))
+        if identity not in self._seen:
+            if len(self._seen) < _REMEMBERED_MAX:
+                self._seen.add(identity)
+            self.skipped += 1
+            self._list("skipped", entry, reason)
+
+    def differ(self, entry: Entry | None, reason: str) -> None:
+        """Report a difference between source and target."""
+        self.different += 1
+        self._list("different", entry, reason)
+
+    def warn(self, text: str) -> None:
+        """Report, once, something that is no failure."""
+        if text not in self.warnings and len(self.warnings) < _LISTED_MAX:
+            self.warnings.append(text)
+            self.notify(f"warning: {text}")
+
+    def _list(self, kind: str, entry: Entry | None, reason: str) -> None:
+        self.notify(f"{kind}: {describe(entry)}: {reason}" if entry else f"{kind}: {reason}")
+        if len(self.problems) < _LISTED_MAX:
+            problem: dict[str, Any] = {"kind": kind, "reason": reason}
+            if entry:
+                key = entry.key.decode(errors="backslashreplace")
+                problem |= {"database": entry.database, "key": key, "offset": entry.offset}
+            self.problems.append(problem)
+
+    @property
+    def ok(self) -> bool:
+        """Whether nothing was skipped and nothing differs."""
+        return not self.skipped and not self.different
+
+    def counters(self) -> dict[str, Any]:
+        """The current state as a JSON object."""
+        names = (
+            "phase method resumed keys expired functions skipped commands recopied verified different only_in_target"
+        )
+        lag_bytes, lag_seconds = self.lag() or (None, None)
+        return {name: getattr(self, name) for name in names.split()} | {
+            "fraction": self.fraction(),
+            "lag_bytes": lag_bytes,
+            "lag_seconds": lag_seconds and round(lag_seconds, 3),
+            "seconds": round(time.monotonic() - self._started, 3),
+        }

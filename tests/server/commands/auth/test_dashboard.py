@@ -1,0 +1,162 @@
+"""The dashboard's files and routes on a node with a password."""
+
+import json
+import re
+from urllib.parse import quote
+
+import httpx2
+import pytest
+
+from tests.server.commands.auth.conftest import PASSWORD
+from tests.support import ROOT
+from tests.support.browser import browser_page, expect
+
+FILES = ROOT / "server" / "services" / "web" / "dashboard"
+MARKUP = b'<img src=x onerror="alert(1)"></code><script>alert(2)</script>'
+
+
+def replica(server, key, user="admin"):
+    status, body = server.http("GET", f"/v1/cluster/key?key={quote(key, safe='')}", user)
+    assert status == 200, body
+    [found] = json.loads(body)["regions"]
+    assert found["error"] is None
+    return found
+
+
+def test_every_file_that_the_page_names_is_served_and_nothing_else(secured):
+    page = secured.http("GET", "/", "admin")[1].decode()
+    wanted, served = set(re.findall(r'(?:src|href)="dashboard/([^"]+)"', page)), set()
+    while wanted - served:
+        name = min(wanted - served)
+        status, body = secured.http("GET", f"/dashboard/{name}", "admin")
+        assert (status, body) == (200, (FILES / name).read_bytes())
+        assert body.isascii(), name
+        wanted |= set(re.findall(r'from "\./([^"]+)"', body.decode()))
+        served.add(name)
+    assert served | {"index.html", "__init__.py"} == {path.name for path in FILES.iterdir() if path.is_file()}
+    for name in ("__init__.py", "..%2Fguard.py", "../guard.py", "missing.js"):
+        assert secured.http("GET", f"/dashboard/{name}", "admin")[0] == 404
+
+
+def test_a_browser_is_asked_to_log_in_and_gets_a_strict_policy(secured):
+    with httpx2.Client(
+        base_url=f"http://127.0.0.1:{secured.node.ports['http']}", trust_env=False, verify=False
+    ) as client:
+        challenges = client.get("/").headers.get_list("www-authenticate")
+        policy = client.get("/", auth=("default", PASSWORD)).headers["content-security-policy"]
+    assert challenges == ['Basic realm="Everwrite", charset="UTF-8"', "Bearer"]
+    assert policy.startswith("default-src 'none';")
+    assert set(re.findall("'(.*?)'", policy)) == {"none", "self", "script"}
+
+
+@pytest.mark.parametrize(
+    ("command", "kind", "values", "elements"),
+    [
+        ("SET {} v", "string", ["v"], None),
+        ("INCRBY {} 7", "string", ["7"], None),
+        ("PFADD {} a b", "hyperloglog", ["2"], None),
+        ("SADD {} b a", "set", [], [["a"], ["b"]]),
+        ("HSET {} f v", "map", [], [["f", "v"]]),
+        ("ZADD {} 2 b 1.5 c", "sorted set", [], [["c", "1.5"], ["b", "2"]]),
+        ("RPUSH {} b a", "sequence", [], [["b"], ["a"]]),
+        ("XADD {} 1-1 f v", "stream", [], [["1-1", "f", "v"]]),
+        ("DEL {}", "none", [], None),
+    ],
+)
+def test_a_key_of_each_type_is_shown(secured, command, kind, values, elements):
+    key = f"shown:{command.split()[0]}"
+    with secured.connect("default") as peer:
+        assert not peer.ask(*command.format(key).split()).startswith(b"-")
+    found = replica(secured, key)
+    assert (found["type"], [each["text"] for each in found["values"]]) == (kind, values)
+    assert (found["elements"] and [[part["text"] for part in each] for each in found["elements"]]) == elements
+    assert found["size"] == (elements and len(elements))
+
+
+def test_the_fingerprint_follows_what_the_preview_leaves_out(secured):
+    seen = set()
+    with secured.connect("default") as peer:
+        peer.ask("HSET", "large", *(f"{number:03}" for number in range(200)))
+        for command in (("SET", "long", "a" * 5000), ("SET", "long", "b" * 5000), ("HSET", "large", "198", "x"),
+                        ("HSET", "large", "198", "y")):  # fmt: skip
+            peer.ask(*command)
+            seen.add(replica(secured, command[1])["fingerprint"])
+    assert len(seen) == 4
+    found = replica(secured, "large")
+    assert (found["size"], len(found["elements"])) == (100, 20)
+
+
+def test_values_obey_the_acl(secured):
+    secured.set_user("narrow", "on >narrow-secret ~shop:* +info +ew.why +sscan")
+    secured.set_user("ops", "on >ops-secret ~* +info")
+    with secured.connect("default") as peer:
+        peer.ask("SADD", "shop:set", "member")
+        peer.ask("HSET", "shop:hash", "field", "private")
+    assert replica(secured, "shop:set", "narrow")["elements"] == [[{"text": "member"}]]
+    assert replica(secured, "shop:hash", "narrow")["elements"] is None
+    assert secured.http("GET", "/v1/cluster/key?key=other", "narrow")[0] == 403
+    assert secured.http("GET", "/v1/cluster/key?key=shop:set&key=other", "narrow")[0] == 400
+    assert secured.http("GET", "/v1/cluster/key?key=shop:set", "ops")[0] == 403
+
+
+def test_bad_queries_are_refused(secured):
+    for query, status in (("", 400), ("key=k&limit=1", 400), ("key=k&region=nowhere", 404)):
+        assert secured.http("GET", f"/v1/cluster/key?{query}", "admin")[0] == status
+
+
+def test_a_node_outside_a_lab_has_no_controls(secured):
+    assert json.loads(secured.http("GET", "/v1/lab", "admin")[1]) == {"active": False}
+    assert secured.http("POST", "/v1/lab", "admin", body=b'{"command": "recover"}')[0] == 404
+
+
+@pytest.mark.soak
+def test_keys_and_values_stay_text_in_the_browser(secured):
+    keys = {
+        b"ui:" + MARKUP: "ui:" + MARKUP.decode(),
+        b"ui:\xff\x00\\": r"ui:\xff\x00\\",
+        "ui:\u202eabc\n".encode(): r"ui:\xe2\x80\xaeabc\x0a",
+        b"ui:a/../b?c=d&e#f%41 +": "ui:a/../b?c=d&e#f%41 +",
+        "ui:gr\u00fc\u00df".encode(): "ui:gr\u00fc\u00df",
+        b"..": "..",
+    }
+    with secured.connect("default") as peer:
+        for key in keys:
+            peer.ask("SET", key, key)
+        peer.ask("HSET", "ui-hash", MARKUP, MARKUP)
+        peer.ask("MSET", *(word for number in range(70) for word in (f"paged:{number:02}", "")))
+    with browser_page(http_credentials={"username": "default", "password": PASSWORD}) as page:
+        page.goto(f"http://127.0.0.1:{secured.node.ports['http']}/#keys")
+
+        def search(text):
+            page.get_by_label("Key or prefix").fill(text)
+            page.get_by_role("button", name="Search").click()
+
+        for shown in keys.values():
+            search(shown)
+            expect(page.locator("#key-list li")).to_have_text([shown])
+            page.locator("#key-list a").click()
+            expect(page.locator("#key-detail h2 code")).to_have_text(shown)
+            expect(page.locator("#key-detail .value")).to_have_text(shown)
+            assert page.locator("main img, main script").count() == 0
+        search("ui-hash")
+        page.get_by_role("link", name="ui-hash").click()
+        expect(page.locator("#key-detail .elements code")).to_have_text([MARKUP.decode()] * 2)
+        search("paged:")
+        page.get_by_role("button", name="Load more").click()
+        expect(page.locator("#key-list li")).to_have_text([f"paged:{number:02}" for number in range(70)])
+
+
+@pytest.mark.soak
+def test_a_user_without_data_rights_sees_the_cluster_and_the_refusals(secured):
+    secured.set_user("ops", "on >ops-secret +info")
+    with browser_page(http_credentials={"username": "ops", "password": "ops-secret"}) as page:
+        url = f"http://127.0.0.1:{secured.node.ports['http']}/"
+        page.goto(url)
+        expect(page.locator("#tiles")).to_contain_text("1 of 1 node reachable")
+        expect(page.locator("#lab")).to_be_hidden()
+        for view, place in (("keys", "key-list"), ("keys?key=k", "key-detail"), ("conflicts", "conflict-list")):
+            page.goto(f"{url}#{view}")
+            expect(page.locator(f"#{place} .failure")).to_contain_text("no permissions")
+        counts = "[0, 10, 10, 0], [1, 2, 4]"
+        ranks = f"[0.25, 0.75, 1].map((rank) => module.quantile(rank, {counts}))"
+        assert page.evaluate(f"import('/dashboard/history.js').then((module) => {ranks})") == [1.5, 3, 4]

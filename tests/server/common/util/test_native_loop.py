@@ -1,0 +1,74 @@
+"""The native loop, with a frontend as its service."""
+
+import select
+import socket
+
+import pytest
+import trio
+import trio.testing
+
+import everwrite
+from everwrite.server.common.util.native_loop import NativeLoop
+from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
+from tests.support import eventually_async
+from tests.support.serving import Serving
+
+
+async def ping(stream):
+    await stream.send_all(b"PING\r\n")
+    assert await stream.receive_some() == b"+PONG\r\n"
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with everwrite.open(tmp_path / "a", durability="os") as a, everwrite.open(tmp_path / "b", durability="os") as b:
+        yield Serving(a), Serving(b)
+
+
+@pytest.mark.trio
+async def test_the_loop_finds_the_poller_of_trio_and_sees_its_io(hosts):
+    loop = NativeLoop()
+    async with trio.open_nursery() as nursery:
+        for host in hosts:
+            nursery.start_soon(lambda host=host: serve_frontend(host.frontend, loop=loop))
+        await trio.testing.wait_all_tasks_blocked()
+        ours, theirs = socket.socketpair()
+        poller = select.poll()
+        poller.register(loop.trio_poller, select.POLLIN)
+        with ours, theirs:
+            nursery.start_soon(trio.lowlevel.wait_readable, ours)
+            await trio.testing.wait_all_tasks_blocked()
+            assert not poller.poll(0)
+            theirs.send(b"x")
+            assert poller.poll(0)
+            await trio.testing.wait_all_tasks_blocked()
+        for host in hosts:
+            close_frontend(host.frontend)
+    assert loop.trio_poller == -1
+
+
+@pytest.mark.trio
+async def test_a_paused_service_holds_up_no_other_and_goes_on_later(hosts):
+    paused, other = hosts
+    loop, crowded, looks = NativeLoop(), [True], []
+
+    def is_crowded():
+        looks.append(None)
+        return crowded[0]
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: serve_frontend(paused.frontend, crowded=is_crowded, loop=loop))
+        nursery.start_soon(lambda: serve_frontend(other.frontend, loop=loop))
+        async with (
+            await trio.open_tcp_stream("127.0.0.1", paused.port) as waiting,
+            await trio.open_tcp_stream("127.0.0.1", other.port) as served,
+        ):
+            await waiting.send_all(b"PING\r\n")
+            await eventually_async(lambda: len(looks) > 1)
+            for _ in range(20):
+                await ping(served)
+            assert paused.frontend.statistics()["ticks"] == 0
+            crowded[0] = False
+            assert await waiting.receive_some() == b"+PONG\r\n"
+        for host in hosts:
+            close_frontend(host.frontend)

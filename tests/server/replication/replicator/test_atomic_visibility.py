@@ -1,0 +1,239 @@
+"""No node shows part of another region's transaction. Real stores in virtual time, checked after every event."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import everwrite
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.backfills import CARRY_SECONDS
+from everwrite.server.replication.replicator.log_order import LogOrder
+from everwrite.server.replication.replicator.state_gate import StateGate
+from tests.support.replication import Network, Node, RingMemory, errors
+from tests.support.sampling import seeds
+
+ACCOUNTS = (b"x", b"y", b"z", b"w")
+
+
+class BankNode(Node):
+    """Its accounts always sum to zero."""
+
+    def make_store(self, store_id: int) -> Any:
+        self.db = everwrite.open(
+            "/data", files=MemoryFiles(), background=False, store_id=store_id, now_ms=self.clock_ms()
+        )
+        self.features = RingMemory()
+        return self.db
+
+    def call(self, name: str, *arguments: object) -> None:
+        self.db.set_time(self.clock_ms())
+        super().call(name, *arguments)
+        assert sum(self.balances()) == 0, f"{self.name} shows a torn transaction: {self.balances()}"
+
+    def balances(self) -> list[int]:
+        return [int(self.db.get(key) or 0) for key in ACCOUNTS]
+
+    def transfer(self, source: bytes, target: bytes, amount: int) -> None:
+        self.db.set_time(self.clock_ms())
+        with self.db.batch() as batch:
+            for key, change in ((source, -amount), (target, amount)):
+                batch.put(key, b"%d" % (int(self.db.get(key) or 0) + change))
+        self.call("local_write")
+
+    def count(self, name: str) -> int:
+        return self.replicator.statistics()[name]
+
+
+class Bank(Network):
+    """Regions a, b, c of these sizes, with the nodes a0, a1 and so on. Regions in `old` have no optional features."""
+
+    def __init__(self, *sizes: int, old: str = "", **options: Any) -> None:
+        super().__init__(**options)
+        names = [f"{region}{number}" for region, size in zip("abcd", sizes, strict=False) for number in range(size)]
+        self.region_of = {name: name[0] for name in names}
+
+        def setup(node: Any) -> RingSetup:
+            region = node.identity.region
+            near = [RingNode(f"{name}-0") for name in names if name[0] == region]
+            ring = initial_ring(region, near, PARTITIONS_MIN, len(near))
+            return RingSetup(ring, PARTITIONS_MIN, database=node.db, features=None if region in old else node.features)
+
+        self.ring_setup = setup
+        for one, other in itertools.combinations(names, 2):
+            self.heal(one, other, 0.001 if one[0] == other[0] else 0.02)
+        self.all = [
+            BankNode(self, name, number, [other for other in names if other != name], "test", name[0])
+            for number, name in enumerate(names, 1)
+        ]
+        self.nodes = {node.name: node for node in self.all}
+        self.run(3.0)
+
+    def of(self, region: str) -> list[BankNode]:
+        return [node for node in self.all if node.name.startswith(region)]
+
+    def set_delay(self, one: str, other: str, seconds: float | None) -> None:
+        for near, far in itertools.product(self.of(one), self.of(other)):
+            self.delays[frozenset((near.name, far.name))] = seconds
+
+    def reaches(self, region: str, writer: BankNode, seconds: float) -> None:
+        origin, timestamp = writer.db.origin, writer.db.last_timestamp
+        nodes = self.of(region)
+        self.run_until(lambda: all(n.db.applied.get(origin, 0) >= timestamp for n in nodes), seconds=seconds)
+
+
+def transfer_behind_cut(size: int, delay: float | None = None, **options: Any) -> tuple[Bank, BankNode, BankNode]:
+    """Region b has a transfer of a, and c does not. Returns a node of b and one of c."""
+    bank = Bank(size, size, size, **options)
+    bank.set_delay("a", "c", delay)
+    bank.all[0].transfer(b"x", b"y", 10)
+    bank.reaches("b", bank.all[0], 1.0)
+    return bank, bank.of("b")[0], bank.of("c")[0]
+
+
+def overwrite(size: int) -> Bank:
+    bank, b, c = transfer_behind_cut(size)
+    b.transfer(b"x", b"z", 1)
+    bank.reaches("c", b, 1.5)
+    assert c.balances() == [-11, 10, 1, 0]
+    return bank
+
+
+def repair(size: int, region: str = "c") -> Bank:
+    bank, _, _ = transfer_behind_cut(size)
+    origin, timestamp = bank.all[0].db.origin, bank.all[0].db.transaction_positions()[bank.all[0].db.origin]
+    for near, far in itertools.product(bank.of("a"), bank.of("c")):
+        bank.break_connections(near.name, far.name)
+    for node in bank.of(region):
+        node.replicator.filling.repair(dry_run=False, thorough=False)
+        node.call("part_changed")
+    bank.run_until(lambda: any(node.balances()[0] for node in bank.of("c")), seconds=3.0)
+    # Two keys fit into one message of states, but a larger difference does not.
+    for node in bank.of("c"):
+        assert not node.balances()[0] or node.db.applied[origin] >= timestamp, "torn: a state is ahead of the log"
+    return bank
+
+
+def quorum_read(size: int) -> Bank:
+    bank = Bank(1, size)
+    gateway = next(n for n in bank.of("b") if any(p.receiver for p in n.replicator.peers if p.region == "a"))
+    reader = next(node for node in bank.of("b") if node is not gateway)
+    bank.cut(gateway.name, reader.name)
+    bank.all[0].transfer(b"x", b"y", 10)
+    bank.run(1.0)
+    token = reader.ask([b"x"], 1, 2.0)
+    bank.run_until(lambda: token in reader.answered)
+    assert (reader.answered[token], reader.balances()) == (1, [-10, 10, 0, 0])
+    return bank
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_a_change_brings_the_transaction_that_it_overwrites(size: int) -> None:
+    assert not any(errors(node) or node.count("dependency_waivers") for node in overwrite(size).all)
+
+
+@pytest.mark.parametrize("initiator", "bc")
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_anti_entropy_waits_for_the_log(size: int, initiator: str) -> None:
+    bank = repair(size, initiator)
+    bank.run_until(lambda: not any(node.replicator.filling.repairs.running for node in bank.all), seconds=10.0)
+
+
+def test_a_quorum_read_waits_for_the_log() -> None:
+    quorum_read(3)
+
+
+@pytest.mark.parametrize(("scenario", "size"), [(overwrite, 1), (repair, 1), (quorum_read, 3)])
+def test_the_scenarios_tear_transactions_without_the_waits(
+    scenario: Callable[[int], Bank], size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LogOrder, "add", lambda *_, **__: None)
+    monkeypatch.setattr(StateGate, "admits", lambda *_: True)
+    with pytest.raises(AssertionError, match="torn"):
+        scenario(size)
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_a_third_region_relays_the_log_of_a_cut_link(size: int) -> None:
+    bank, _, _ = transfer_behind_cut(size)
+    bank.reaches("c", bank.all[0], 15.0)
+
+
+def test_a_dependency_that_arrives_soon_needs_no_backfill() -> None:
+    bank, b, c = transfer_behind_cut(1, 0.2)
+    b.transfer(b"x", b"z", 1)
+    bank.reaches("c", b, 0.25)
+    assert (c.count("dependency_waits"), b.count("backfills")) == (1, 0)
+
+
+def test_a_backfill_ends_and_can_start_again() -> None:
+    bank = overwrite(1)
+    a, b, _ = bank.all
+    bank.set_delay("a", "c", 0.02)
+    bank.run(CARRY_SECONDS + 2)
+    bank.set_delay("a", "c", None)
+    a.transfer(b"x", b"y", 10)
+    bank.reaches("b", a, 1.0)
+    b.transfer(b"x", b"z", 1)
+    bank.reaches("c", b, 1.0)
+    assert b.count("backfills") == 2
+
+
+def test_a_sender_without_backfills_is_not_blocked_for_good() -> None:
+    bank = Bank(1, 1, 1, old="b")
+    a, b, c = bank.all
+    bank.set_delay("a", "c", None)
+    for node, region in ((a, "b"), (b, "c")):
+        node.db[b"k"] = node.name.encode()
+        node.call("local_write")
+        bank.reaches(region, node, 3.0)
+    assert (c.db[b"k"], c.count("dependency_waivers"), b.count("backfills")) == (b"b0", 1, 0)
+
+
+def test_a_backlog_with_transactions_is_not_replaced_by_states() -> None:
+    bank = Bank(1, 1, settings=ReplicationSettings(coalesce_bytes=1))
+    a, b = bank.all
+    b.halt()
+    for _ in range(300):
+        a.db[b"hot"] = bytes(10_000)
+    a.transfer(b"x", b"y", 10)
+    b.boot()
+    bank.reaches("b", a, 10.0)
+    assert not any(log.event == "resync" for log in a.logs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(200, 3))
+def test_a_bank_that_moves_between_regions_keeps_its_total(seed: int) -> None:
+    rng = random.Random(seed)
+    sizes = rng.choice([(1, 1, 1), (1, 1, 1, 1), (3, 3), (3, 1, 3), (2, 3, 1)])
+    bank = Bank(*sizes, seed=seed, fragment=True, topology=rng.choice(["mesh", "mesh", "hub: b"]))
+    written: dict[int, int] = {}
+    for _ in range(120):
+        one, other = rng.sample(bank.all, 2)
+        match rng.randrange(16):
+            case 0 | 1:
+                bank.set_delay(one.name, other.name, rng.choice([None, 0.001, 0.05, 0.4]))
+            case 2 if one.name[0] != other.name[0]:
+                bank.set_delay(one.name[0], other.name[0], rng.choice([None, 0.02]))
+            case 3:
+                bank.break_connections(one.name, other.name)
+            case 4 if sizes[0] == 1:
+                one.replicator.filling.repair(dry_run=False, thorough=False)
+                one.call("part_changed")
+        # Only a node that has every transfer may add one: concurrent ones would merge key by key.
+        writer = rng.choice([n for n in bank.all if all(n.db.applied.get(o, 0) >= at for o, at in written.items())])
+        source, target = rng.sample(ACCOUNTS, 2)
+        writer.transfer(source, target, rng.randrange(1, 1000))
+        written[writer.db.origin] = writer.db.last_timestamp
+        bank.run(rng.choice([0.002, 0.03, 0.03, 0.4]))
+    bank.delays.clear()
+    bank.run_until(lambda: all(node.balances() == writer.balances() for node in bank.all), seconds=30.0)
+    assert not any("illegal_message" in errors(node) for node in bank.all)

@@ -1,0 +1,102 @@
+"""When the nodes of a region select the copy of a sealed database, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.server.common.settings.global_settings import Settings, changed
+from everwrite.server.common.settings.instance_settings import Instance, database_ids
+from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.regional_databases import RegionalDatabases
+from everwrite.server.requests.quorum.rpc import Outcome
+from tests.support.stores import exchange, open_store
+
+DATA_NODES = ("n1", "n2")
+
+
+class Region:
+    """The region `b`: two data nodes that both hold everything, and an API node. None has the copy yet."""
+
+    def __init__(self, home: str, *, restarted: bool = False) -> None:
+        self.source = open_store(9)
+        self.source[b"copied"] = b"1"
+        self.sealed = Instance(2, ALL_REGIONS, generation=1, sealed_ms=9).with_copy(self.source.applied)
+        self.settings = changed({}, self.sealed.changes())
+        self.nodes: dict[str, Any] = {}
+        for name in (*DATA_NODES, "api"):
+            self._add(name, home, self.settings if restarted else {})
+
+    def _add(self, name: str, home: str, settings: Settings) -> None:
+        store = open_store(len(self.nodes) + 1)
+        node: Any = SimpleNamespace(
+            store=store, arrivals=Arrivals(store), servers={}, ask=self._ask, databases=database_ids({}, "b"),
+            clients=list, table=HomeTable(store, "b", {database_prefix(2): home}), assign=lambda _moves: None,
+        )  # fmt: skip
+        node.subject = RegionalDatabases(
+            store, node, node, node, node.arrivals, place=("b", name), regions=lambda _kind: {},
+            neighbours=lambda: [other for other in self.nodes if other != name], version=lambda: 1,
+            stores=name in DATA_NODES, covers=lambda without: bool({*DATA_NODES} - {*without}),
+        )  # fmt: skip
+        node.subject.follow(settings)
+        self.nodes[name] = node
+
+    async def _ask(self, name: str, kind: int, payload: bytes, seconds: float) -> Outcome:
+        return Outcome(await self.nodes[name].servers[kind](payload, seconds * 0.9))
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[RegionalDatabases]:
+        """Run the nodes, and tell them of the seal. Yields the API node's part."""
+        async with trio.open_nursery() as nursery:
+            for node in self.nodes.values():
+                nursery.start_soon(node.subject.run)
+                node.subject.follow(self.settings)
+            await trio.sleep(5)
+            yield self.nodes["api"].subject
+            nursery.cancel_scope.cancel()
+
+    async def replicate_to(self, name: str) -> None:
+        exchange(self.source, self.nodes[name].store)
+        self.nodes[name].arrivals.log_grew()
+        await trio.sleep(5)
+
+    def switched(self) -> list[str]:
+        return [name for name, node in self.nodes.items() if node.databases[2] == self.sealed.id]
+
+
+@pytest.mark.parametrize(("home", "early"), [("a", []), ("b", ["n1", "api"])])
+def test_only_the_home_selects_a_copy_that_one_of_its_nodes_lacks(home: str, early: list[str]) -> None:
+    async def main() -> None:
+        region = Region(home)
+        async with region.running() as databases:
+            await region.replicate_to("n1")
+            assert region.switched() == early
+            assert (2, "b/n2") in (await databases.survey(2)).selected
+            await region.replicate_to("n2")
+            assert (region.switched(), (await databases.survey(2)).selected) == (["n1", "n2", "api"], [])
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_restart_does_not_return_to_the_sealed_generation() -> None:
+    assert Region("a", restarted=True).switched() == ["api"]
+
+
+def test_a_region_holds_a_copy_although_one_replica_lags() -> None:
+    async def main() -> None:
+        region = Region("a")
+        async with region.running() as databases:
+            assert (await databases.survey_logs(["b"], region.sealed.copy_positions)).holding == []
+            await region.replicate_to("n1")
+            found = await databases.survey_logs(["b"], region.sealed.copy_positions)
+            assert (found.holding, found.behind) == (["b"], ["b/n2"])
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -1,0 +1,159 @@
+"""What was written in the home region of a key shows where it was asked for as soon as that is answered."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from everwrite.errors import Unavailable, WriteTimeout
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.request_kinds import SESSION
+from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.requests.homes.home_table import Move
+from everwrite.server.requests.homes.homes import Homes
+from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
+
+KEY = b"orders:1"
+FAR = 0xABCD0001
+
+
+def homes_of(node: WorldNode) -> Homes:
+    remote: Any = SimpleNamespace(servers={}, ask=node.call)
+    coordination: Any = node
+    return Homes(
+        node.store,
+        Arrivals(node.store),
+        coordination,
+        remote,
+        region=node.region,
+        configured={b"orders:": "r1"},
+        regions=node.reachable,
+        neighbours=list,
+        changed=lambda _numbers: None,
+        joined=lambda: None,
+    )
+
+
+def play(main: Callable[[World], Awaitable[None]]) -> None:
+    """Run something in a region `r0` of three nodes, beside the home `r1` of one, where no message is lost."""
+    worlds = (World(seed, 0) for seed in range(100))
+    world = next(world for world in worlds if [len(names) for names in world.regions.values()] == [3, 1, 2])
+    world.loss = 0.0
+
+    async def run() -> None:
+        async with trio.open_nursery() as world.nursery:
+            await main(world)
+            world.nursery.cancel_scope.cancel()
+
+    run_in_virtual_time(1, run)
+
+
+def written_there(world: World, value: bytes) -> list[bytes]:
+    """What the home answers to `r0-0` after a write."""
+    question = homes_of(world.nodes["r0-0"]).question([KEY])
+    world.nodes["r1-0"].at_its_time().put(KEY, value)
+    return homes_of(world.nodes["r1-0"]).beyond(question)
+
+
+def cut_off(world: World, name: str) -> None:
+    world.cuts |= {frozenset((name, other)) for other in world.nodes if other != name}
+
+
+@pytest.mark.parametrize("other", ["r0-1", "r0-2"])
+def test_whoever_reads_next_at_a_quorum_sees_what_was_written_at_home(other: str) -> None:
+    async def main(world: World) -> None:
+        await homes_of(world.nodes["r0-0"]).show([KEY], written_there(world, b"v"), Level.LOCAL_QUORUM, 1.0)
+        cut_off(world, "r0-0")
+        await world.nodes[other].read_quorum([KEY], 1.0)
+        assert world.nodes[other].store.get(KEY) == b"v"
+
+    play(main)
+
+
+def test_a_write_at_home_that_too_few_replicas_here_take_has_not_failed() -> None:
+    async def main(world: World) -> None:
+        near, homes = world.nodes["r0-0"], homes_of(world.nodes["r0-0"])
+        cut_off(world, "r0-0")
+        with pytest.raises(WriteTimeout, match=r"written in the home region .* \(received 1, required 2\)"):
+            await homes.show([KEY], written_there(world, b"v"), Level.LOCAL_QUORUM, 1.0)
+        assert near.store.get(KEY) == b"v"
+        # At ONE nobody else is waited for.
+        near.at_its_time()
+        await homes.show([KEY], written_there(world, b"w"), Level.ONE, 0.0)
+        assert near.store.get(KEY) == b"w"
+
+    play(main)
+
+
+def test_what_couldnt_show_here_isnt_written_there() -> None:
+    async def main(world: World) -> None:
+        homes = homes_of(world.nodes["r0-0"])
+
+        def refuse(keys: list[bytes], level: Level, *, writes: bool) -> None:
+            assert (keys, level, writes) == ([KEY], Level.LOCAL_QUORUM, True)
+            raise Unavailable("too few replicas of this region are alive", required=2, alive=1)
+
+        world.nodes["r0-0"].admit = refuse  # type: ignore[attr-defined]
+        with pytest.raises(Unavailable, match="too few replicas"):
+            await homes.write([KEY], SESSION, b"", Level.GLOBAL_QUORUM, 1.0)
+        assert homes.writes == {}
+
+    play(main)
+
+
+def test_what_an_answer_rests_on_is_held_too() -> None:
+    """A write that changes nothing may have met one that isn't answered yet."""
+
+    async def main(world: World) -> None:
+        homes = homes_of(world.nodes["r0-0"])
+        await homes.show([KEY], written_there(world, b"v"), Level.ONE, 0.0)
+        await homes.show([KEY], [], Level.LOCAL_QUORUM, 1.0)
+        assert b"v" in [world.nodes[name].store.get(KEY) for name in ("r0-1", "r0-2")]
+
+    play(main)
+
+
+def test_writes_that_wait_for_a_home_to_move_here_are_told_together() -> None:
+    async def main(world: World) -> None:
+        node = world.nodes["r0-0"]
+        node.admit = lambda keys, level, *, writes: None  # type: ignore[attr-defined]
+        homes = homes_of(node)
+        looks, done = 0, 0
+        refresh = homes.table.refresh
+
+        def counted() -> bool:
+            nonlocal looks
+            looks += 1
+            return refresh()
+
+        async def carry_out(_request: bytes, _seconds: float) -> bytes:
+            nonlocal done
+            done += 1
+            return b""
+
+        homes.table.refresh = counted  # type: ignore[method-assign]
+        homes.carriers[SESSION] = carry_out
+        homes.table.take(Move(b"orders:", 7, 1, "r0"))
+        world.nursery.start_soon(homes.run)
+        async with trio.open_nursery() as nursery:
+            for _ in range(300):
+                nursery.start_soon(homes.write, [KEY], SESSION, b"", Level.ONE, 5.0)
+            await trio.sleep(2.0)
+            # Somebody else has heard of the end of it, and the log tells.
+            other = homes_of(world.nodes["r0-1"])
+            other.table.take(Move(b"orders:", 7, 1, "r0", {FAR: 5}))
+            for batch in world.nodes["r0-1"].store.changes(node.store.applied):
+                node.store.apply(batch)
+            await trio.sleep(1.0)
+            assert (done, looks < 100) == (0, True)
+            node.store.claim({FAR: 5})
+            homes._arrivals.log_grew()
+            await trio.testing.wait_all_tasks_blocked()
+            assert done == 300
+
+    play(main)

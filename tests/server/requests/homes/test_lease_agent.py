@@ -1,0 +1,88 @@
+"""Turning automatic failover on and off, and the leases of whole nodes, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.errors import ConfigError, Unavailable
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.global_settings import check
+from everwrite.server.common.settings.instance_settings import Instance
+from everwrite.server.replication.protocol.request_kinds import SESSION
+from everwrite.server.requests.homes.database_homes import move_databases
+from tests.server.requests.homes.world import KEY, World, play
+
+
+async def settle(world: World, seconds: int) -> None:
+    for _ in range(seconds):
+        world.replicate()
+        await trio.sleep(1)
+
+
+def test_automatic_failover_is_refused_with_its_cause() -> None:
+    async def two_regions(world: World) -> None:
+        with pytest.raises(ConfigError, match=r"needs at least 3 regions.*there are only a, b"):
+            await world.nodes["a0"].homes.move(b"jobs:", "a", automatic=True)
+
+    async def three_regions(world: World) -> None:
+        homes = world.nodes["a0"].homes
+        with pytest.raises(ConfigError, match="needs a home region"):
+            await homes.move(b"jobs:", "", automatic=True)
+        with pytest.raises(ConfigError, match="leave out --force"):
+            await homes.move(b"jobs:", "a", automatic=True, force=True)
+        world.outdated = {"c1"}
+        with pytest.raises(Unavailable, match="c/c1 is unreachable or runs an older release"):
+            await homes.move(b"jobs:", "a", automatic=True)
+        assert (world.writers(), homes.table.known()) == (["a0"], [])
+
+    play("a0 b0", two_regions)
+    play("a0 b0 c0 c1", three_regions)
+    with pytest.raises(ConfigError, match=r"needs databases\.2\.home"):
+        check({"databases.2.failover": "automatic"}, {}, regions="abc", resolvers=())
+
+
+def test_a_home_without_a_majority_stops_until_it_is_forced_to_be_manual() -> None:
+    async def main(world: World) -> None:
+        homes = world.nodes["a0"].homes
+        await homes.move(b"jobs:", "a", automatic=True)
+        await settle(world, 6)
+        assert world.writers() == ["a0"]
+        world.kill("b0", "c0")
+        await trio.sleep(4.5)
+        with pytest.raises(Unavailable, match="a, the home of the key, has no lease from a majority"):
+            await homes.write([KEY], SESSION, b"", Level.ONE, 1.0)
+        await homes.move(b"jobs:", "a", force=True)
+        await world.never_writes("a0", 1)
+        await homes.move(b"jobs:", "a", force=True, automatic=False)
+        world.replicate()
+        assert world.writers() == ["a0"]
+
+    play("a0 b0 c0", main)
+
+
+def test_a_home_that_loses_its_local_majority_moves_and_the_settings_leave_it_there() -> None:
+    async def main(world: World) -> None:
+        key, homes = database_prefix(2) + b"q", world.nodes["c0"].homes
+        settings = {"databases.2.home": "a", "databases.2.failover": "automatic"}
+        await move_databases(homes, {}, settings)
+        await settle(world, 6)
+        assert world.writers(key) == ["a0", "a1", "a2"]
+        world.kill("a1", "a2")
+        await settle(world, 9)
+        (move,) = world.nodes["b0"].homes.table.served()
+        assert (world.writers(key), move.former) == ([], "a")
+        world.start("a1", "a2")
+        sealed = Instance(2, ALL_REGIONS, generation=1, sealed_ms=move.seal_ms)
+        for node in world.nodes.values():
+            node.homes.table.generations = {2: sealed}
+        await settle(world, 1)
+        assert world.writers(key) == []
+        key = database_prefix(sealed.id) + b"q"
+        assert world.writers(key) == ["b0"]
+        await move_databases(homes, settings, {"databases.2.home": "a"})
+        await settle(world, 2)
+        assert (world.writers(key), homes.shown()[0]["failover"]) == (["b0"], "manual")
+
+    play("a0 a1 a2 b0 c0", main)

@@ -1,0 +1,117 @@
+"""A node that starts is the home of nothing until others have confirmed its table."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from everwrite.crdt.database_keys import database_prefix
+from everwrite.errors import Unavailable
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.request_kinds import SESSION
+from tests.server.requests.homes.world import KEY, World, play
+
+
+@pytest.mark.parametrize("missed", [["a0"], ["a0", "a1"], ["a0", "a1", "c0"]])
+def test_a_former_home_never_writes_although_stale_nodes_answer_first(missed: list[str]) -> None:
+    async def main(world: World) -> None:
+        assert world.writers() == ["a0", "a1"]
+        world.kill(*missed)
+        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        world.isolated = {"b"}
+        world.start(*missed)
+        await world.never_writes("a0", 2)
+        world.isolated = set()
+        await world.never_writes("a0", 2)
+        assert {world.nodes[name].homes.home_of(KEY) for name in missed} == {"b"}
+
+    play("a0 a1 b0 c0", main)
+
+
+def test_the_isolated_home_of_a_database_waits_after_a_restart_until_it_is_forced() -> None:
+    async def main(world: World) -> None:
+        prefix = database_prefix(2)
+        await world.nodes["a0"].homes.move(prefix, "a")
+        world.kill("a0", "b0")
+        world.dialled = True
+        world.start("a0")
+        homes = world.nodes["a0"].homes
+        known = homes.table.known()
+        with pytest.raises(Unavailable, match="a has restarted, and too few regions have confirmed"):
+            await homes.write([prefix + KEY], SESSION, b"", Level.ONE, 10.0)
+        assert world.writers(b"cart") == ["a0"]
+        with pytest.raises(Unavailable, match="region b can't be reached"):
+            await homes.move(prefix, "a")
+        assert (world.writers(prefix + KEY), homes.table.known()) == ([], known)
+        await homes.move(prefix, "a", force=True)
+        assert world.writers(prefix + KEY) == ["a0"]
+
+    play("a0 b0", main)
+
+
+@pytest.mark.parametrize("names", ["a0 b0", "a0 b0 c0"])
+@pytest.mark.parametrize(("dialled", "seconds"), [(True, 0.2), (False, 5.2)])
+def test_the_home_of_a_bucket_resumes_while_all_other_regions_are_down(
+    names: str, dialled: bool, seconds: float
+) -> None:
+    async def main(world: World) -> None:
+        world.kill(*names.split())
+        world.dialled = dialled
+        world.start("a0")
+        sync = world.nodes["a0"].sync
+        await world.never_writes("a0", seconds - 0.3)
+        assert sync.ready_reasons()
+        await trio.sleep(0.4)
+        assert (world.writers(), sync.ready_reasons()) == (["a0"], [])
+
+    play(names, main)
+
+
+@pytest.mark.parametrize("down", ["b0", "a1"])
+def test_a_former_home_of_a_bucket_asks_every_reachable_node_before_it_resumes(down: str) -> None:
+    async def main(world: World) -> None:
+        world.kill("a0")
+        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        world.kill(down, "c0")
+        world.dialled = True
+        world.start("a0")
+        await world.never_writes("a0", 7)
+
+    play("a0 a1 b0 c0", main)
+
+
+@pytest.mark.parametrize(
+    ("names", "down", "seconds"),
+    [("a0 a1 b0", ["b0"], 0.2), ("a0 b0 c0", ["c0"], 3.2), ("a0 b0", [], 0.2), ("a0 a1", ["a1"], 0)],
+)
+def test_a_neighbour_or_a_majority_confirms_the_home(names: str, down: list[str], seconds: float) -> None:
+    async def main(world: World) -> None:
+        world.kill("a0", *down)
+        world.start("a0")
+        await trio.sleep(seconds)
+        assert "a0" in world.writers()
+
+    play(names, main)
+
+
+def test_regions_that_never_ran_and_earlier_releases_do_not_block_a_home() -> None:
+    async def main(world: World) -> None:
+        world.kill("a0", "c0", "d0")
+        world.met, world.outdated = {"a", "b"}, {"b0"}
+        world.start("a0")
+        await trio.sleep(3.2)
+        assert world.writers() == ["a0"]
+
+    play("a0 b0 c0 d0", main)
+
+
+def test_a_region_that_reconnects_learns_a_forced_move_without_the_log() -> None:
+    async def main(world: World) -> None:
+        world.isolated = {"a"}
+        await world.nodes["b0"].homes.move(b"jobs:", "b", force=True)
+        await trio.sleep(2)
+        world.isolated = set()
+        await trio.sleep(1.2)
+        assert world.writers() == ["b0"]
+
+    play("a0 b0", main)

@@ -1,0 +1,125 @@
+"""The home subsystem of several regions in virtual time. Logs replicate only when a test says so."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+import trio.testing
+
+from everwrite.errors import EverwriteError
+from everwrite.server.replication.protocol.request_kinds import HOME_BROADCAST
+from everwrite.server.replication.replicator.arrivals import Arrivals
+from everwrite.server.requests.homes.broadcast import Broadcast
+from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.homes.lease_agent import LeaseAgent
+from everwrite.server.requests.homes.move_sync import MoveSync
+from everwrite.server.requests.quorum.rpc import Outcome, Server
+from tests.support.stores import exchange, open_store
+
+KEY = b"jobs:1"
+
+
+class Node:
+    """One run of the node `name`, whose first letter is its region. `jobs:` is configured with the home `a`."""
+
+    def __init__(self, world: World, name: str) -> None:
+        self.scope = trio.CancelScope()
+        self.servers: dict[int, Server] = {}
+        store, region = world.stores[name], name[0]
+        remote: Any = SimpleNamespace(servers=self.servers, ask=partial(world.ask, name))
+        coordination: Any = SimpleNamespace(node=name, admit=lambda *_, **__: None)
+
+        def regions(kind: int | None = None) -> dict[str, list[str]]:
+            linked = [other for other in world.nodes if world.reaches(name, other, kind)]
+            return {each: [n for n in linked if n[0] == each] for each in sorted(world.regions - {region})}
+
+        def neighbours() -> list[str]:
+            return [other for other in world.stores if other[0] == region and other != name]
+
+        self.homes = Homes(
+            store, Arrivals(store), coordination, remote, region=region, configured={b"jobs:": "a"},
+            regions=regions, neighbours=neighbours, changed=lambda _numbers: None, joined=lambda: None,
+        )  # fmt: skip
+        self.broadcast = Broadcast(remote, place=(region, name), regions=regions, neighbours=neighbours)
+        self.sync = MoveSync(
+            self.homes, self.broadcast, met=lambda: world.met, dialled=lambda: world.dialled, stores=True
+        )
+        self.leases = LeaseAgent(
+            store, self.homes, self.broadcast, self.sync, stores=True, data_nodes=lambda: [name, *neighbours()],
+            living=lambda: [other for other in neighbours() if other in world.nodes], tunnelled=lambda _region: False,
+        )  # fmt: skip
+
+    async def run(self) -> None:
+        with self.scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.homes.run)
+                nursery.start_soon(self.sync.run)
+                nursery.start_soon(self.leases.run)
+
+
+class World:
+    """`nodes` are those that run. `isolated` regions reach no other, and `outdated` nodes run an earlier release."""
+
+    def __init__(self, names: str) -> None:
+        self.stores = {name: open_store(number) for number, name in enumerate(names.split(), 1)}
+        self.regions = {name[0] for name in self.stores}
+        self.met = set(self.regions)
+        self.nodes: dict[str, Node] = {}
+        self.isolated: set[str] = set()
+        self.outdated: set[str] = set()
+        # Whether dials of unreachable nodes fail at once, instead of timing out.
+        self.dialled = False
+        self.nursery: trio.Nursery
+
+    def reaches(self, name: str, other: str, kind: int | None) -> bool:
+        linked = name[0] == other[0] or self.isolated.isdisjoint((name[0], other[0]))
+        return linked and other in self.nodes and not (kind == HOME_BROADCAST and other in self.outdated)
+
+    async def ask(self, name: str, other: str, kind: int, payload: bytes, seconds: float) -> Outcome:
+        await trio.sleep(0.01)
+        if not self.reaches(name, other, kind):
+            return Outcome(None, sent=False)
+        try:
+            return Outcome(await self.nodes[other].servers[kind](payload, seconds))
+        except EverwriteError as error:
+            return Outcome(None, str(error), sent=False)
+
+    def start(self, *names: str) -> None:
+        for name in names:
+            self.nodes[name] = Node(self, name)
+            self.nursery.start_soon(self.nodes[name].run)
+
+    def kill(self, *names: str) -> None:
+        for name in names:
+            self.nodes.pop(name).scope.cancel()
+
+    def replicate(self) -> None:
+        """Bring every node that runs the logs of the others."""
+        exchange(*(self.stores[name] for name in self.nodes))
+
+    def writers(self, key: bytes = KEY) -> list[str]:
+        """The nodes that would execute a write of a key."""
+        return sorted(name for name, node in self.nodes.items() if node.homes.home_of(key) is None)
+
+    async def never_writes(self, name: str, seconds: float) -> None:
+        for _ in range(int(seconds * 20)):
+            assert name not in self.writers()
+            await trio.sleep(0.05)
+
+
+def play(names: str, main: Callable[[World], Awaitable[None]]) -> None:
+    """Run `main` once the nodes with these names have started."""
+
+    async def run() -> None:
+        world = World(names)
+        async with trio.open_nursery() as world.nursery:
+            world.start(*world.stores)
+            await trio.sleep(0.5)
+            await main(world)
+            world.nursery.cancel_scope.cancel()
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))

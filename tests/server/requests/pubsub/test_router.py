@@ -1,0 +1,182 @@
+"""Subscriptions and messages between nodes, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from everwrite.server.replication.protocol.effects import Effect, PubSubReceived
+from everwrite.server.replication.protocol.features import Feature
+from everwrite.server.replication.protocol.messages import Published, Subscriptions
+from everwrite.server.requests.pubsub import router as routing
+from everwrite.server.requests.pubsub.router import Router
+from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, PATTERN, REGIONAL, SHARD, TRACKING, Publication
+from tests.support import replication
+from tests.support.replication import Network, errors, messages, one_region, regions_of
+
+
+class Node(replication.Node):
+    """A node with a router, unless its name is in `OLD`. `heard`: the messages that have come."""
+
+    OLD: Sequence[str] = ()
+
+    def boot(self) -> None:
+        super().boot()
+        self.heard: list[Publication] = []
+        self.router = Router(self.identity.region, self.replicator.hubs)
+        if self.name not in self.OLD:
+            self.replicator.features.own = Feature.PUBSUB.value
+            self.replicator.pubsub = self.router
+
+    def perform(self, effects: list[Effect]) -> None:
+        super().perform(effects)
+        for effect in effects:
+            if isinstance(effect, PubSubReceived):
+                self.heard += effect.messages
+
+    def subscribe(self, kind: int, name: bytes, change: int = 1) -> None:
+        self.router.subscribe((kind, name), change)
+        self.perform(self.router.flush())
+
+    def confirmed(self) -> bool:
+        return self.router.confirmed() == self.router.version
+
+    def publish(self, *published: Publication) -> None:
+        self.perform(self.router.publish(published))
+
+    def payloads(self) -> list[bytes]:
+        return [payload for kind, _, payload in self.heard if kind != FLUSH]
+
+
+@pytest.fixture(autouse=True)
+def _nodes_with_routers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replication, "Node", Node)
+
+
+def test_a_confirmed_subscription_is_known_in_the_whole_region():
+    network, (a, b, c) = one_region(3, fragment=True)
+    a.subscribe(CHANNEL, b"news", 2)
+    a.subscribe(PATTERN, b"n*")
+    b.subscribe(SHARD, b"news")
+    assert not a.confirmed()
+    network.run_until(lambda: a.confirmed() and b.confirmed())
+    assert [node.router.region.receivers(CHANNEL, b"news") for node in (a, b, c)] == [3, 3, 3]
+    c.publish((CHANNEL, b"news", b"1"), (CHANNEL, b"other", b"2"), (SHARD, b"news", b"3"), (CHANNEL, b"no", b"4"))
+    a.subscribe(CHANNEL, b"news", -2)
+    network.run_until(a.confirmed)
+    assert a.payloads() == [b"1", b"4"], "messages that were counted come before the confirmation"
+    network.run(0.1)
+    assert b.payloads() == [b"3"]
+    a.halt()
+    network.run(0.1)
+    assert c.router.region.receivers(CHANNEL, b"news") == 0
+
+
+def test_subscriptions_and_the_setting_reach_a_restarted_node():
+    network, (a, b) = one_region(2)
+    for number in range(3000):
+        a.router.subscribe((CHANNEL, b"%01000d" % number), 1)
+    a.router.configure(5, "KEA")
+    b.halt()
+    b.boot()
+    network.run_until(lambda: len(b.router.region.counts[CHANNEL]) == 3000 and a.confirmed())
+    assert b.router.setting == (5, "KEA")
+
+
+def test_a_silent_node_delays_only_one_confirmation():
+    network, (a, b, c) = one_region(3)
+    network.cut(a.name, c.name)
+    a.subscribe(CHANNEL, b"x")
+    network.run(0.5)
+    assert not a.confirmed()
+    a.router.give_up(a.router.version)
+    assert not a.router.hears([c.identity.node])
+    a.subscribe(CHANNEL, b"y")
+    assert network.run_until(a.confirmed) < 0.01
+    assert b.router.region.receivers(CHANNEL, b"y") == 1
+
+
+def test_a_slow_peer_has_a_bounded_backlog_and_learns_of_the_gap(monkeypatch):
+    monkeypatch.setattr(routing, "WINDOW_BYTES", 10_000)
+    monkeypatch.setattr(routing, "BACKLOG_BYTES", 50_000)
+    network, (a, b) = one_region(2)
+    b.subscribe(CHANNEL, b"c")
+    network.run_until(b.confirmed)
+    sent = [b"%01000d" % number for number in range(100)]
+    for payload in sent:
+        a.publish((CHANNEL, b"c", payload))
+    assert a.router.backlog_bytes < 52_000
+    network.run(0.2)
+    assert 0 < a.router.dropped < 50
+    assert b.payloads() == sent[: 100 - a.router.dropped]
+    assert b.heard[-1][0] == FLUSH
+
+
+def test_an_older_release_is_sent_nothing(monkeypatch):
+    monkeypatch.setattr(Node, "OLD", ["us-b"])
+    network, (a, b) = one_region(2)
+    a.subscribe(CHANNEL, b"c")
+    a.publish((CHANNEL, b"c", b"1"))
+    network.run(0.1)
+    assert a.confirmed()
+    assert messages(a, Subscriptions) == messages(a, Published) == []
+    assert not errors(b)
+
+
+def test_a_message_crosses_to_each_region_once_and_survives_its_gateway():
+    network = regions_of(2)
+    nodes = network.nodes
+    for name in ("eu-a", "eu-b", "us-b"):
+        nodes[name].subscribe(CHANNEL, b"c")
+        nodes[name].subscribe(TRACKING, b"")
+    network.run(0.2)
+    source = nodes["us-a"]
+    assert source.router.region.receivers(CHANNEL, b"c") == 1
+    source.publish((CHANNEL, b"c", b"1"), (REGIONAL, b"c", b"here"), (TRACKING, b"k", b"key"), (CHANNEL, b"c", b"2"))
+    network.run(0.2)
+    assert nodes["us-b"].payloads() == [b"1", b"here", b"key", b"2"]
+    assert nodes["eu-a"].payloads() == nodes["eu-b"].payloads() == [b"1", b"2"]
+    assert len(messages(source, Published)) == 2
+    gateway, other = sorted((nodes["eu-a"], nodes["eu-b"]), key=lambda node: -node.router.sent)
+    gateway.halt()
+    network.run(3)
+    source.publish((CHANNEL, b"c", b"3"))
+    nodes["ap-a"].router.configure(7, "Ex")
+    nodes["ap-a"].perform(nodes["ap-a"].router.flush())
+    network.run(0.3)
+    assert other.payloads() == [b"1", b"2", b"3"]
+    assert {node.router.setting for node in nodes.values() if node.up} == {(7, "Ex")}
+
+
+def test_a_hub_relays_between_regions_without_a_link():
+    network = Network(topology="hub: us")
+    network.cut("eu", "ap")
+    us, eu, ap = (network.add(name, sorted({"us", "eu", "ap"} - {name})) for name in ("us", "eu", "ap"))
+    network.run(4)
+    ap.subscribe(CHANNEL, b"c")
+    us.subscribe(CHANNEL, b"c")
+    network.run(0.2)
+    eu.publish((CHANNEL, b"c", b"1"), (CHANNEL, b"other", b"2"))
+    network.run(0.2)
+    assert ap.payloads() == us.payloads() == [b"1"]
+
+
+@pytest.mark.parametrize("order", ["recovered", "sent recovered", "recovered sent"])
+def test_a_recovered_message_is_heard_once(order):
+    network, (leader, client, other) = one_region(3)
+    for node in (leader, client, other):
+        node.subscribe(CHANNEL, b"news")
+    network.run(0.1)
+    message = (CHANNEL, b"news", b"done")
+    for step in order.split():
+        if step == "sent":
+            leader.publish(message)
+        else:
+            client.perform(client.router.recover(leader.store.origin, [message]))
+        network.run(0.1)
+    assert [node.payloads() for node in (leader, client, other)] == [[], [b"done"], [b"done"]]
+    if "sent" in order:
+        leader.publish(message)
+        network.run(0.1)
+        assert other.payloads() == [b"done"] * 2

@@ -1,0 +1,69 @@
+"""GLOBAL_QUORUM: registers are linearizable, whatever is cut and whatever the clocks show."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+import trio.testing
+
+from everwrite.errors import TooLargeError, WriteTimeout
+from everwrite.server.requests.quorum import global_quorum
+from everwrite.server.requests.sessions import causal_sessions
+from tests.simulation.global_world import World
+from tests.simulation.history_soak import check
+from tests.support.sampling import sized
+
+
+def test_registers_are_linearizable() -> None:
+    outcomes = check(range(sized(5, 20)), 100, "GLOBAL_QUORUM")
+    assert outcomes["done"] > 0.7 * outcomes.total()
+    assert outcomes["unknown"] < 0.15 * outcomes.total()
+
+
+@pytest.mark.parametrize(
+    ("command", "written"),
+    [
+        (b"SET k v", {b"k": b"v"}),
+        (b"set k v ex 10", {b"k": b"v"}),
+        (b"MSET k v l w", {b"k": b"v", b"l": b"w"}),
+        *((b"SET k v " + option, None) for option in (b"NX", b"xx", b"GET", b"KEEPTTL", b"IFEQ w", b"EX 10 NX")),
+        (b"APPEND k v", None),
+    ],
+)
+def test_only_what_overwrites_whatever_is_there_may_skip_asking(command: bytes, written: object) -> None:
+    assert causal_sessions._overwrites(command.split()) == written
+
+
+def test_what_is_too_large_to_travel_is_refused_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(global_quorum, "STATE_BYTES_MAX", 1000)
+    world = World(1, 0)
+    node = next(iter(world.nodes.values()))
+    node.store.put(b"k", bytes(1000))
+
+    async def main() -> None:
+        async with trio.open_nursery() as world.nursery:
+            with pytest.raises(TooLargeError, match="use the level LOCAL_QUORUM"):
+                await node.operate(b"k", None)
+            world.nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_what_becomes_too_large_by_a_write_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(global_quorum, "STATE_BYTES_MAX", 1000)
+    world = World(1, 0)
+    node = next(iter(world.nodes.values()))
+
+    async def main() -> None:
+        async with trio.open_nursery() as world.nursery:
+            with pytest.raises(WriteTimeout):
+                await node.operate(b"k", bytes(1000))
+            world.nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("start", range(1000, 1060, 20))
+def test_registers_are_linearizable_in_long_histories(start: int) -> None:
+    check(range(start, start + 20), 1000, "GLOBAL_QUORUM")

@@ -1,0 +1,95 @@
+"""Forwarded writes whose leader fails, and writes at ONE behind uncommitted ones."""
+
+import pytest
+
+from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.server.replication.protocol.reply_log import ReplyLog
+from everwrite.server.replication.protocol.request_flags import RECORD_READS
+from tests.support.leased import BITS, Leased
+from tests.support.leveled import HELD, silent
+from tests.support.serving import request, ticking
+
+PIPELINE = request("GET", "n") + request("INCR", "n") + request("INCRBY", "n", "2")
+DEPOSED = b"-WRITETIMEOUT the leader lost its lease before this write was acknowledged\r\n"
+
+
+@pytest.fixture
+def node(tmp_path):
+    with ticking(tmp_path) as host:
+        node = Leased(host)
+        node.log = ReplyLog(host.store, 60.0)
+        node.frontend.record_replies(node.log, lambda: None)
+        node.frontend.set_tenures({0: (10, 50), 1: (11, 100), 2: (12, 200)})
+        yield node
+
+
+def forwarded(node, peer):
+    node.follow(1)
+    peer.send(PIPELINE)
+    node.tick(lambda: node.sent)
+    return node.sent.pop()
+
+
+@pytest.mark.parametrize("failure", ["crash", "deposed"])
+def test_the_client_gets_the_recovered_replies_and_the_rest_runs_at_the_successor(node, failure):
+    with node.host.connect() as peer:
+        batch = forwarded(node, peer)
+        assert (batch.tenure, batch.flags) == (100, RECORD_READS)
+        if failure == "crash":
+            node.frontend.forward_lost(batch.number, sent=True)
+        else:
+            node.frontend.forwarded(batch.number, b"$-1\r\n" + DEPOSED, refused="not the leader")
+        assert [each[:3] for each in node.frontend.unanswered()] == [(batch.number, 11, 100)]
+        node.follow(2)
+        node.tick()
+        assert not node.sent
+        node.frontend.resolve(batch.number, {0: b"$-1\r\n", 1: b":1\r\n"}, complete=True)
+        [again] = node.sent
+        assert (again.member, again.tenure, again.text) == (2, 200, request("INCRBY", "n", "2"))
+        node.frontend.forwarded(again.number, b":3\r\n")
+        assert [peer.reply() for _ in range(3)] == [b"$-1\r\n", b":1\r\n", b":3\r\n"]
+
+
+@pytest.mark.parametrize(("replies", "complete"), [({}, False), ({1: b":1"}, True)])
+def test_a_write_with_an_unknown_outcome_is_not_sent_again(node, replies, complete):
+    with node.host.connect() as peer:
+        node.frontend.resolve(forwarded(node, peer).number, replies, complete=complete)
+        assert [peer.reply().split()[0] for _ in range(3)] == [b"-READTIMEOUT", b"-WRITETIMEOUT", b"-WRITETIMEOUT"]
+        assert not node.sent
+
+
+@pytest.mark.parametrize(("flags", "reads"), [(0, []), (RECORD_READS, [(1, b"$-1\r\n")])])
+def test_the_leader_records_replies_by_their_place_in_the_batch(node, flags, reads):
+    node.lead()
+    node.frontend.serve_forward(1, 2, 2, 0, request("NOSUCH") + PIPELINE, flags=flags, request_id=7, tenure=50)
+    node.tick(lambda: node.count("clients_held"))
+    *_, records = node.log.find(0.0, node.host.store.origin, [7])
+    assert [(index, reply) for _, index, _, reply in records] == [*reads, (2, b":1\r\n"), (3, b":3\r\n")]
+
+
+def test_a_batch_for_an_earlier_tenure_is_refused(node):
+    node.lead()
+    node.frontend.serve_forward(1, 2, 2, 0, PIPELINE, request_id=7, tenure=49)
+    node.tick(lambda: node.served)
+    [(_, replies, _, refused, _)] = node.served
+    assert refused
+    assert not replies
+    assert b"n" not in node.host.store
+
+
+def test_a_write_at_one_waits_for_a_quorum_only_behind_an_uncommitted_write_of_its_key(node):
+    store = node.host.store
+    OrderedWrites(store).set_uncommitted([(store.origin, 0, HELD, b"\xff\xff")], BITS)
+    node.lead()
+    with node.host.connect() as peer:
+        peer.send(request("INCR", "n"))
+        node.tick(lambda: node.count("clients_held"))
+        for token, key in enumerate(("n", "other"), 1):
+            node.frontend.serve_forward(token, 1, 2, 0, request("INCR", key))
+        node.tick(lambda: node.served)
+        assert [each[:2] for each in node.served] == [(2, b":1\r\n")]
+        assert [store.why(key)["context"][store.origin] & 1 for key in (b"n", b"other")] == [1, 0]
+        assert silent(peer)
+        node.acknowledge()
+        node.tick(lambda: len(node.served) == 2)
+        assert node.served[1][:2] == (1, b":2\r\n")

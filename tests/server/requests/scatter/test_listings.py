@@ -1,0 +1,166 @@
+"""Listings at a node that holds every key."""
+
+from __future__ import annotations
+
+import socket
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import trio
+import trio.testing
+
+from everwrite.errors import ProtocolError
+from everwrite.server.replication.protocol.effects import LeadersChanged
+from everwrite.server.replication.replicator.watchdog import Watchdog
+from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.scatter.fresh_listings import CATCH_UP_SECONDS, NO_LEADER, FreshListings
+from everwrite.server.requests.scatter.listings import Listings
+from tests.support.leased import ALL, PARTITIONS, Leased
+from tests.support.leveled import silent
+from tests.support.serving import request, ticking
+
+
+def test_only_a_leader_that_has_caught_up_starts_a_listing_by_itself(tmp_path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node = Leased(host)
+        host.scatter = lambda client, args: node.frontend.reply(client.id, b":7\r\n")
+
+        def ask(*args):
+            peer.send(request(*args))
+            node.tick(lambda: not silent(peer))
+            return peer.reply()
+
+        def hands_up() -> list[bool]:
+            return [ask(*words.split()) == b":7\r\n" for words in ("DBSIZE", "RANDOMKEY", "SCAN 0", "SCAN 00")]
+
+        assert all(hands_up())
+        node.lead(catching_up=1)
+        assert all(hands_up())
+        node.lead()
+        host.store[b"a"] = host.store[b"b"] = b"1"
+        node.acknowledge()
+        assert not any(hands_up()[:3])
+        cursor = ask("SCAN", 0, "COUNT", 1).split()[2]
+        node.renew(-1)
+        assert all(hands_up())
+        node.follow(1)
+        assert all(hands_up())
+        assert ask("SCAN", cursor).endswith(b"\r\nb\r\n")
+        assert ask("SCAN", 5) == b":7\r\n"  # it may be a cursor of a scan at the leader
+        ask("EW.CONSISTENCY", "ONE")
+        assert not any(hands_up())
+
+
+def test_a_listing_at_the_leader_waits_for_the_writes_that_it_shows(tmp_path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node = Leased(host)
+        node.lead()
+        host.store[b"a"] = b"1"
+        peer.send(request("DBSIZE"))
+        node.tick(lambda: node.frontend.statistics()["commands_processed"])
+        assert silent(peer)
+        node.acknowledge()
+        node.tick(lambda: not silent(peer))
+        assert peer.reply() == b":1\r\n"
+
+
+def test_a_client_that_has_closed_its_half_gets_its_listing(tmp_path) -> None:
+    with ticking(tmp_path) as host, host.connect() as peer:
+        node, waiting = Leased(host), []
+        host.scatter = lambda client, args: waiting.append(client.id)
+        node.follow(1)
+        peer.send(request("DBSIZE"))
+        peer.sock.shutdown(socket.SHUT_WR)
+        node.tick(lambda: waiting)
+        assert node.frontend.reply(waiting[0], b":7\r\n")
+        assert peer.reply() == b":7\r\n"
+
+
+FOLLOWER = LeadersChanged(True, leaders=(("b", ALL),))
+RELAYED = LeadersChanged(True, relays=(("c", ALL),))
+EXPIRED = LeadersChanged(True, ALL, ALL, ALL, until=0.0)
+VOID = {1: 7}
+
+
+def fresh_listings(shown, positions=None, lag=0.0) -> FreshListings:
+    async def run_here(*_, **__):
+        return "here"
+
+    async def committed(awaited, _):
+        return awaited.positions != VOID
+
+    def upto(positions, _):
+        return SimpleNamespace(positions=positions, rollbacks=0)
+
+    async def ask(*_):
+        return Outcome(positions and msgspec.msgpack.encode(positions))
+
+    async def quorum_positions():
+        return positions
+
+    async def reach(wanted):
+        assert wanted == positions
+        await trio.sleep(lag)
+
+    return FreshListings(
+        SimpleNamespace(shown=shown),
+        SimpleNamespace(members=list),
+        SimpleNamespace(partitions=PARTITIONS, recovering=False, holds_all_keys=False),
+        SimpleNamespace(
+            ask=ask, run_here=run_here, commits=SimpleNamespace(upto=upto, committed=committed), watchdog=Watchdog()
+        ),
+        applied=lambda: positions,
+        missed=SimpleNamespace(incomplete=int),
+        arrivals=SimpleNamespace(reach=reach),
+        quorum_positions=quorum_positions,
+    )
+
+
+@pytest.mark.parametrize(
+    ("shown", "positions", "lag", "expected"),
+    [
+        (FOLLOWER, {1: 5}, 0.1, ("here", 0.1)),
+        (RELAYED, {1: 5}, 0.1, ("here", 0.1)),
+        (FOLLOWER, {1: 5}, 60.0, ("at the leader", CATCH_UP_SECONDS)),
+        (FOLLOWER, VOID, 0.1, ("at the leader", 0.1)),
+        (FOLLOWER, None, 0.0, (NO_LEADER, 2.0)),
+        (RELAYED, None, 0.0, (NO_LEADER, 2.0)),
+        (EXPIRED, {1: 5}, 0.0, (NO_LEADER, 2.0)),
+    ],
+)
+def test_a_node_lists_its_own_keys_only_once_it_has_caught_up(shown, positions, lag, expected) -> None:
+    replies = []
+
+    def reply(_, data):
+        replies.append((data, trio.current_time()))
+
+    async def main():
+        listings = Listings(
+            fresh_listings(shown, positions, lag),
+            reply,
+            counts=None,
+            sharded=lambda: False,
+            scope=lambda _client: None,
+            at_leaders=lambda client, _: reply(client, "at the leader"),
+            timeout_seconds=2.0,
+        )
+        listings(SimpleNamespace(id=1, protocol=2, database=0, closed=False, take_patience=float), [b"DBSIZE"])
+        with trio.move_on_after(100):
+            await listings.run()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert replies == [expected]
+
+
+def test_a_node_refuses_partitions_that_it_does_not_lead() -> None:
+    def serve(shown: LeadersChanged, *fields: object) -> bytes:
+        clock = trio.testing.MockClock(autojump_threshold=0)
+        return trio.run(fresh_listings(shown).serve, msgspec.msgpack.encode(fields), 2.0, clock=clock)
+
+    listing = 1, b"\x03\x00", request("SCAN", 0), 2, 0
+    assert serve(EXPIRED, *listing) == NO_LEADER
+    assert serve(FOLLOWER, *listing) == b"-UNSERVED this node does not lead the partitions 0300\r\n"
+    assert serve(FOLLOWER, 2) == b""
+    with pytest.raises(ProtocolError, match="malformed"):
+        serve(FOLLOWER, 1, "text")

@@ -1,0 +1,59 @@
+"""Cursors that are looked up at other nodes; the calls between the nodes are made up."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from everwrite.errors import ProtocolError
+from everwrite.server.requests.quorum.rpc import Outcome
+from everwrite.server.requests.scatter.scan_cursors import CURSORS_MAX, Scan, ScanCursors
+
+SCAN = Scan((("a", b"\x0f\x00"), ("b", b"\xf0\xff")), b"77")
+STORE_CURSOR = 12345
+
+
+@pytest.fixture
+def nodes():
+    """The cursors of `a`, `b` and `c`. `down` does not answer, and the store of `b` has one cursor."""
+
+    def call(node, _kind, payload, _seconds, done):
+        done(Outcome(found[node].serve(payload) if node in found else None))
+
+    def cursors_of(name):
+        others = [each for each in ("down", "a", "b", "c") if each != name]
+        return ScanCursors(
+            SimpleNamespace(call=call), lambda: others, ({STORE_CURSOR: SCAN} if name == "b" else {}).get
+        )
+
+    found = {name: cursors_of(name) for name in "abc"}
+    return found
+
+
+def find(cursors, cursor):
+    results = []
+    cursors.find(cursor, 1.0, results.append)
+    [result] = results
+    return result
+
+
+def test_every_node_finds_a_cursor_as_often_as_it_is_asked(nodes):
+    for cursor in (nodes["a"].add(SCAN, 0), STORE_CURSOR):
+        assert [find(nodes[name], cursor) for name in "abcabc"] == [SCAN] * 6
+
+
+@pytest.mark.parametrize("cursor", [5, 1 << 53, 10**20 - 1])
+def test_no_node_finds_a_cursor_that_was_never_issued(nodes, cursor):
+    assert find(nodes["a"], cursor) is None
+
+
+def test_a_long_scan_through_several_nodes_does_not_evict_one_that_waits(nodes):
+    waiting, cursor = nodes["a"].add(SCAN, 0), nodes["b"].add(SCAN, 0)
+    for name in "ab" * (CURSORS_MAX + 1):
+        cursor = nodes[name].add(find(nodes[name], cursor), cursor)
+    assert find(nodes["c"], waiting) == SCAN
+
+
+@pytest.mark.parametrize("payload", [b"", b"\xff", b"\xa1x", b"\xcf" + b"\xff" * 8])
+def test_a_malformed_request_is_refused(nodes, payload):
+    with pytest.raises(ProtocolError, match="malformed cursor request"):
+        nodes["a"].serve(payload)

@@ -1,0 +1,112 @@
+"""`everwrite status`, on the summaries that a node makes."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from everwrite.errors import UnreachableError
+from everwrite.server.services.inspection.cluster_status import Link, NodeReport, RingSummary, Vitals, summarize
+from everwrite.server.tools.cmdline import status
+from tests.server.tools.cmdline.test_cli import Command
+
+RING = RingSummary(
+    epoch=1, partitions=16, replication_factor=3, leases_active=True, partitions_without_leader=0, change=None
+)
+LINK = Link(connected=True, lag_seconds=0.25, lag_changes=1)
+WELL = NodeReport(
+    state="ready", version="0.2.0", address="h:7379", roles=["data"], uptime_seconds=7300, keys=12,
+    disk_bytes=2_500_000, clients=3, partitions=16, partitions_led=16, ring=RING, links={"eu": LINK, "us": LINK},
+)  # fmt: skip
+
+
+def cluster(us=WELL, state="healthy", reasons=()):
+    health = [{"region": "eu", "state": "healthy"}, {"region": "us", "state": state, "reasons": list(reasons)}]
+    return {
+        "cluster": "shop",
+        "node": "eu-0",
+        "at_ms": 10**9,
+        **summarize(health, {"eu/eu-0": WELL, "us/us-0": us}, {"us": (4.0, 2)}),
+    }
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    def run(answers, *words):
+        def call_node(_address, _method, path):
+            assert path == "/v1/cluster"
+            if (answer := answers.pop(0)) is None:
+                raise UnreachableError("no answer")
+            return answer
+
+        monkeypatch.setattr(status, "call_node", call_node)
+        monkeypatch.setattr(status, "POLL_SECONDS", 0)
+        return Command(tmp_path, monkeypatch, capsys).run("status", *words)
+
+    return run
+
+
+def test_a_lost_region_is_listed_with_its_rpo(run):
+    assert run([cluster("no connection", "unhealthy", ["eu finds it \x1b[2Jdown"])]) == (
+        0,
+        """\
+cluster shop, as seen by eu-0
+
+region  state      nodes ready  RPO
+eu      healthy    1/1          0.2 s
+us      unhealthy  0/1          4.0 s
+
+node  address  state        version  uptime  keys  disk    clients  partitions  leads
+eu-0  h:7379   ready        0.2.0    2 h     12    2.5 MB  3        16          16
+us-0  -        unreachable  -        -       -     -       -        -           -
+
+node us-0 does not report: no connection
+region us is unhealthy: eu finds it \\x1b[2Jdown
+""",
+        "",
+    )
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({"reasons": ["a", "b"]}, "node us-0 is not ready: a; b"),
+        ({"ring": replace(RING, partitions_without_leader=3)}, "region us has no leader for 3 partitions"),
+        ({"ring": replace(RING, change={"partitions_left": 5})}, "region us is rebalancing: 5 partitions left"),
+        ({"links": {"eu": Link()}}, "replication from us to eu is interrupted"),
+    ],
+)
+def test_a_problem_fails_the_check(run, changes, problem):
+    code, out, _ = run([cluster(replace(WELL, **changes))], "--wait=0", "--output=json")
+    assert (code, json.loads(out)["problems"]) == (1, [problem])
+
+
+def test_waiting_outlasts_a_node_that_is_starting(run):
+    code, out, err = run([None, None, cluster(state="recovering"), cluster()], "--wait=5m")
+    assert (code, out.splitlines()[-1]) == (0, "no problems")
+    assert err == "waiting: no answer\nwaiting: region us is recovering\n"
+    assert run([None]) == (1, "", "everwrite: no answer\n")
+
+
+@pytest.mark.parametrize(
+    ("check", "vitals", "problem"),
+    [
+        ("errors", Vitals(replies=100, errors={"CROSSSLOT": 70, "ERR": 1}), "71% of its requests with errors"),
+        ("errors", Vitals(replies=9, errors={"ERR": 9}), None),
+        ("errors", Vitals(replies=10_000, errors={"ERR": 100, "NOSCRIPT": 5000}), None),
+        ("disk", Vitals(disk_free_bytes=0, disk_capacity_bytes=10**12), "has 0% of its disk free"),
+        ("disk", Vitals(disk_free_bytes=10**11, disk_capacity_bytes=10**13), None),
+        ("memory", Vitals(memory_bytes=95, memory_limit_bytes=100), "uses 95% of its memory limit"),
+        ("memory", Vitals(memory_bytes=80, memory_limit_bytes=100), None),
+        ("backup", Vitals(backup_at_ms=1, backup_max_age_seconds=60), "the last backup is 11 d old"),
+        ("backup", Vitals(backup_at_ms=1), None),
+        ("backup", Vitals(backup_max_age_seconds=60), None),
+    ],
+)
+def test_vital_signs_are_checked_unless_ignored(run, check, vitals, problem):
+    found = cluster(replace(WELL, vitals=vitals))
+    code, out, _ = run([found], "--wait=0", "--strict")
+    assert run([found], "--wait=5m") == (0, out, "")
+    assert code == bool(problem)
+    assert (problem or "no problems") in out.splitlines()[-1]
+    assert run([found], "--wait=0", "--strict", f"--ignore={check}")[0] == 0

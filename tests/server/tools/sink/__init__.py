@@ -1,0 +1,1 @@
+"""Tests of `everwrite.server.tools.sink` that need no broker."""
