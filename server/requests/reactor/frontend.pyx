@@ -188,7 +188,7 @@ cdef class Frontend:
                     self.events.release()
                     more = True
                 self.reads.send()
-                self.forwarder.send()
+                self.forwarder.exchange.send()
                 self.blocking.poll()
                 self.blocking.send()
         finally:
@@ -203,7 +203,7 @@ cdef class Frontend:
         cdef int64_t now = monotonic_ns(), at
         if self.expire_ns == 0 and self._waiting():
             self.expire_ns = now + EXPIRE_INTERVAL_NS
-        at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.due_ns))
+        at = _earlier(self.expire_ns, _earlier(self.blocking.next_ns, self.forwarder.exchange.due_ns))
         at = _earlier(at, _earlier(self.connections.recheck_ns, self.executor.disk_waits.due_ns))
         # An alarm that comes too early costs less than setting it each time.
         if at and (at < self.alarm_ns or self.alarm_ns <= now):
@@ -218,7 +218,7 @@ cdef class Frontend:
         """Time out the commands whose deadline has passed. Ticks call it every 20 ms while any are waiting."""
         cdef int64_t now = monotonic_ns()
         self.expire_ns = 0
-        self.forwarder.expire(now)
+        self.forwarder.queue.expire(now)
         self.reads.expire(now)
         if self.followers.note_slow(now):
             self.rounds.wrote = True    # for `on_write`, which sends to them
@@ -228,7 +228,7 @@ cdef class Frontend:
         self._settle()
 
     cdef object _reroute(self):
-        self.forwarder.reroute()
+        self.forwarder.queue.reroute()
         self.blocking.reroute()
 
     cdef object _settle(self):
@@ -240,7 +240,7 @@ cdef class Frontend:
             self.connections.reap()
             # Before forwarded replies leave, so that their clients' next messages cannot overtake these.
             self.events.release()
-            self.forwarder.send()
+            self.forwarder.exchange.send()
             self.blocking.send()
             if self.connections.ready.size or self.connections.draining:
                 self.connections.wake_up()
@@ -513,7 +513,7 @@ cdef class Frontend:
     def set_tenures(self, dict tenures not None):
         """Give (origin, start) of each member's newest tenure, by member number. Call it before `set_leaders`."""
         if self.executor.reply_log is not None:
-            self.forwarder.tenures, self.leaders.tenure = tenures, tenures.get(0, (0, 0))[1]
+            self.forwarder.exchange.tenures, self.leaders.tenure = tenures, tenures.get(0, (0, 0))[1]
 
     def awaits_sync(self, timestamp):
         """Whether a reply may still be waiting for this node's fsync of its writes up to `timestamp`."""
@@ -556,8 +556,8 @@ cdef class Frontend:
         that number; later `forwarded` and at last `forwarded(..., more=False)`, or `forward_lost`, is called for it.
         For `on_served` see `serve_forward`.
         """
-        self.forwarder.send_batch = self.blocking.send_batch = send_batch
-        self.forwarder.on_served = self.blocking.on_served = on_served
+        self.forwarder.exchange.send_batch = self.blocking.send_batch = send_batch
+        self.forwarder.exchange.on_served = self.blocking.on_served = on_served
 
     def set_routes(self, list coordinators not None, *, list moved=None):
         """Say who coordinates each partition: members' numbers in the order of preference; after `set_ring`.
@@ -568,7 +568,7 @@ cdef class Frontend:
         if moved is not None:
             self.leaders.renumber(moved)
             self.followers.forget()
-            self.forwarder.renumber(moved)
+            self.forwarder.queue.renumber(moved)
             self.blocking.renumber(moved)
         self._reroute()
         self._settle()
@@ -589,14 +589,14 @@ cdef class Frontend:
         """
         try:
             if not self.blocking.answered(number, replies):
-                self.forwarder.answered(number, replies, more, refused)
+                self.forwarder.exchange.answered(number, replies, more, refused)
         finally:
             self._settle()
 
     def forward_lost(self, uint64_t number, *, bint sent):
         """The batch `number` gets no answer (any more). `sent`: its commands may have been run."""
         if not self.blocking.answered(number, b""):
-            self.forwarder.lost(number, sent)
+            self.forwarder.exchange.lost(number, sent)
         self._settle()
 
     def record_replies(self, ReplyLog log not None, on_orphaned):
@@ -605,18 +605,18 @@ cdef class Frontend:
         `send_batch` then gets the target's tenure as a further argument. If the target of such a batch fails,
         `on_orphaned()` is called, and the batch waits for `resolve`.
         """
-        self.executor.reply_log, self.forwarder.on_orphaned = log, on_orphaned
+        self.executor.reply_log, self.forwarder.exchange.on_orphaned = log, on_orphaned
 
     def unanswered(self):
         """The recorded batches under way: (number, the target's origin, tenure, age in seconds, orphaned, commands).
 
         `commands`: (index, partition, whether it writes) of those that wait and may have run.
         """
-        return self.forwarder.unanswered()
+        return self.forwarder.exchange.unanswered()
 
     def resolve(self, uint64_t number, dict replies not None, *, bint complete):
         """End a batch with `replies`, by index. If `complete`, its other commands had no effect, and run again."""
-        self.forwarder.resolve(number, replies, complete)
+        self.forwarder.exchange.resolve(number, replies, complete)
         self._settle()
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,

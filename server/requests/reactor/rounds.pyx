@@ -100,7 +100,7 @@ cdef class Rounds:
     cdef int64_t _share_ns(self) noexcept nogil:
         if self.executor.quorums.members == 1 or not self._has_pending():
             return ROUND_NS_MAX
-        return SHARE_WRITES_NS if self.wrote or self.executor.forwarder.gathered_writes else SHARE_READS_NS
+        return SHARE_WRITES_NS if self.wrote or self.executor.forwarder.queue.gathered_writes else SHARE_READS_NS
 
     cdef bint _has_pending(self) noexcept nogil:
         return self.replies.wants_sync or self.connections.held.size or (

@@ -1,0 +1,317 @@
+"""Sending batches of forwarded commands, and matching replies to them."""
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.string cimport memcmp, memmove, memset
+
+from cpython.bytes cimport PyBytes_FromStringAndSize
+
+from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parsed, ReplyScan, reply_scan
+from everwrite.server.requests.connections.connection cimport (
+    FLAG_RECORD_READS, FLAG_RELAY, Connection, Slot, monotonic_ns,
+)
+from everwrite.server.requests.connections.context cimport raise_to
+from everwrite.server.requests.connections.slots cimport answer, deliver, prefetch_slot
+from everwrite.server.requests.connections.virtual_connections cimport next_replies, open_virtual
+from everwrite.server.requests.routing.batches cimport BATCH_OPEN, BATCH_SENT, Batch, batch_find, batch_unlink
+from everwrite.server.requests.routing.forward_queue cimport MEMBER_GONE, NO_MEMORY, ForwardQueue
+from everwrite.server.requests.routing.quorums cimport LEVEL_LOCAL_QUORUM
+from everwrite.server.requests.routing.waves cimport GATHER_NS, Waves
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport Slice, buffer_slice, put_bytes, slice_of
+
+from everwrite.errors import ProtocolError
+
+cdef enum:
+    PAIR_BYTES = 4                      # of the header of an array of two
+    GATHER_COMMANDS = 256               # a batch of this many writes is not held back
+    SLOTS_AHEAD = 4                     # prefetch distance
+
+
+cdef bint _was_not_run(const uint8_t* reply, size_t size) noexcept nogil:
+    """Whether a reply says that the command lacked its quorum, which tells nothing of an earlier attempt."""
+    return size > 12 and (memcmp(reply, b"-UNAVAILABLE", 12) == 0 or memcmp(reply, b"-READTIMEOUT", 12) == 0)
+
+
+cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
+    """Whether a reply is the error of a deposed leader for a write, or for a read that `follows` such a write."""
+    return reply.data[0] == b"-" and reply.size > 29 and (
+        memcmp(reply.data, b"-WRITETIMEOUT the leader lost", 29) == 0
+        or (follows and memcmp(reply.data, b"-READTIMEOUT", 12) == 0)
+    )
+
+
+cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
+    """Whether a batch is worth holding back for more commands. Reads never wait."""
+    return not batch.reads and batch.member >= 0 and batch.count < GATHER_COMMANDS
+
+
+cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
+    """When a batch leaves at the latest: it must keep most of its commands' time."""
+    return batch.opened_ns + min(<int64_t>GATHER_NS, (batch.deadline_ns - batch.opened_ns) // 4)
+
+
+@cython.final
+cdef class BatchExchange:
+    """Sends the batches of a `ForwardQueue`, and delivers their replies."""
+
+    def __cinit__(self, ForwardQueue queue):
+        self.queue = queue
+        self.connections = queue.connections
+        self.leaders = queue.leaders
+        self.routes = queue.routes
+        self.caching = queue.caching
+        self.waves = Waves()
+        self.tenures = {}
+
+    cdef int send(self) except -1:
+        cdef Batch* batch
+        cdef size_t departed = 0
+        cdef int64_t now, due
+        cdef bint held, remote = False
+        while (found := next_replies(self.connections)) is not None:
+            loops, token, replies, more, refused, wrote_at = found
+            if loops:
+                self.answered(token, replies, more, refused)
+            else:
+                self.on_served(token, replies, more, refused, wrote_at)
+        self.queue.gathered_writes = False
+        now, self.due_ns = monotonic_ns(), 0
+        held = self._wave_holds(now)
+        # What comes back at once, from a member that is gone, is sent elsewhere too.
+        batch = self.queue.batches
+        while batch != NULL:
+            if batch.state != BATCH_OPEN:
+                batch = batch.next
+            elif _may_grow(batch) and now < _held_until(batch) and (held or self._follows_writes(batch, now)):
+                due = min(_held_until(batch), self.waves.until_ns) if held else _held_until(batch)
+                self.due_ns = min(self.due_ns, due) if self.due_ns else due
+                batch = batch.next
+            else:
+                departed += _may_grow(batch)
+                remote |= _may_grow(batch) and batch.member > 0
+                self._send(batch, now)
+                batch = self.queue.batches
+        if departed and not held and self.routes.quorums.sharded:
+            self.waves.depart(now, departed, self.connections.slots_waiting if remote else 0)
+        return 0
+
+    cdef bint _wave_holds(self, int64_t now) noexcept:
+        cdef const Batch* batch = self.queue.batches
+        cdef size_t unanswered = 0
+        if self.waves.until_ns == 0:
+            return False
+        while batch != NULL:
+            unanswered += batch.state == BATCH_SENT and batch.sent_ns == self.waves.began_ns and _may_grow(batch)
+            batch = batch.next
+        return self.waves.holds(now, unanswered)
+
+    cdef bint _follows_writes(self, const Batch* batch, int64_t now) noexcept nogil:
+        """Whether the target has yet to answer earlier writes.
+
+        It replicates one batch at a time, so it would make these wait anyway.
+        """
+        cdef const Batch* before = self.queue.batches
+        while before != NULL and batch.member:
+            if (
+                before.state == BATCH_SENT and before.member == batch.member and before.writes
+                and before.level == batch.level and 0 < now - before.sent_ns < GATHER_NS
+            ):
+                return True
+            before = before.next
+        return False
+
+    cdef int _send(self, Batch* batch, int64_t now) except -1:
+        cdef int64_t left = batch.deadline_ns - monotonic_ns()
+        cdef int flags = batch.flags & ~FLAG_RELAY
+        cdef Connection* c
+        if left <= 0:
+            self.queue.expire_batch(batch, monotonic_ns())
+            self.connections.wake_up()  # to hand out the replies of virtual connections
+            batch_unlink(&self.queue.batches, batch)
+            self.queue.requeue(batch, False, False)
+            return 0
+        batch.state = BATCH_SENT
+        batch.sent_ns = now
+        # The target gives up first: it can say more than that it hasn't answered.
+        left = left - left // 10 if left > 1_000_000 else 1_000_000
+        self.queue.counters.batches += 1
+        if batch.member == 0:
+            c = open_virtual(
+                self.connections, batch.number, batch.level, batch.protocol, flags, left, buffer_slice(&batch.text)
+            )
+            if c != NULL:
+                c.loops = True
+                c.expires_ns = monotonic_ns() + left
+            else:
+                self.queue.refuse(batch, NO_MEMORY)
+            return 0
+        if batch.member == MEMBER_GONE:
+            self.lost(batch.number, False)
+            return 0
+        text = PyBytes_FromStringAndSize(<const char*>batch.text.data, batch.text.size)
+        # What was relayed to this node is not relayed again.
+        if self.leaders.relays >> batch.member & 1 and self.leaders.governs(batch.level, flags):
+            flags |= FLAG_RELAY & ~batch.flags
+        if (
+            batch.writes and batch.level == LEVEL_LOCAL_QUORUM and self.leaders.governs(batch.level, flags)
+            and not flags & FLAG_RELAY
+        ):
+            batch.origin, batch.tenure = self.tenures.get(batch.member, (0, 0))
+        if batch.tenure == 0:
+            self.send_batch(batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text, flags)
+            return 0
+        self.send_batch(
+            batch.number, batch.member, batch.level, batch.protocol, left, batch.count, text,
+            flags | (FLAG_RECORD_READS if batch.overtakes else 0), batch.tenure,
+        )
+        return 0
+
+    def answered(self, uint64_t number, bytes replies not None, bint more, str refused):
+        """Take replies to a batch; see `Frontend.forwarded`."""
+        cdef Batch* batch = batch_find(self.queue.batches, number)
+        cdef Slice received = bytes_slice(replies)
+        cdef int status
+        if batch == NULL:
+            return
+        with nogil:
+            status = self._take_replies(batch, received)
+        if status == 0 and not more and (batch.replies.size or (not refused and batch.answered < batch.count)):
+            status = -1
+        if status == 0 and more:
+            self.queue.account(batch)
+            return
+        self.queue.counters.refused += len(refused) > 0
+        if status == 0 and batch.orphaned:
+            batch.refused = True
+            self.on_orphaned()
+            return
+        batch_unlink(&self.queue.batches, batch)
+        with nogil:
+            # What it has not refused may have been run.
+            self.queue.requeue(batch, status != 0, status == 0)
+        if status != 0:
+            raise ProtocolError("the replies to forwarded commands aren't whole replies, one for each command")
+
+    def lost(self, uint64_t number, bint sent):
+        """The batch `number` gets no answer (any more). `sent`: its commands may have been run."""
+        cdef Batch* batch = batch_find(self.queue.batches, number)
+        if batch == NULL:
+            return
+        if sent and batch.tenure:
+            batch.orphaned = True
+            self.on_orphaned()
+            return
+        batch_unlink(&self.queue.batches, batch)
+        with nogil:
+            self.queue.requeue(batch, sent, True)
+
+    def unanswered(self):
+        """The recorded batches that are under way; see `Frontend.unanswered`."""
+        cdef Batch* batch = self.queue.batches
+        cdef size_t i
+        found = []
+        while batch != NULL:
+            if batch.state == BATCH_SENT and batch.tenure:
+                commands = [
+                    (i, self.queue.first_partition(batch, batch.slots[i]), batch.slots[i].writes)
+                    for i in range(batch.answered if batch.refused else batch.count) if batch.slots[i] != NULL
+                ]
+                age = (monotonic_ns() - batch.sent_ns) / 1e9
+                found.append((batch.number, batch.origin, batch.tenure, age, batch.orphaned, commands))
+            batch = batch.next
+        return found
+
+    def resolve(self, uint64_t number, dict replies not None, bint complete):
+        """End a batch without its target; see `Frontend.resolve`."""
+        cdef Batch* batch = batch_find(self.queue.batches, number)
+        cdef ReplyScan scan
+        cdef Slice reply
+        if batch == NULL:
+            return
+        for index in sorted(replies):
+            reply = bytes_slice(replies[index])
+            memset(&scan, 0, sizeof(scan))
+            if (
+                0 <= index < batch.count and reply_scan(&scan, reply.data, reply.size) == Parsed.PARSE_COMMAND
+                and scan.at == reply.size and self._take_reply(batch, index, reply)
+            ):
+                self.queue.counters.recovered += 1
+            else:
+                complete = False
+        batch_unlink(&self.queue.batches, batch)
+        self.queue.requeue(batch, not complete, False)
+
+    cdef int _take_replies(self, Batch* batch, Slice replies) noexcept nogil:
+        """Give the whole replies that have come to their slots. Negative: these are no replies to the batch."""
+        cdef size_t at = 0
+        cdef int status
+        cdef Slice reply
+        if batch.replies.size:
+            if put_bytes(&batch.replies, replies.data, replies.size) < 0:
+                return -1
+            replies = buffer_slice(&batch.replies)
+        while at < replies.size:
+            if batch.answered + SLOTS_AHEAD < batch.count:
+                prefetch_slot(batch.slots[batch.answered + SLOTS_AHEAD])
+            status = reply_scan(&batch.scan, replies.data + at, replies.size - at)
+            if status == Parsed.PARSE_MORE:
+                break
+            if status != Parsed.PARSE_COMMAND or batch.answered == batch.count:
+                return -1
+            reply = slice_of(replies.data + at, batch.scan.at)
+            if batch.tenure and _was_deposed(reply, batch.orphaned):
+                batch.orphaned = True
+            elif not self._take_reply(batch, batch.answered, reply):
+                return -1
+            batch.answered += 1
+            at += batch.scan.at
+            memset(&batch.scan, 0, sizeof(batch.scan))
+        if batch.replies.size == 0:
+            return put_bytes(&batch.replies, replies.data + at, replies.size - at)
+        if at:
+            memmove(batch.replies.data, batch.replies.data + at, batch.replies.size - at)
+            batch.replies.size -= at
+        return -1 if batch.replies.size > REPLY_BYTES_MAX else 0
+
+    cdef bint _take_reply(self, Batch* batch, size_t index, Slice reply) noexcept nogil:
+        """Give a whole reply to its slot. False: it is malformed."""
+        cdef Slot* slot = batch.slots[index]
+        batch.slots[index] = NULL
+        if slot != NULL and slot.in_doubt and _was_not_run(reply.data, reply.size):
+            slot.tried |= <uint64_t>1 << batch.member
+            self.queue.route_again(batch, slot)
+        elif slot != NULL:
+            if slot.lease or (slot.writes and self.caching.active):
+                self.caching.answered(batch, slot, reply)
+            if not slot.in_session or reply.data[0] == b"-":
+                deliver(self.connections, slot, reply.data, reply.size)
+            elif not self._take_session_reply(batch, slot, reply):
+                batch.slots[index] = slot
+                return False
+        return True
+
+    cdef bint _take_session_reply(self, Batch* batch, Slot* slot, Slice reply) noexcept nogil:
+        """Deliver the reply to a command of a session, as context.pxd describes it. False: it is malformed."""
+        cdef ReplyScan scan
+        cdef size_t vector
+        if slot.connection == NULL:
+            answer(self.connections, slot, b"")
+            return True
+        if reply.data[0] == b":":
+            slot.connection.behind = True
+            self.queue.take_back(slot, batch.text.data + slot.start)
+            return True
+        memset(&scan, 0, sizeof(scan))
+        if reply.size < PAIR_BYTES or memcmp(reply.data, b"*2\r\n", PAIR_BYTES) != 0:
+            return False
+        reply_scan(&scan, reply.data + PAIR_BYTES, reply.size - PAIR_BYTES)
+        vector = PAIR_BYTES + scan.at
+        while reply.data[vector] != b"\n":
+            vector += 1
+        if vector + 3 > reply.size or not raise_to(
+            &slot.connection.seen, reply.data + vector + 1, reply.size - vector - 3
+        ):
+            return False
+        deliver(self.connections, slot, reply.data + PAIR_BYTES, scan.at)
+        return True
