@@ -150,7 +150,7 @@ cdef class DataPath:
             try:
                 if _has_held(link):
                     message, self.log_may_grow = None, True
-                    self._machine.send_held(now, link)
+                    self._machine.driver.send_held(now, link)
                 else:
                     if (message := session.next_message()) is None:
                         return
@@ -222,7 +222,7 @@ cdef class DataPath:
         except EverwriteError as error:
             self._machine.fail(now, link, error)
         if link.resyncs > resyncs:
-            self._machine.log_resync(link)
+            self._machine.driver.log_resync(link)
 
     # -- the end of every event
 

@@ -20,7 +20,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
-from everwrite.errors import EverwriteError, PeerError, StorageError
+from everwrite.errors import EverwriteError, StorageError
 from everwrite.server.common.placement.driver import Request
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.region_paths import MESH, Topology
@@ -33,21 +33,16 @@ from everwrite.server.replication.protocol.dialler import Dialler
 from everwrite.server.replication.protocol.effects import (
     Close,
     Delivered,
-    DialMonitor,
     Effect,
     Fail,
-    Log,
-    Monitored,
     SendFrame,
 )
-from everwrite.server.replication.protocol.expulsions import consequences
-from everwrite.server.replication.protocol.features import Feature, Features
+from everwrite.server.replication.protocol.features import Features
 from everwrite.server.replication.protocol.forwards import Forwards
 from everwrite.server.replication.protocol.membership import Membership, RingSetup
 from everwrite.server.replication.protocol.messages import (
     CALM,
     Answer,
-    Ask,
     Backfill,
     Backfilling,
     Commits,
@@ -64,22 +59,18 @@ from everwrite.server.replication.protocol.messages import (
     Receipt,
     Reconcile,
     Reconciling,
-    Reroute,
-    Resync,
     Subscriptions,
     SubscriptionsAck,
     TenureNews,
-    Want,
 )
 from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
 from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
-from everwrite.server.replication.protocol.protocol import Identity, Role, check_greeting
+from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import Reporter, announce_origin, has_run
 from everwrite.server.replication.protocol.rollback_guard import OwnLog
 from everwrite.server.replication.protocol.sender import Sender
-from everwrite.server.replication.protocol.session import Session
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.backfills import Backfills
 from everwrite.server.replication.replicator.bootstrap import Filling
@@ -87,8 +78,11 @@ from everwrite.server.replication.replicator.data_path import DataPath
 from everwrite.server.replication.replicator.expiry import Expiry
 from everwrite.server.replication.replicator.fill_horizon import FillHorizon
 from everwrite.server.replication.replicator.garbage_collection import Collection
-from everwrite.server.replication.replicator.gateways import STANDBY, Gateways
+from everwrite.server.replication.replicator.gateways import Gateways
+from everwrite.server.replication.replicator.handshake import Handshake
 from everwrite.server.replication.replicator.invalidation import Watching
+from everwrite.server.replication.replicator.link_driver import LinkDriver
+from everwrite.server.replication.replicator.links import Links
 from everwrite.server.replication.replicator.log_order import LogOrder
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 from everwrite.server.replication.replicator.region import Region
@@ -102,7 +96,6 @@ PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, Subscriptions
 # How far apart two beats may be, in heartbeat intervals.
 BEAT_JITTER: Final = 1.25
 KEEPING_UP_SECONDS: Final = 1.0
-STALL_SECONDS: Final = 1.0
 
 # Returns whether it has consumed the message.
 Handler = Callable[[float, Receiver | Sender, Message], bool]
@@ -123,7 +116,7 @@ class PubSubRouter(Protocol):
 
 
 class Replicator:
-    """See the module. `identity` is this node; `peers` are dialled, others may connect with a certificate."""
+    """Hands each event to the parts of replication. `peers` are dialled; others may connect with a certificate."""
 
     def __init__(
         self,
@@ -139,16 +132,15 @@ class Replicator:
         clock: ClockWatch | None = None,
     ) -> None:
         self.identity, self.settings = identity, settings or ReplicationSettings()
-        self._near_settings = self.settings.within_region()
         self.peers = PeerTable(identity.region, peers)
-        self._store, self._software, self._clock = store, software, clock
-        self._peer_of: dict[int, Peer] = {}
-        self.path = path = DataPath(store, identity.region, self._peer_of)
-        self._links, self._effects, self._emit = path.links, path.effects, path.effects.append
+        self._store, self._clock = store, clock
+        peer_of: dict[int, Peer] = {}
+        self.path = path = DataPath(store, identity.region, peer_of)
+        self._effects, self._emit = path.effects, path.effects.append
         self.received, self.local_write = path.received, path.local_write
         self.persisted, self.timer = path.persisted, path.timer
         setup = ring if ring is not None else RingSetup.whole(identity, self.peers)
-        self.membership = Membership(identity, setup, self.peers, self._links, self._emit, rng)
+        self.membership = Membership(identity, setup, self.peers, path.links, self._emit, rng)
         self._placement = PlacementAgreement(self.membership, self._emit)
         self.pins = self._placement.pins
         if self.pins is not None:
@@ -158,8 +150,8 @@ class Replicator:
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
         self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
         self._expiry = Expiry(self._reporter, self._collection.other_members, self.settings.report_interval / 4)
-        self.forwards = Forwards(identity.region, self.peers, self._links, self._emit)
-        self.watching = Watching(self.membership, self.peers, self._links, self._emit)
+        self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
+        self.watching = Watching(self.membership, self.peers, path.links, self._emit)
         self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
         self.region = Region(store, self.membership, self.settings, self._emit)
         self._gateways = Gateways(store, identity, self.peers, self._reporter, self.region, self.membership, topology)
@@ -172,11 +164,11 @@ class Replicator:
         self.filling = Filling(
             store, self.membership, self.region, self._reporter, reconciliations, self._fill_horizon, self.settings, rng
         )
-        self.features = Features(self.membership, setup.features, self._links, self._emit, new_node=not has_run(store))
+        self.features = Features(self.membership, setup.features, path.links, self._emit, new_node=not has_run(store))
         self.tenures: Tenures | None = None
         if self.features.own and setup.database is not None:
             self.tenures = Tenures(
-                setup.database, self.membership, self.features, self._links, self.settings, self._emit, self
+                setup.database, self.membership, self.features, path.links, self.settings, self._emit, self
             )
             path.replies, reconciliations.gate = self.tenures.replies, self.tenures.gate
             reconciliations.unsealable = self.tenures.unsealable
@@ -202,16 +194,28 @@ class Replicator:
             *([self.tenures] if self.tenures is not None else []),
         )
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
+        self.links = Links(
+            store, identity, self.settings, path, self.peers, peer_of, self._dialler, self.region, self.forwards,
+            self._link_lost,
+        )  # fmt: skip
+        self.driver = LinkDriver(
+            self.settings, path, self.links, self.region, self._gateways, self._backfills, self._relays, self.tenures,
+            clock, self._guard,
+        )  # fmt: skip
+        self.handshake = Handshake(
+            store, identity, software, self.settings, path, self.peers, self._dialler, self.links, self.driver,
+            self.membership, self.features, self._placement, self._own_log, self._gateways, self._relays, self.filling,
+            self._fill_horizon, self.tenures, self.hello_checks, self._told,
+        )  # fmt: skip
         sources = [part.next_time for part in (self.filling, self.membership, self._relays, self._log_order)]
         sources += [self._reporter.due_at, self.waits.next_deadline, self._collection.due_at]
-        self._timers = Timers(self._links, self._dialler, self.region, self.leases, sources)
+        self._timers = Timers(self.path.links, self._dialler, self.region, self.leases, sources)
         self._idleness = Idleness()
         self._stirred = True  # anything may have changed but positions since `finish` has looked
         # The heartbeats of a region fall in step, because an idle node pays for each wake-up: when they were sent last.
         self._beat_at = -math.inf
         self._featured_rings: object = None  # by which the features were computed
         self._stopping = False
-        self._monitors: dict[int, int] = {}  # the connections that get busy signals, by that of their peer's `Sender`
         path.attach(self, self._reporter)
 
     # -- the shell's events -----------------------------------------------------------------------
@@ -231,37 +235,19 @@ class Replicator:
 
     def accepted(self, now: float, identity: Identity) -> tuple[int, list[Effect]]:
         """A peer has connected and its certificate says `identity`. Returns the connection's number."""
-        connection = self._dialler.take_number()
-        session = Session(connection, Role.SENDER, identity, now)
-        for old in list(self._links.values()):
-            if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
-                self._refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
-        self.path.add(Sender(session, self._store, self._settings_for(identity)))
-        return connection, self.finish(now)
+        return self.handshake.accepted(now, identity), self.finish(now)
 
     def dialled(self, now: float, connection: int, identity: Identity) -> list[Effect]:
         """A dial has succeeded and the peer's certificate says `identity`."""
         if (peer := self._dialler.ended(connection)) is None:
             return [Close(connection, "no longer wanted")]
-        self._peer_of[connection] = peer
-        session = Session(connection, Role.RECEIVER, identity, now)
-        receiver = Receiver(session, self._store, self._settings_for(identity), peer.level, self._fill_horizon)
-        peer.receiver = receiver
-        self.path.add(receiver)
-        try:
-            peer.check_certificate(identity, self.identity.cluster)
-            peer.node = identity.node
-        except PeerError as error:
-            self._refuse(now, receiver, error.cause, str(error))
-            return self.finish(now)
-        receiver.route = self._relays.first_route(peer, connection)
-        receiver.begin(self._send_hello(receiver), self.membership.wanted(), receiver.route)
+        self.handshake.dialled(now, connection, peer, identity)
         return self.finish(now)
 
     def dial_failed(self, now: float, connection: int, reason: str) -> list[Effect]:
         """A dial has failed."""
         if (peer := self._dialler.ended(connection)) is not None:
-            self._unreachable(now, peer, reason)
+            self.links.unreachable(now, peer, reason)
         return self.finish(now)
 
     def saved(self, now: float, error: EverwriteError | None) -> list[Effect]:
@@ -279,12 +265,12 @@ class Replicator:
 
     def taken(self, now: float, connection: int) -> None:
         """The peer takes what had to wait for it: a sign of life, also while nothing is read from it."""
-        if (link := self._links.get(connection)) is not None:
+        if (link := self.path.links.get(connection)) is not None:
             link.session.held_up(now)
 
     def peer_busy(self, now: float, connection: int) -> list[Effect]:
         """The peer of a `DialMonitor` has signalled that its event loop is stalled: its silence is no failure."""
-        peer = self._peer_of.get(connection)
+        peer = self.links.peer_of.get(connection)
         if peer is None or peer.receiver is None or (hello := peer.receiver.session.hello) is None:
             return []
         for link in (peer.receiver, peer.sender):
@@ -296,11 +282,11 @@ class Replicator:
 
     def disconnected(self, now: float, connection: int, reason: str) -> list[Effect]:
         """A connection is gone. Unknown and closed ones are ignored."""
-        if (link := self._links.get(connection)) is not None:
-            peer = self._peer_of.get(connection)
+        if (link := self.path.links.get(connection)) is not None:
+            peer = self.links.peer_of.get(connection)
             if peer is not None and not self._stopping:
-                self._note(now, peer, "disconnected", f"the connection with peer {peer} has ended: {reason}")
-            self._drop(now, link)
+                self.links.note_error(now, peer, "disconnected", f"the connection with peer {peer} has ended: {reason}")
+            self.links.drop(now, link)
         return self.finish(now)
 
     def expire(self, now: float, limit: int, until_ms: float = math.inf) -> tuple[int, list[Effect]]:
@@ -334,10 +320,10 @@ class Replicator:
         if self._idleness.skips_review(now) and self._is_undisturbed() and self._timers.only_beat_due(now):
             return self._idle_beat(now, beat=beat)
         self._idleness.note_review(now)
-        self._check_dials(now)
+        self.links.check_dials(now)
         self._gateways.read_names(now)
-        for link in list(self._links.values()):
-            self._check_link(now, link, beat=beat and link.settings is self._near_settings)
+        for link in list(self.path.links.values()):
+            self.driver.check(now, link, beat=beat and link.settings is self.links.near_settings)
         self.waits.expire(now)
         self.region.tick(now)
         if (at := self.leases.next_time()) is not None and at <= now:
@@ -357,12 +343,12 @@ class Replicator:
 
     def _idle_beat(self, now: float, *, beat: bool) -> list[Effect]:
         """The part of `review` that keeps links, leases and failure detection going."""
-        for link in list(self._links.values()):
-            self._check_link(now, link, beat=beat and link.settings is self._near_settings, idle=True)
+        for link in list(self.path.links.values()):
+            self.driver.check(now, link, beat=beat and link.settings is self.links.near_settings, idle=True)
         self.region.note_changes(now)
         if (at := self.leases.next_time()) is not None and at <= now:
             self.leases.tick(now)
-        elif beat and at is not None and at < now + BEAT_JITTER * self._near_settings.heartbeat_interval:
+        elif beat and at is not None and at < now + BEAT_JITTER * self.links.near_settings.heartbeat_interval:
             self.leases.wake(now)  # rather than on a timer of their own before the next beat
         if not (self._is_undisturbed() and self.region.steady):
             return self.finish(now)
@@ -377,8 +363,8 @@ class Replicator:
         if self.tenures is not None and not self.path.failed:
             self.tenures.stop(now)
         self._effects += self._dialler.stop()
-        for link in list(self._links.values()):
-            self._part(now, link, "stopping", "this node is stopping")
+        for link in list(self.path.links.values()):
+            self.links.close(now, link, "stopping", "this node is stopping")
         self.waits.expire(math.inf)
         self.region.tick(math.inf)
         return self.finish(now)
@@ -419,10 +405,12 @@ class Replicator:
         if self.pins is None or self.path.failed or self._stopping:
             return []
         changed = self._guard(now, None, self.pins.step, now)
-        for link in list(self._links.values()):
+        for link in list(self.path.links.values()):
             if link.session.hello is not None and self.pins.has_diverged(link.session.hello):
                 changed = True
-                self._refuse(now, link, "placement_mismatch", f"{link.session.who} has pins that this node cannot add")
+                self.links.refuse(
+                    now, link, "placement_mismatch", f"{link.session.who} has pins that this node cannot add"
+                )
         if not changed:
             return self.path.take_effects()
         self.membership.link_changed()
@@ -444,7 +432,7 @@ class Replicator:
 
     def statuses(self, now: float) -> list[dict[str, Any]]:
         """The status of each peer."""
-        changes, route = self._local_changes(), self._gateways.route
+        changes, route = self.links.local_changes(), self._gateways.route
         alive, origin = self.region.is_alive, self._store.origin
         return [peer.status(now, origin, changes, alive(now, peer), *route(peer)) for peer in self.peers]
 
@@ -462,7 +450,7 @@ class Replicator:
             "dependency_waits": self._log_order.waits,
             "dependency_waivers": self._log_order.waivers + self._state_gate.waivers,
             "peers": len(self.peers),
-            "connections": len(self._links),
+            "connections": len(self.path.links),
             "waits": len(self.waits),
             "reporting": int(self._reporter.recovered),
         }
@@ -475,8 +463,8 @@ class Replicator:
 
     def close_link(self, now: float, link: Receiver | Sender, cause: str, message: str) -> None:
         """End a connection, unless it has ended."""
-        if link.session.connection in self._links:
-            self._refuse(now, link, cause, message)
+        if link.session.connection in self.path.links:
+            self.links.refuse(now, link, cause, message)
 
     def request_backfill(self, positions: Mapping[int, int]) -> None:
         """Ask the other replicas of this region for the logs with these positions."""
@@ -499,14 +487,6 @@ class Replicator:
         """Tell the nodes that cache which keys have changed; returns whether any have."""
         return bool(self._guard(now, None, self.watching.flush))
 
-    def send_held(self, now: float, link: Receiver | Sender) -> None:
-        """Go on with one message that a link has held back."""
-        if isinstance(link, Sender):
-            self._send_answer(now, link, *link.next_held())
-        else:
-            self._gateways.note_source(link)
-            self.path.send(link, link.next_held())
-
     def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         """Take a message that the data path leaves to the parts. Returns False if the link has ended."""
         # By type: a failing `isinstance` is slow for messages, whose class has a metaclass.
@@ -514,7 +494,7 @@ class Replicator:
         if kind in PUBSUB:
             self._effects += self.pubsub.handle(link, message) if self.pubsub is not None else ()
             return True
-        if (kind is Heartbeat or kind is LeaseRequest) and link.settings is self._near_settings:
+        if (kind is Heartbeat or kind is LeaseRequest) and link.settings is self.links.near_settings:
             self.path.review_wanted |= self._is_beat_near(now)
         if kind is LeaseRequest or kind is LeaseGrant:
             self.leases.handle(now, link, message)
@@ -526,26 +506,21 @@ class Replicator:
                 self.tenures.handle(now, link, message)
             if kind is TenureNews:
                 self._stirred, self.path.steady = True, False
-            return link.session.connection in self._links
+            return link.session.connection in self.path.links
         if not self._is_routine(link, message):
             self.path.steady = False
         self._stirred |= kind not in CALM
         if self._clock is not None and link.session.identity is not None:
             self._clock.heard(link.session.identity, message)
         if kind is Heartbeat and self.path.steady:
-            self._handle_on_link(now, link, message)
+            self.driver.handle(now, link, message)
         elif isinstance(message, Hello):
-            self._greet(now, link, message)
+            self.handshake.greet(now, link, message)
+            self._link_ready(link)
         elif isinstance(message, Monitor):
-            self._accept_monitor(now, link)
+            self.links.accept_monitor(now, link)
         elif isinstance(message, Goodbye):
-            peer = self._peer_of.get(link.session.connection)
-            text = f"{link.session.who} has closed the connection: {message.message}"
-            if peer is not None and message.cause != STANDBY:
-                self._note(now, peer, f"peer_{message.cause}", text)
-                peer.retry_soon = message.cause == "stopping"
-            self._effects += [Close(link.session.connection, text), *consequences(message)]
-            self._drop(now, link)
+            self.links.take_goodbye(now, link, message)
         elif isinstance(message, Probe):
             self._emit(SendFrame(link.session.connection, link.session.encode(Receipt(message.position)), urgent=True))
         elif isinstance(message, Receipt):
@@ -557,8 +532,8 @@ class Replicator:
     def _dispatch(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         """Hand a message to its part, or to its link. Returns False if the link has ended."""
         if isinstance(link, Sender) and type(message) is Backfill:
-            self._drive(link, self._backfills.serve, now, link, message)
-            if link.settings is self._near_settings:
+            self.driver.drive(link, self._backfills.serve, now, link, message)
+            if link.settings is self.links.near_settings:
                 self._state_gate.request_for_neighbour(message.positions)
         elif isinstance(link, Receiver) and type(message) is Backfilling:
             self._log_order.handle(link, message)
@@ -567,24 +542,7 @@ class Replicator:
         elif isinstance(link, Receiver) and isinstance(message, Answer):
             self.region.receive(now, link, message)
         else:
-            return self._handle_on_link(now, link, message)
-        return True
-
-    def _handle_on_link(self, now: float, link: Receiver | Sender, message: Message) -> bool:
-        """Let a link take a message. Returns False if the link has ended."""
-        if isinstance(link, Receiver):
-            if type(message) is Resync:
-                self.log_resync(link, f"starts a full resync: {message.reason}")
-            self.path.send(link, link.handle(message))
-            return True
-        if type(message) is Ask:
-            self._send_answer(now, link, message.number, link.handle(now, message))
-        else:
-            self.path.send(link, link.handle(now, message))
-        if type(message) in (Want, Reroute) and not self._arrange_link(now, link):
-            return False
-        if link.flush_at <= now:
-            self.path.flush(now, link)
+            return self.driver.handle(now, link, message)
         return True
 
     def _is_routine(self, link: Receiver | Sender, message: Message) -> bool:
@@ -595,79 +553,28 @@ class Replicator:
         return same and (isinstance(link, Sender) or link.complete == message.complete)
 
     def _is_beat_near(self, now: float) -> bool:
-        return now >= self._beat_at + self._near_settings.heartbeat_interval / 2
+        return now >= self._beat_at + self.links.near_settings.heartbeat_interval / 2
 
     def _offer(self, now: float, link: Receiver | Sender, message: Message) -> bool:
         return any(handle(now, link, message) for handle in (*self._part_handlers, *self.handlers))
 
-    def _greet(self, now: float, link: Receiver | Sender, hello: Hello) -> None:
-        session = link.session
-        assert session.identity is not None
-        members = self.membership.configured_members()
-        check_greeting(hello, session, self._own_log, self.identity, members, self.settings.max_clock_drift_ms)
-        for check in self.hello_checks:
-            check(hello)
-        if self._placement.check(hello, dialled=isinstance(link, Receiver)):
-            for other in [each for each in self._links.values() if each is not link]:
-                self._part(now, other, "placement_changed", "this node has adopted another placement rule")
-        session.accept_hello(hello)
-        if hello.fragments:
-            self._emit(Delivered(session.connection, 0))
-        if isinstance(link, Sender):
-            peer = self.peers.settle(session.identity)
-            if peer.sender is not None:
-                self._refuse(now, peer.sender, "replaced", f"{session.who} has connected anew", quiet=True)
-            peer.sender = link
-            self._peer_of[session.connection] = peer
-            self._send_hello(link)
-            self.membership.greeted(now, link, hello)
-            self.features.greeted(now, link, hello)
-            if self.tenures is not None:
-                self.tenures.greeted(link)
-            self.filling.greeted(peer)
-            self._told(now, peer, hello)
-            link.greeted(hello)
-            link.set_eager(self._gateways.is_eager(link))
-            selection, behind = self._gateways.selection(now, link), peer.behind(self._local_changes()) or 0
-            self._drive(link, link.begin, now, selection, peer.behind_since, behind)
-            if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
-                self.path.send(link, [self._heartbeat_frame(link)])
-            self._dialler.hurry(now, peer)
-        else:
-            peer = self._peer_of[session.connection]
-            peer.connections += 1
-            self._told(now, peer, hello)
-            self.membership.greeted(now, link, hello)
-            self.features.greeted(now, link, hello)
-            if self.tenures is not None:
-                self.tenures.greeted(link)
-            self.filling.greeted(peer)
-            told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
-            self._log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
-            signals = self.settings.busy_timeout and hello.features & self.features.own & Feature.BUSY_SIGNALS.value
-            if signals and peer.address is not None:
-                self._emit(DialMonitor(session.connection, peer.address, peer.region != self.identity.region))
+    def _link_ready(self, link: Receiver | Sender) -> None:
         self._order_links()
         self.watching.greeted(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.greeted(link)
 
-    def _accept_monitor(self, now: float, link: Receiver | Sender) -> None:
-        """Hand a connection over to the shell, for as long as its peer follows this node's log."""
-        session = link.session
-        senders = (peer.sender for peer in self.peers)
-        sender = next((each for each in senders if each and each.session.identity == session.identity), None)
-        self._drop(now, link)
-        if sender is None or session.identity is None:
-            self._emit(Close(session.connection, "only a connected node gets busy signals"))
-            return
-        self._close_monitor(sender.session.connection)
-        self._monitors[sender.session.connection] = session.connection
-        self._emit(Monitored(session.connection, session.identity.region != self.identity.region))
-
-    def _close_monitor(self, connection: int) -> None:
-        if (monitor := self._monitors.pop(connection, None)) is not None:
-            self._emit(Close(monitor, "its peer no longer monitors this node on it"))
+    def _link_lost(self, now: float, link: Receiver | Sender) -> None:
+        self._stirred, self.path.steady = True, False
+        self.filling.link_lost(now, link)
+        self.watching.link_lost(link)
+        if self.tenures is not None:
+            self.tenures.gate.link_lost(link)
+        if self.pubsub is not None:
+            self._effects += self.pubsub.link_lost(link)
+        for part in (self._relays, self._backfills, self._log_order):
+            part.link_lost(link.session.connection)
+        self._state_gate.link_lost(link)
 
     def _order_links(self) -> None:
         """Keep transactions atomically visible, once the cluster has several regions."""
@@ -694,128 +601,7 @@ class Replicator:
         self._reporter.check_recovered([peer.held_of_ours for peer in self.peers])
         if self._guard(now, None, self.region.check, self.path.committed):
             self.path.wake_senders(now)
-            self._tell_complete(now)
-
-    def _tell_complete(self, now: float) -> None:
-        # The region is to know at once.
-        for link in self._links.values():
-            if isinstance(link, Sender) and link.session.hello is not None:
-                self._heartbeat(now, link)
-
-    # -- sending ----------------------------------------------------------------------------------
-
-    def _settings_for(self, identity: Identity) -> ReplicationSettings:
-        return self._near_settings if identity.region == self.identity.region else self.settings
-
-    def _send_answer(self, now: float, link: Sender, number: int, frames: list[bytes]) -> None:
-        if self.tenures is not None and self.tenures.gate.holds(now, link, frames, number):
-            return
-        self._effects += [SendFrame(link.session.connection, frame, urgent=True, series=number) for frame in frames]
-
-    def _heartbeat(self, now: float, link: Receiver | Sender) -> None:
-        link.session.heartbeat_at = link.session.heartbeat_sent_at = now
-        self._emit(SendFrame(link.session.connection, self._heartbeat_frame(link), urgent=True))
-
-    def _heartbeat_frame(self, link: Receiver | Sender) -> bytes:
-        return link.heartbeat(self.region.complete, self._gateways.reaches(link), self._unconfirmed_ms())
-
-    def _unconfirmed_ms(self) -> int:
-        return self._clock.unconfirmed_ms() if self._clock is not None else 0
-
-    def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
-        store, session = self._store, link.session
-        applied = dict(self.path.committed)
-        # Own updates beyond the last commit aren't to be sent back to their author.
-        applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
-        if not applied[store.origin]:
-            del applied[store.origin]
-        ring = self.membership.greeting()
-        frame = session.greeting(
-            self.identity, store, applied, self._software, ring, link.route, self._unconfirmed_ms(), self.features.own,
-            self._placement.greeting(), self.peers.own_address,
-        )  # fmt: skip
-        self.path.send(link, [frame])
-        return applied
-
-    def _carry(self, now: float, link: Sender) -> None:
-        link.set_eager(self._gateways.is_eager(link))
-        self._drive(link, link.carry, now, self._backfills.selection(now, link))
-
-    def _drive(self, link: Sender, step: Callable[..., list[bytes]], *arguments: Any) -> None:
-        """Send what a step of a stream gives, and say so when that begins with whole states."""
-        resyncs = link.resyncs
-        self.path.send(link, step(*arguments))
-        if link.resyncs > resyncs:
-            self.log_resync(link)
-
-    def log_resync(self, link: Receiver | Sender, what: str = "is far behind: it gets a full resync") -> None:
-        """Log that a full resync begins on a link."""
-        self._log(logging.WARNING, "resync", f"{link.session.who} {what}", peer=str(link.session.identity))
-
-    def _local_changes(self) -> int:
-        return self._store.statistics().get("local_changes", 0)
-
-    # -- which links there are, and what they carry ----------------------------------------------
-
-    def _arrange_link(self, now: float, link: Receiver | Sender) -> bool:
-        """Let a link carry what it should, or end it when this node doesn't follow the peer; False when it is over."""
-        session = link.session
-        peer = self._peer_of[session.connection]
-        if isinstance(link, Sender):
-            self._guard(now, link, self._carry, now, link)
-        elif self._gateways.follows(peer):
-            self._relays.arrange(now, peer, link)
-            frame = link.remind(self.path.committed) if self._gateways.anywhere else None
-            self.path.send(link, [frame] if frame is not None else [])
-        else:
-            self._part(now, link, STANDBY, "another node of its region follows this node")
-        return session.connection in self._links
-
-    # -- dialling, time, ends ---------------------------------------------------------------------
-
-    def _check_dials(self, now: float) -> None:
-        self.peers.forget_former()
-        for peer, close in self._dialler.expire(now):
-            self._effects.append(close)
-            self._unreachable(now, peer, f"no answer within {self.settings.dial_timeout:g} s")
-        self._effects += self._dialler.due(now)
-
-    def _unreachable(self, now: float, peer: Peer, reason: str) -> None:
-        self._note(now, peer, "unreachable", f"can't connect to peer {peer} at {peer.address}: {reason}")
-        self._dialler.schedule(now, peer)
-
-    def _check_link(self, now: float, link: Receiver | Sender, *, beat: bool, idle: bool = False) -> None:
-        session = link.session
-        if session.connection not in self._links:
-            return
-        # If this node's own heartbeat is overdue, it was stalled, and those of the peer may be waiting in the socket.
-        stall = now - session.heartbeat_at - link.settings.heartbeat_interval
-        if self.settings.busy_timeout and session.hello is not None and stall > STALL_SECONDS:
-            session.excuse(now, stall)
-        # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
-        if session.heard_at + self.settings.dead_after <= now:
-            self._refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")
-            return
-        if session.hello is None:
-            return
-        if beat or session.heartbeat_at + link.settings.heartbeat_interval <= now:
-            session.heartbeat_at = now
-            # Failure detectors watch only the heartbeats of senders.
-            if isinstance(link, Sender) or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
-                self._heartbeat(now, link)
-            # Links to other regions have few beats, and these may never coincide with a review.
-            if not (idle and link.settings is self._near_settings) and not self._arrange_link(now, link):
-                return
-        if isinstance(link, Receiver) and link.settle_at <= now:
-            self._guard(now, link, lambda: self.path.send(link, link.settle(now)))
-            self.path.drain(now, link)
-        if isinstance(link, Sender):
-            if link.flush_at <= now:
-                self.path.flush(now, link)
-        elif (peer := self._peer_of.get(session.connection)) is not None:
-            peer.last_heard = session.heard_at
-            if now - session.opened_at >= self.settings.backoff_max:
-                peer.attempts = 0
+            self.driver.announce_complete(now)
 
     def _guard(self, now: float, link: Receiver | Sender | None, action: Callable[..., Any], *arguments: Any) -> Any:
         """Run a step; an error ends the connection that it concerns, or the node when the store has failed."""
@@ -834,63 +620,9 @@ class Replicator:
             self.path.failed = True
             self._effects.append(Fail(error))
         elif link is None:
-            self._log(logging.ERROR, cause, str(error))
+            self.links.log(logging.ERROR, cause, str(error))
         else:
-            self._refuse(now, link, cause, str(error))
-
-    def _refuse(self, now: float, link: Receiver | Sender, cause: str, message: str, *, quiet: bool = False) -> None:
-        """End a connection, tell the peer why, count it, log it once a peer and cause."""
-        session = link.session
-        peer = self._peer_of.get(session.connection)
-        if peer is None:
-            peer = self.peers.of_stranger(session.identity)
-        if quiet:
-            peer.errors[cause] += 1
-        else:
-            self._note(now, peer, cause, message)
-        if isinstance(link, Receiver) and cause != "timeout":
-            peer.retry_soon = False
-        self._part(now, link, cause, message)
-
-    def _part(self, now: float, link: Receiver | Sender, cause: str, message: str) -> None:
-        self._emit(SendFrame(link.session.connection, link.session.encode(Goodbye(cause, message[:1000]))))
-        self._effects.append(Close(link.session.connection, message))
-        self._drop(now, link)
-
-    def _drop(self, now: float, link: Receiver | Sender) -> None:
-        """Forget a connection and, if this node dialled it, plan the next dial."""
-        self._stirred, self.path.steady = True, False
-        connection = link.session.connection
-        self._close_monitor(connection)
-        self.filling.link_lost(now, link)
-        self.watching.link_lost(link)
-        if self.tenures is not None:
-            self.tenures.gate.link_lost(link)
-        if self.pubsub is not None:
-            self._effects += self.pubsub.link_lost(link)
-        for part in (self._relays, self._backfills, self._log_order):
-            part.link_lost(connection)
-        self._state_gate.link_lost(link)
-        self.path.remove(link)
-        peer = self._peer_of.pop(connection, None)
-        self.forwards.link_lost(connection)
-        if isinstance(link, Sender):
-            if peer is not None and peer.sender is link:
-                peer.retire_sender(self._local_changes())
-            else:
-                link.close()
-        elif peer is not None and peer.receiver is link:
-            self.region.link_lost(now, link)
-            peer.last_heard = link.session.heard_at
-            peer.retire_receiver()
-            self._dialler.schedule(now, peer)
-
-    def _note(self, now: float, peer: Peer, cause: str, message: str) -> None:
-        if peer.note_error(cause, message, now, self.settings.log_repeat_interval):
-            self._log(logging.WARNING, cause, message, peer=str(peer), count=peer.errors[cause])
-
-    def _log(self, level: int, event: str, message: str, **fields: Any) -> None:
-        self._effects.append(Log(level, event, message, fields))
+            self.links.refuse(now, link, cause, str(error))
 
     # -- the end of every event -------------------------------------------------------------------
 
@@ -905,7 +637,7 @@ class Replicator:
             self._guard(now, link, self._dispatch, now, link, message)
         while not self.path.failed:
             if self._guard(now, None, self.filling.note_changes, now):
-                self._tell_complete(now)
+                self.driver.announce_complete(now)
             if not self._guard(now, None, self.membership.note_changes, now):
                 break
             self._stirred = True
@@ -929,9 +661,9 @@ class Replicator:
             self._stirred = True
             self._dialler.arrange(now)
             tells = self._gateways.tells_anew()
-            for link in list(self._links.values()):
-                if link.session.hello is not None and self._arrange_link(now, link) and tells:
-                    self._heartbeat(now, link)
+            for link in list(self.path.links.values()):
+                if link.session.hello is not None and self.driver.arrange(now, link) and tells:
+                    self.driver.heartbeat(now, link)
         over = self._stopping or self.path.failed
         if not over:
             self.path.housekeeping_at = self._timers.plan(now, stirred=self._stirred)

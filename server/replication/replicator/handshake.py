@@ -1,0 +1,153 @@
+"""The handshake of a peer connection, from its certificate to the start of the log stream. Sans-I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from everwrite.errors import PeerError
+from everwrite.server.replication.leadership.tenures import Tenures
+from everwrite.server.replication.protocol.dialler import Dialler
+from everwrite.server.replication.protocol.effects import (
+    Delivered,
+    DialMonitor,
+)
+from everwrite.server.replication.protocol.features import Feature, Features
+from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.messages import (
+    Hello,
+)
+from everwrite.server.replication.protocol.peer import Peer, PeerTable
+from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
+from everwrite.server.replication.protocol.protocol import Identity, Role, check_greeting
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.rollback_guard import OwnLog
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.session import Session
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.bootstrap import Filling
+from everwrite.server.replication.replicator.data_path import DataPath
+from everwrite.server.replication.replicator.fill_horizon import FillHorizon
+from everwrite.server.replication.replicator.gateways import Gateways
+from everwrite.server.replication.replicator.link_driver import LinkDriver
+from everwrite.server.replication.replicator.links import Links
+from everwrite.server.replication.replicator.relays import Relays
+
+
+@dataclass(eq=False, repr=False)
+class Handshake:
+    """Exchanges and checks hellos. `on_positions` gets each one that passes."""
+
+    store: ReplicatedStore
+    identity: Identity
+    software: str
+    settings: ReplicationSettings
+    path: DataPath
+    peers: PeerTable
+    dialler: Dialler
+    links: Links
+    driver: LinkDriver
+    membership: Membership
+    features: Features
+    placement: PlacementAgreement
+    own_log: OwnLog
+    gateways: Gateways
+    relays: Relays
+    filling: Filling
+    fill_horizon: FillHorizon
+    tenures: Tenures | None
+    checks: list[Callable[[Hello], None]]
+    on_positions: Callable[[float, Peer, Hello], None]
+
+    def accepted(self, now: float, identity: Identity) -> int:
+        """Add the link of a peer that has connected. Returns the connection's number."""
+        connection = self.dialler.take_number()
+        session = Session(connection, Role.SENDER, identity, now)
+        for old in list(self.path.links.values()):
+            if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
+                self.links.refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
+        self.path.add(Sender(session, self.store, self.links.settings_for(identity)))
+        return connection
+
+    def dialled(self, now: float, connection: int, peer: Peer, identity: Identity) -> None:
+        """Add the link of a successful dial, check its certificate, and send the hello."""
+        self.links.peer_of[connection] = peer
+        session = Session(connection, Role.RECEIVER, identity, now)
+        receiver = Receiver(session, self.store, self.links.settings_for(identity), peer.level, self.fill_horizon)
+        peer.receiver = receiver
+        self.path.add(receiver)
+        try:
+            peer.check_certificate(identity, self.identity.cluster)
+            peer.node = identity.node
+        except PeerError as error:
+            self.links.refuse(now, receiver, error.cause, str(error))
+            return
+        receiver.route = self.relays.first_route(peer, connection)
+        receiver.begin(self._send_hello(receiver), self.membership.wanted(), receiver.route)
+
+    def greet(self, now: float, link: Receiver | Sender, hello: Hello) -> None:
+        """Take a peer's hello. Raises PeerError if the peer is refused."""
+        session = link.session
+        assert session.identity is not None
+        members = self.membership.configured_members()
+        check_greeting(hello, session, self.own_log, self.identity, members, self.settings.max_clock_drift_ms)
+        for check in self.checks:
+            check(hello)
+        if self.placement.check(hello, dialled=isinstance(link, Receiver)):
+            for other in [each for each in self.path.links.values() if each is not link]:
+                self.links.close(now, other, "placement_changed", "this node has adopted another placement rule")
+        session.accept_hello(hello)
+        if hello.fragments:
+            self.path.effects.append(Delivered(session.connection, 0))
+        if isinstance(link, Sender):
+            peer = self.peers.settle(session.identity)
+            if peer.sender is not None:
+                self.links.refuse(now, peer.sender, "replaced", f"{session.who} has connected anew", quiet=True)
+            peer.sender = link
+            self.links.peer_of[session.connection] = peer
+            self._send_hello(link)
+            self._introduce(now, link, peer, hello)
+            self.on_positions(now, peer, hello)
+            link.greeted(hello)
+            link.set_eager(self.gateways.is_eager(link))
+            selection, behind = self.gateways.selection(now, link), peer.behind(self.links.local_changes()) or 0
+            self.driver.drive(link, link.begin, now, selection, peer.behind_since, behind)
+            if peer.region == self.identity.region:  # not urgent: it mustn't overtake the ring that it speaks of
+                self.path.send(link, [self.driver.heartbeat_frame(link)])
+            self.dialler.hurry(now, peer)
+        else:
+            peer = self.links.peer_of[session.connection]
+            peer.connections += 1
+            self.on_positions(now, peer, hello)
+            self._introduce(now, link, peer, hello)
+            told = {"peer": str(peer), "protocol": hello.protocol, "software": hello.software}
+            self.links.log(logging.INFO, "peer_connected", f"receiving the log of {session.who}", **told)
+            signals = self.settings.busy_timeout and hello.features & self.features.own & Feature.BUSY_SIGNALS.value
+            if signals and peer.address is not None:
+                self.path.effects.append(
+                    DialMonitor(session.connection, peer.address, peer.region != self.identity.region)
+                )
+
+    def _introduce(self, now: float, link: Receiver | Sender, peer: Peer, hello: Hello) -> None:
+        self.membership.greeted(now, link, hello)
+        self.features.greeted(now, link, hello)
+        if self.tenures is not None:
+            self.tenures.greeted(link)
+        self.filling.greeted(peer)
+
+    def _send_hello(self, link: Receiver | Sender) -> Mapping[int, int]:
+        store, session = self.store, link.session
+        applied = dict(self.path.committed)
+        # Own updates beyond the last commit aren't to be sent back to their author.
+        applied[store.origin] = max(applied.get(store.origin, 0), store.applied.get(store.origin, 0))
+        if not applied[store.origin]:
+            del applied[store.origin]
+        ring = self.membership.greeting()
+        frame = session.greeting(
+            self.identity, store, applied, self.software, ring, link.route, self.driver.unconfirmed_ms(),
+            self.features.own, self.placement.greeting(), self.peers.own_address,
+        )  # fmt: skip
+        self.path.send(link, [frame])
+        return applied

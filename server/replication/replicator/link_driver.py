@@ -1,0 +1,162 @@
+"""The upkeep of established peer links: heartbeats, timeouts, and the origins that each link carries. Sans-I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from everwrite.server.replication.leadership.tenures import Tenures
+from everwrite.server.replication.protocol.clock_watch import ClockWatch
+from everwrite.server.replication.protocol.effects import (
+    SendFrame,
+)
+from everwrite.server.replication.protocol.messages import (
+    Ask,
+    Message,
+    Reroute,
+    Resync,
+    Want,
+)
+from everwrite.server.replication.protocol.receiver import Receiver
+from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.backfills import Backfills
+from everwrite.server.replication.replicator.data_path import DataPath
+from everwrite.server.replication.replicator.gateways import STANDBY, Gateways
+from everwrite.server.replication.replicator.links import Links
+from everwrite.server.replication.replicator.region import Region
+from everwrite.server.replication.replicator.relays import Relays
+
+STALL_SECONDS: Final = 1.0
+
+
+@dataclass(eq=False, repr=False)
+class LinkDriver:
+    """Steps the `Sender` or `Receiver` of a link, and sends the frames that it returns."""
+
+    settings: ReplicationSettings
+    path: DataPath
+    links: Links
+    region: Region
+    gateways: Gateways
+    backfills: Backfills
+    relays: Relays
+    tenures: Tenures | None
+    clock: ClockWatch | None
+    guard: Callable[..., Any]  # runs a step, and hands its errors to `Replicator.fail`
+
+    def check(self, now: float, link: Receiver | Sender, *, beat: bool, idle: bool = False) -> None:
+        """Run the timers of a link. `beat` sends a heartbeat early; `idle` skips rearranging a local link."""
+        session = link.session
+        if session.connection not in self.path.links:
+            return
+        # If this node's own heartbeat is overdue, it was stalled, and those of the peer may be waiting in the socket.
+        stall = now - session.heartbeat_at - link.settings.heartbeat_interval
+        if self.settings.busy_timeout and session.hello is not None and stall > STALL_SECONDS:
+            session.excuse(now, stall)
+        # The sums are those of `due_at`, to the last bit: else a timer could come and find nothing due.
+        if session.heard_at + self.settings.dead_after <= now:
+            self.links.refuse(now, link, "timeout", f"{session.who} was silent for {now - session.heard_at:.1f} s")
+            return
+        if session.hello is None:
+            return
+        if beat or session.heartbeat_at + link.settings.heartbeat_interval <= now:
+            session.heartbeat_at = now
+            # Failure detectors watch only the heartbeats of senders.
+            if isinstance(link, Sender) or session.heartbeat_sent_at + self.settings.heartbeat_interval <= now:
+                self.heartbeat(now, link)
+            # Links to other regions have few beats, and these may never coincide with a review.
+            if not (idle and link.settings is self.links.near_settings) and not self.arrange(now, link):
+                return
+        if isinstance(link, Receiver) and link.settle_at <= now:
+            self.guard(now, link, lambda: self.path.send(link, link.settle(now)))
+            self.path.drain(now, link)
+        if isinstance(link, Sender):
+            if link.flush_at <= now:
+                self.path.flush(now, link)
+        elif (peer := self.links.peer_of.get(session.connection)) is not None:
+            peer.last_heard = session.heard_at
+            if now - session.opened_at >= self.settings.backoff_max:
+                peer.attempts = 0
+
+    def arrange(self, now: float, link: Receiver | Sender) -> bool:
+        """Let a link carry what it should, or end it when this node doesn't follow the peer; False when it is over."""
+        session = link.session
+        peer = self.links.peer_of[session.connection]
+        if isinstance(link, Sender):
+            self.guard(now, link, self._carry, now, link)
+        elif self.gateways.follows(peer):
+            self.relays.arrange(now, peer, link)
+            frame = link.remind(self.path.committed) if self.gateways.anywhere else None
+            self.path.send(link, [frame] if frame is not None else [])
+        else:
+            self.links.close(now, link, STANDBY, "another node of its region follows this node")
+        return session.connection in self.path.links
+
+    def handle(self, now: float, link: Receiver | Sender, message: Message) -> bool:
+        """Let a link take a message. Returns False if the link has ended."""
+        if isinstance(link, Receiver):
+            if type(message) is Resync:
+                self.log_resync(link, f"starts a full resync: {message.reason}")
+            self.path.send(link, link.handle(message))
+            return True
+        if type(message) is Ask:
+            self._send_answer(now, link, message.number, link.handle(now, message))
+        else:
+            self.path.send(link, link.handle(now, message))
+        if type(message) in (Want, Reroute) and not self.arrange(now, link):
+            return False
+        if link.flush_at <= now:
+            self.path.flush(now, link)
+        return True
+
+    def send_held(self, now: float, link: Receiver | Sender) -> None:
+        """Go on with one message that a link has held back."""
+        if isinstance(link, Sender):
+            self._send_answer(now, link, *link.next_held())
+        else:
+            self.gateways.note_source(link)
+            self.path.send(link, link.next_held())
+
+    def announce_complete(self, now: float) -> None:
+        """Tell the peers at once that the completeness of this node has changed."""
+        for link in self.path.links.values():
+            if isinstance(link, Sender) and link.session.hello is not None:
+                self.heartbeat(now, link)
+
+    def _send_answer(self, now: float, link: Sender, number: int, frames: list[bytes]) -> None:
+        if self.tenures is not None and self.tenures.gate.holds(now, link, frames, number):
+            return
+        self.path.effects.extend(
+            [SendFrame(link.session.connection, frame, urgent=True, series=number) for frame in frames]
+        )
+
+    def heartbeat(self, now: float, link: Receiver | Sender) -> None:
+        """Send a heartbeat ahead of queued frames."""
+        link.session.heartbeat_at = link.session.heartbeat_sent_at = now
+        self.path.effects.append(SendFrame(link.session.connection, self.heartbeat_frame(link), urgent=True))
+
+    def heartbeat_frame(self, link: Receiver | Sender) -> bytes:
+        """The encoded heartbeat for a link."""
+        return link.heartbeat(self.region.complete, self.gateways.reaches(link), self.unconfirmed_ms())
+
+    def unconfirmed_ms(self) -> int:
+        """The step of the wall clock that awaits confirmation."""
+        return self.clock.unconfirmed_ms() if self.clock is not None else 0
+
+    def _carry(self, now: float, link: Sender) -> None:
+        link.set_eager(self.gateways.is_eager(link))
+        self.drive(link, link.carry, now, self.backfills.selection(now, link))
+
+    def drive(self, link: Sender, step: Callable[..., list[bytes]], *arguments: Any) -> None:
+        """Send what a step of a stream gives, and say so when that begins with whole states."""
+        resyncs = link.resyncs
+        self.path.send(link, step(*arguments))
+        if link.resyncs > resyncs:
+            self.log_resync(link)
+
+    def log_resync(self, link: Receiver | Sender, what: str = "is far behind: it gets a full resync") -> None:
+        """Log that a full resync begins on a link."""
+        self.links.log(logging.WARNING, "resync", f"{link.session.who} {what}", peer=str(link.session.identity))
