@@ -30,7 +30,7 @@ from everwrite.keys.merge cimport DUPLICATE, check_guards, lacks_base, merge_cha
 from everwrite.replica.frames cimport (
     Pieces, join_begin, log_pieces, pieces_add, pieces_free, pieces_init, pieces_joined,
 )
-from everwrite.replica.holdings cimport FILLED, forget_key
+from everwrite.replica.holdings cimport FILLED, forget_key, next_purged_key
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.checksum cimport crc32c
@@ -127,10 +127,7 @@ class Absences:
         cdef Slice key
         cdef int kind = get_u8(&r)
         if kind == FRAME_PURGE:
-            while reader_left(&r):
-                key = get_slice(&r)
-                if r.failed:
-                    return
+            while next_purged_key(&r, &key) == 1:
                 self.purged[key.data[: key.size]] = position
         elif kind == FRAME_HOLDINGS and position >= self.position and reader_left(&r) > 2:
             try:

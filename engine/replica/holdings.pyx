@@ -19,7 +19,7 @@ from everwrite.keys.merge cimport index_expiry
 from everwrite.keys.size_log cimport SizeRecord, log_size
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.coding cimport (
-    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, reader_left, reader_of,
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
 )
 from everwrite.util.status cimport Status
 
@@ -41,16 +41,31 @@ cdef int mark_partitions(Keyspace keys, int what, int bits, Slice bitmap) noexce
     return Status.OK
 
 
+cdef int put_purged_key(Buffer* frame, Slice key) noexcept nogil:
+    return put_slice(frame, key) | (put_slice(frame, key) if key.size == 0 else 0)
+
+
+cdef int next_purged_key(Reader* r, Slice* key) noexcept nogil:
+    if not reader_left(r):
+        return 0
+    key[0] = get_slice(r)
+    if r.failed:
+        return Status.ERR_DECODE
+    # The empty key is written twice. Releases up to 0.3 wrote it once and stopped purging there, and their later
+    # changes may build on the keys that stayed.
+    return key.size > 0 or (reader_left(r) > 0 and get_slice(r).size == 0 and not r.failed)
+
+
 cdef int forget_keys(Keyspace keys, Slice names) noexcept nogil:
     cdef Reader r = reader_of(names)
     cdef Slice key
     cdef int status = Status.OK
-    while reader_left(&r) and status >= 0:
-        key = get_slice(&r)
-        if r.failed or key.size == 0:
-            return Status.ERR_DECODE
+    while status >= 0:
+        status = next_purged_key(&r, &key)
+        if status <= 0:
+            break
         status = forget_key(keys, key)
-    return status if status < 0 else Status.OK
+    return status
 
 
 cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:

@@ -7,10 +7,10 @@ from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.keys.change_log cimport FRAME_HOLDINGS, FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.commit cimport Committer
-from everwrite.replica.holdings cimport LEFT, forget_keys, mark_partitions
+from everwrite.replica.holdings cimport LEFT, forget_keys, mark_partitions, put_purged_key
 from everwrite.replica.partition_stats cimport partition_sum
 from everwrite.util.coding cimport (
-    Buffer, buffer_free, buffer_init, buffer_slice, put_bytes, put_slice, put_u8, slice_of,
+    Buffer, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of,
 )
 from everwrite.util.status cimport Status
 
@@ -91,7 +91,7 @@ cdef class Purger:
             taken = 0
             while taken < <Py_ssize_t>keys_max and frame.size < PurgeTuning.PURGE_FRAME_BYTES and self.purge_keys:
                 key = self.purge_keys.pop()
-                failed |= put_slice(&frame, slice_of(<const uint8_t*>key, len(key)))
+                failed |= put_purged_key(&frame, slice_of(<const uint8_t*>key, len(key)))
                 taken += 1
             if failed:
                 self.purge_keys = []
