@@ -135,7 +135,7 @@ def recover(
 ) -> None:
     """Rebuild a region's lost ring.
 
-    STORE is the data directory of a stopped node. Backups of release 0.1.0 lack the ring. Name every member as of the
+    STORE is the data directory of a stopped node. Backups of release 0.1 lack the ring. Name every member as of the
     backup. A node that replaced another needs slot=NAME with the name of the first node in that place. The other nodes
     get the ring from this one.
     """
@@ -244,7 +244,7 @@ def _number(text: str, option: str) -> float:
 def _ring_text(found: Any) -> str:
     from everwrite.server.tools.labs.view import columns
 
-    leased = found.get("leases_active", False)  # a node of release 0.1.0 does not report it
+    leased = found.get("leases_active", False)  # a node of release 0.1 does not report it
     rows = [("node", "address", "weight", "rack", "roles", "partitions", "filled", "leads", "epoch", "state")]
     for node in found["nodes"]:
         state = ("alive" if node["alive"] else "not heard") + (", leaving" if node["leaving"] else "")
@@ -260,7 +260,7 @@ def _ring_text(found: Any) -> str:
     for group in sorted({node["group"] for node in found["nodes"] if "group" in node}):
         members = [node["name"] for node in found["nodes"] if node.get("group") == group]
         lines.append(f"group {group}: {', '.join(members)}")
-    if placement := found.get("placement"):  # release 0.1.0 does not report it
+    if placement := found.get("placement"):  # release 0.1 does not report it
         lines.append(_placement_line(placement))
     if not leased:
         lines.append("no leaders: leases are not active in this region")
