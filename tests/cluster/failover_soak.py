@@ -31,6 +31,7 @@ from tests.cluster.stopped import REPLICAS, check_stopped
 from tests.cluster.timed_load import timed_clients
 from tests.cluster.transaction_load import History, running_clients, send
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 from tests.support.serializability import Call, violations
 from tests.support.workloads import WORKLOADS, Workload
 
@@ -225,7 +226,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
     parser.add_argument("--second-region", action="store_true")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=FIRST_SEED)
     parser.add_argument("--keep", type=Path, help="a new directory in which the nodes' data and logs stay")
     parser.add_argument("options", nargs="*", help="for `everwrite serve`, after --")
     arguments = vars(parser.parse_args())

@@ -27,6 +27,7 @@ import redis
 
 from tests.cluster.processes import Lab, client, running_lab
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 
 __all__ = ["FAULTS", "Operation", "judge", "run"]
 
@@ -216,10 +217,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=SECONDS)
+    parser.add_argument("--seed", type=int, default=FIRST_SEED, help="of the first run")
     arguments = parser.parse_args()
     done: Counter[str] = Counter()
     with tempfile.TemporaryDirectory() as folder, running_lab(Path(folder), regions=REGIONS) as lab:
-        for number in range(arguments.runs):
+        for number in range(arguments.seed, arguments.seed + arguments.runs):
             fault = FAULTS[number % len(FAULTS)]
             operations, faults = run(lab, number, fault, arguments.seconds)
             done["runs"] += 1

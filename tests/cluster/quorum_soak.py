@@ -22,6 +22,7 @@ from tests.cluster.quorum_load import Load, Nemesis, check_end
 from tests.cluster.stopped import check_stopped
 from tests.faults import preload
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 
 __all__ = ["run"]
 
@@ -79,7 +80,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=120)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--threads", type=int, default=4)
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=FIRST_SEED)
     parser.add_argument("--faults", nargs="+", choices=Nemesis.FAULTS, default=["kill"])
     parser.add_argument("options", nargs="*", help="for `everwrite serve`, after --")
     arguments = parser.parse_args()

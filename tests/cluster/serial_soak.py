@@ -23,6 +23,7 @@ from tests.cluster.processes import REGIONS, Lab, running_lab
 from tests.reference.serial_history import Call, explained
 from tests.simulation.serial_world import value_of
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 from tests.support.serving import Peer
 
 __all__ = ["History", "disturb", "load"]
@@ -159,7 +160,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=FIRST_SEED)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, running_lab(Path(folder), nodes=arguments.nodes) as lab:
         client = lab.client(REGIONS[0])

@@ -21,6 +21,7 @@ from pathlib import Path
 from everwrite.server.requests.quorum.remote import request_of
 from tests.cluster.processes import REGIONS, Lab, running_lab
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 from tests.support.serving import Peer
 
 __all__ = ["Outcome", "hop"]
@@ -151,7 +152,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--operations", type=int, default=1_000_000)
     parser.add_argument("--threads", type=int, default=4)
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=FIRST_SEED)
     parser.add_argument("--without-tokens", action="store_true")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, running_lab(Path(folder)) as lab:

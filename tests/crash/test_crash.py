@@ -11,6 +11,7 @@ import pytest
 
 from everwrite.crdt.kinds import TYPE_NAMES
 from tests.support import ROOT
+from tests.support.sampling import FIRST_SEED
 
 
 def killed_writers(folder: Path, *arguments: str) -> tuple[int, dict[str, int], str]:
@@ -30,7 +31,7 @@ def killed_writers(folder: Path, *arguments: str) -> tuple[int, dict[str, int], 
 @pytest.mark.slow
 @pytest.mark.parametrize("writers", [120, pytest.param(2000, marks=pytest.mark.soak)])
 def test_killed_writers_lose_nothing(writers: int, tmp_path: Path) -> None:
-    status, counts, output = killed_writers(tmp_path, "--rounds", str(writers), "--seed", str(writers))
+    status, counts, output = killed_writers(tmp_path, "--rounds", str(writers), "--seed", str(FIRST_SEED + writers))
     assert status == 0, output
     assert "lost" not in counts
     assert counts["writers"] == writers

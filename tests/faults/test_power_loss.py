@@ -8,6 +8,7 @@ from everwrite.crdt.kinds import TYPE_NAMES
 from everwrite.fs.memory_files import MemoryFiles
 from tests.faults.power import TORN_OUTCOMES, Image, check_image, lose_power
 from tests.faults.script import Run, make_options, make_steps
+from tests.support.sampling import seed_range
 
 DURABILITIES = ("always", "interval", "os")
 
@@ -27,7 +28,7 @@ def test_power_lost_before_any_call_takes_nothing_that_was_durable(durability: s
 @pytest.mark.soak
 @pytest.mark.parametrize("durability", DURABILITIES)
 def test_power_lost_in_many_runs(durability: str) -> None:
-    for seed in range(100, 102):
+    for seed in seed_range(100, 102):
         lose_power(seed, durability, steps=150)
 
 

@@ -19,10 +19,12 @@ import atheris
 from tests import sanitize
 from tests.fuzz import TARGETS
 from tests.support import ROOT
+from tests.support.sampling import FIRST_SEED
 
 WORK = ROOT / "build" / "fuzz"
 FLAGS = ["-fsanitize=fuzzer-no-link", "-fno-sanitize-recover=undefined", "-w"]
-LIMITS = [
+OPTIONS = [
+    f"-seed={FIRST_SEED}",  # with 0, libFuzzer draws one and prints it
     "-timeout=30",
     "-rss_limit_mb=3072",
     "-malloc_limit_mb=1024",
@@ -53,7 +55,7 @@ def main() -> int:
             inputs = shutil.copyfile(options.replay, work / "replayed")
         for earlier in work.glob("failure-*"):
             earlier.unlink()
-        flags = [*LIMITS, f"-max_total_time={options.seconds}", f"-artifact_prefix={work}{os.sep}"]
+        flags = [*OPTIONS, f"-max_total_time={options.seconds}", f"-artifact_prefix={work}{os.sep}"]
         command = [sys.executable, "-m", "tests.fuzz.worker", name, work, "-print_final_stats=1", *flags, inputs]
         if subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode or any(work.glob("failure-*")):
             failed.append(name)

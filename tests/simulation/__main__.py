@@ -10,12 +10,13 @@ import gc
 import sys
 
 from tests.simulation.runner import MODES, STORES, run_seed, run_seeds
+from tests.support.sampling import FIRST_SEED
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seed", type=int, help="replay this seed and print what happens")
-    parser.add_argument("--start", type=int, default=0, help="first seed of a soak")
+    parser.add_argument("--start", type=int, default=FIRST_SEED, help="first seed of a soak")
     parser.add_argument("--count", type=int, default=1000, help="number of seeds of a soak")
     parser.add_argument("--mode", choices=sorted(MODES), default="sessions", help="with replication sessions, or not")
     parser.add_argument("--store", choices=sorted(STORES), default="engine", help="what the regions run on")

@@ -17,6 +17,7 @@ from tests.simulation.config_world import check_leaders
 from tests.simulation.config_world import storm as configuration_storm
 from tests.simulation.health_world import storm as health_storm
 from tests.simulation.home_world import storm as home_storm
+from tests.support.sampling import FIRST_SEED
 
 
 def _configuration(seed: int) -> None:
@@ -33,7 +34,7 @@ STORMS: Final[dict[str, Callable[[int], object]]] = {
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--of", nargs="+", choices=STORMS, default=[*STORMS])
-    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--start", type=int, default=FIRST_SEED, help="the first seed")
     parser.add_argument("--seeds", type=int, help="how many; default 5000, or 500 of the longer storm `homes`")
     arguments = parser.parse_args()
     logging.disable()  # of each region that a name server finds changed

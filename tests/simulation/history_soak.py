@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 from tests.simulation.global_world import SKEW_MS, World, play
 from tests.simulation.serial_world import SerialWorld
+from tests.support.sampling import FIRST_SEED
 
 __all__ = ["check"]
 
@@ -62,7 +63,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--level", choices=LEVELS, nargs="+", default=list(LEVELS))
     parser.add_argument("--histories", type=int, default=200)
     parser.add_argument("--operations", type=int, default=1000, help="in each history")
-    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--start", type=int, default=FIRST_SEED, help="the first seed")
     parser.add_argument("--skew-ms", type=int, default=400, help="how far each clock may be off, either way")
     options = parser.parse_args(arguments)
     seeds = range(options.start, options.start + options.histories)

@@ -13,12 +13,12 @@ from tests.simulation import bandwidth
 from tests.simulation.health_world import Cluster
 from tests.simulation.runner import SeedFailed, run_seeds
 from tests.support.compiled import patch_compiled
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 
 @pytest.mark.slow
 def test_large_values_delay_no_control_traffic() -> None:
-    counts = run_seeds("bandwidth", "engine", range(sized(6, 100)))
+    counts = run_seeds("bandwidth", "engine", seed_range(sized(6, 100)))
     for what in ("large values", "late reports", "resyncs"):
         assert counts[what], f"no run had any {what}"
 

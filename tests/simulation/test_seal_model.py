@@ -19,7 +19,7 @@ from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.takeover import Report
 from everwrite.server.replication.protocol.messages import Tenure, TenureNews
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 PARTITION: Final = 1
 STEPS: Final = 600
@@ -193,7 +193,7 @@ def _has(ranges: Iterable[Writes], write: Write) -> bool:
 
 @pytest.mark.parametrize("size", [3, 5])
 def test_each_write_has_one_fate_before_the_successors_first_command(size: int) -> None:
-    counts = sum((Model(size, seed).run() for seed in range(sized(40, 3000))), Counter[str]())
+    counts = sum((Model(size, seed).run() for seed in seed_range(sized(40, 3000))), Counter[str]())
     deposed = {f"deposed when {step}" for step in ("new", "proposed", "chosen")}
     assert counts.keys() == {"kept", "void", "power losses", *deposed}
 

@@ -30,7 +30,7 @@ from tests.simulation.runner import SeedFailed, run_seed, run_seeds
 from tests.simulation.world import START_MS
 from tests.support import ROOT
 from tests.support.compiled import patch_compiled
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 SEEDS = 1000
 DIRECT_SEEDS = 1000
@@ -58,17 +58,17 @@ def in_parts(seeds: int, quick: int = QUICK_SEEDS) -> list[Any]:
 
 @pytest.mark.parametrize("first", in_parts(SEEDS))
 def test_regions_converge_to_what_the_history_says(first: int) -> None:
-    run_seeds("sessions", "engine", range(first, first + SEEDS_A_TEST))
+    run_seeds("sessions", "engine", seed_range(first, first + SEEDS_A_TEST))
 
 
 @pytest.mark.parametrize("first", in_parts(DIRECT_SEEDS))
 def test_batches_late_twice_and_out_of_order_are_harmless_or_refused(first: int) -> None:
-    run_seeds("direct", "engine", range(first, first + SEEDS_A_TEST))
+    run_seeds("direct", "engine", seed_range(first, first + SEEDS_A_TEST))
 
 
 @pytest.mark.slow
 def test_regions_of_several_nodes_converge_in_any_topology() -> None:
-    counts = run_seeds("regions", "engine", range(REGIONS_SEEDS))
+    counts = run_seeds("regions", "engine", seed_range(REGIONS_SEEDS))
     for what in ("pauses", "regions cut", "slow links"):
         assert counts[what], f"no run had any {what}"
 
@@ -80,7 +80,7 @@ def test_a_region_keeps_what_a_quorum_has_acknowledged() -> None:
 
 @pytest.mark.soak
 def test_a_region_keeps_what_a_quorum_has_acknowledged_in_many_runs() -> None:
-    counts = run_seeds("quorum", "engine", range(QUORUM_SEEDS))
+    counts = run_seeds("quorum", "engine", seed_range(QUORUM_SEEDS))
     for what in ("acknowledged", "ambushes", "crashes", "loading", "replacements", "unavailable", "write timeouts"):
         assert counts[what], f"no run had any {what}"
 
@@ -94,14 +94,14 @@ def test_a_region_whose_ring_changes_keeps_what_a_quorum_has_acknowledged() -> N
 
 @pytest.mark.soak
 def test_a_region_whose_ring_changes_keeps_what_a_quorum_has_acknowledged_in_many_runs() -> None:
-    counts = run_seeds("sharded", "engine", range(QUICK_SHARDED_SEEDS, SHARDED_SEEDS))
+    counts = run_seeds("sharded", "engine", seed_range(QUICK_SHARDED_SEEDS, SHARDED_SEEDS))
     for what in ("ambushes", "asked anew", "crashes", "handed_off"):
         assert counts[what], f"no run had any {what}"
 
 
 @pytest.mark.soak
 def test_logs_of_other_regions_are_relayed_whatever_happens() -> None:
-    counts = run_seeds("relayed", "engine", range(RELAYED_SEEDS))
+    counts = run_seeds("relayed", "engine", seed_range(RELAYED_SEEDS))
     for what in ("regions cut off", "relayed links", "relays missed"):
         assert counts[what], f"no run had any {what}"
 
@@ -114,12 +114,12 @@ def test_siblings_are_the_writes_that_nobody_has_seen_whatever_the_policy() -> N
 
 @pytest.mark.soak
 def test_siblings_are_the_writes_that_nobody_has_seen_in_many_runs() -> None:
-    run_seeds("policies", "engine", range(QUICK_POLICIES_SEEDS, POLICIES_SEEDS))
+    run_seeds("policies", "engine", seed_range(QUICK_POLICIES_SEEDS, POLICIES_SEEDS))
 
 
 @pytest.mark.slow
 def test_keys_expire_and_extensions_hold_in_every_region() -> None:
-    counts = run_seeds("expiry", "engine", range(sized(5, 300)))
+    counts = run_seeds("expiry", "engine", seed_range(sized(5, 300)))
     for what in ("extensions", "reaped", "repairs", "windows", "writes to expired keys"):
         assert counts[what], f"no run had any {what}"
 

@@ -23,7 +23,7 @@ from tests.simulation.leases import LeaseNode, LeasePlan
 from tests.simulation.runner import run_seeds
 from tests.simulation.sharded import BITS
 from tests.simulation.transactions import SHAPES, TAKEOVER_STEPS, TransactionScenario
-from tests.support.sampling import seeds
+from tests.support.sampling import seed_range, seeds
 from tests.support.workloads import WORKLOADS
 
 
@@ -261,7 +261,7 @@ def test_a_resync_from_a_replaced_node_claims_no_write_that_skipped_it() -> None
 @pytest.mark.soak
 @pytest.mark.parametrize("first", [0, 50])
 def test_transactions_are_serializable_in_many_runs(first: int) -> None:
-    counts = run_seeds("transactions", "engine", range(first, first + 50))
+    counts = run_seeds("transactions", "engine", seed_range(first, first + 50))
     for what in (
         "void writes", "log rollback", "power failures", "recovered replies", "reruns", "ring changes", "writes at ONE",
         *(f"workload {name}" for name in WORKLOADS), *(f"successors killed when {step}" for step in TAKEOVER_STEPS),

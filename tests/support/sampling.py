@@ -6,6 +6,8 @@ from typing import Any, TypeVar
 import pytest
 
 SOAK = bool(os.environ.get("EVERWRITE_TEST_SOAK"))
+# `.ci/soak` draws and prints it.
+FIRST_SEED = int(os.environ.get("EVERWRITE_TEST_SEED") or 0)
 
 T = TypeVar("T")
 
@@ -20,6 +22,15 @@ def examples(full: int) -> int:
     return sized(min(full, max(10, full // 5), 40), full)
 
 
+def seed_range(*bounds: int) -> range:
+    """`range(*bounds)`, shifted to the seeds of this run."""
+    fixed = range(*bounds)
+    return range(FIRST_SEED + fixed.start, FIRST_SEED + fixed.stop, fixed.step)
+
+
 def seeds(count: int, quick: int) -> list[Any]:
-    """`count` seeds as test parameters. Those after the first `quick` are marked `soak`."""
-    return [pytest.param(seed, marks=() if seed < quick else pytest.mark.soak) for seed in range(count)]
+    """`count` seeds as test parameters. The first `quick` are fixed; the others run in soaks, shifted."""
+    return [
+        *range(min(quick, count)),
+        *(pytest.param(seed, marks=pytest.mark.soak) for seed in seed_range(quick, count)),
+    ]

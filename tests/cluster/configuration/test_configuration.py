@@ -14,6 +14,7 @@ import pytest
 
 from tests.cluster.processes import HOST, REGIONS, Background, Lab, everwrite, http_get
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 
 pytestmark = pytest.mark.slow
 
@@ -131,7 +132,7 @@ def test_no_change_that_was_acknowledged_is_lost_while_leaders_are_killed_and_re
     threads.append(threading.Thread(target=follow))
     for thread in threads:
         thread.start()
-    chance = random.Random(7)
+    chance = random.Random(FIRST_SEED + 7)
     try:
         for _ in range(8):
             region, other = chance.sample(REGIONS, 2)

@@ -13,6 +13,7 @@ import redis
 import everwrite
 from tests.cluster.processes import REGIONS, Lab, http_get, running_lab
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 
 NODES = 3
 PLACES = [(region, node) for region in REGIONS for node in range(NODES)]
@@ -96,7 +97,7 @@ def settle(clients: Clients, counts: int) -> None:
 
 @pytest.mark.soak
 def test_a_change_crosses_once_and_the_loss_of_a_gateway_loses_nothing(tmp_path: Path) -> None:
-    rng = random.Random(4)
+    rng = random.Random(FIRST_SEED + 4)
     with running_lab(tmp_path, nodes=NODES) as lab:
         clients: Clients = {place: lab.client(*place) for place in PLACES}
 

@@ -17,6 +17,7 @@ from tests.cluster.processes import Node, Region
 from tests.cluster.quorum_soak import run
 from tests.cluster.stopped import check_stopped
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 
 pytestmark = pytest.mark.soak
 
@@ -148,14 +149,14 @@ def check_end(regions: list[Region], storm: Storm) -> None:
 def test_nine_nodes_in_three_regions_hold_the_same_after_a_storm(tmp_path: Path) -> None:
     with running_links() as links, running_regions(tmp_path, ("east", "west", "south"), 3, links) as regions:
         with Storm(regions) as storm:
-            harm(regions, links, random.Random(1))
+            harm(regions, links, random.Random(FIRST_SEED + 1))
         check_end(regions, storm)
 
 
 def test_the_replicas_in_two_sharded_regions_hold_the_same_after_a_storm(tmp_path: Path) -> None:
     with running_links() as links, running_regions(tmp_path, ("east", "west"), 4, links) as regions:
         with Storm(regions) as storm:
-            harm(regions, links, random.Random(2))
+            harm(regions, links, random.Random(FIRST_SEED + 2))
         check_end(regions, storm)
 
 

@@ -15,6 +15,7 @@ import redis
 from tests.cluster.processes import Node, Region, client, http_get
 from tests.server.services.web.conftest import Api, connected
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 from tests.support.serving import Peer
 
 pytestmark = pytest.mark.slow
@@ -135,7 +136,7 @@ def test_a_write_elsewhere_ends_what_is_cached(apis: list[redis.Redis], data: li
 
 
 def test_who_writes_through_a_node_reads_it_there(apis: list[redis.Redis]) -> None:
-    rng = random.Random(7)
+    rng = random.Random(FIRST_SEED + 7)
     written = [dict.fromkeys(range(8), -1) for _ in apis]
     for step in range(500):
         side, key = rng.randrange(2), rng.randrange(8)
@@ -159,7 +160,7 @@ def test_who_writes_through_a_node_reads_it_there(apis: list[redis.Redis]) -> No
 
 
 def test_a_session_that_goes_from_node_to_node_never_falls_behind(region: Region, apis: list[redis.Redis]) -> None:
-    rng = random.Random(11)
+    rng = random.Random(FIRST_SEED + 11)
     token, written = b"", dict.fromkeys(range(6), -1)
     with ExitStack() as opened:
         roaming = [opened.enter_context(client(node.redis_port)) for node in (*region.api, *region.nodes)]

@@ -20,7 +20,7 @@ from everwrite.errors import LockLostError, ReadTimeout
 from tests.cluster.processes import HOST, REGIONS, Lab, running_lab, running_node
 from tests.cluster.serial_soak import run as soak
 from tests.support import eventually
-from tests.support.sampling import sized
+from tests.support.sampling import FIRST_SEED, sized
 
 FIRST, SECOND, THIRD = REGIONS
 
@@ -226,6 +226,6 @@ def test_a_bucket_may_be_serial(tmp_path: Path) -> None:
 def test_an_order_explains_all_answers_whatever_nodes_go_through(tmp_path: Path, nodes: int) -> None:
     with running_lab(tmp_path, nodes=nodes) as lab:
         eventually(lambda: succeeds(serially(lab, FIRST), "ready"), what="the regions take part")
-        history = soak(lab, sized(8.0, 30.0), nodes)
+        history = soak(lab, sized(8.0, 30.0), FIRST_SEED + nodes)
     assert not history.unexplained()
     assert history.outcomes["done"] > 100

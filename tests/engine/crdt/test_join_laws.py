@@ -18,7 +18,7 @@ from tests.reference.model_store import TICK, ModelStore
 from tests.reference.vocabulary import Request, Verb
 from tests.reference.workload import make_request
 from tests.simulation.engine_store import EngineStore
-from tests.support.sampling import examples, sized
+from tests.support.sampling import examples, seed_range, sized
 
 START_MS = 1_700_000_000_000
 KEYS = (b"k", b"q")
@@ -190,7 +190,7 @@ def test_an_emptied_set_does_not_leave_its_deadline_to_what_comes_after(after: R
 
 @pytest.mark.parametrize("first", range(0, 40, 10))
 def test_long_runs_stay_equal(first: int) -> None:
-    for seed in range(first, first + sized(1, 10)):
+    for seed in seed_range(first, first + sized(1, 10)):
         random = Random(seed)
         kinds = ["write"] * 8 + ["changes", "states", "wait"]
         steps = [(random.randrange(STORES), random.choice(kinds), random.randrange(2**30)) for _ in range(300)]

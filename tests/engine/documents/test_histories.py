@@ -19,7 +19,7 @@ from everwrite.keys.json_view import location_of
 from tests.reference import json_model
 from tests.reference.json_model import ABSENT, Node, Replica
 from tests.support.documents import KEY, run, shown
-from tests.support.sampling import seeds
+from tests.support.sampling import seed_range, seeds
 from tests.support.stores import assert_join_laws, exchange, join_state, open_store, send_changes, stream_changes
 
 START_MS = 1_700_000_000_000
@@ -204,7 +204,7 @@ def test_stores_converge_with_expiry_other_types_and_missing_dependencies(seed: 
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seed_range(20))
 @pytest.mark.parametrize("modelled", [True, False])
 def test_documents_with_a_rank_index_and_deferred_clears(seed: int, modelled: bool) -> None:
     history = History(seed, modelled=modelled, long_array=(150, 1100)[seed % 2])

@@ -14,7 +14,7 @@ from everwrite.documents.operations import array_lengths, get, insert, merge, po
 from everwrite.documents.paths import compile_path
 from everwrite.errors import JsonError, TooLargeError
 from tests.support.documents import KEY, run, shown
-from tests.support.sampling import sized
+from tests.support.sampling import FIRST_SEED, sized
 from tests.support.stores import open_store
 
 BOOKS = [
@@ -101,7 +101,7 @@ def test_the_documents_of_one_command_share_a_budget() -> None:
 
 
 def test_any_text_is_a_path_or_a_clear_error(shop: Database) -> None:
-    random = Random(1)
+    random = Random(FIRST_SEED + 1)
     pieces = [*"$@.[]()*?:,'\"\\!<-10 ", "..", "books", "==", "=~", "&&", "[?(", ")]", "\\ud800", "1e999", "null"]
     valid = 0
     for _ in range(sized(3000, 300_000)):
@@ -114,7 +114,7 @@ def test_any_text_is_a_path_or_a_clear_error(shop: Database) -> None:
 
 
 def test_the_items_of_a_long_array_are_found_by_rank() -> None:
-    db, random, items = open_store(1), Random(1), [*range(600)]
+    db, random, items = open_store(1), Random(FIRST_SEED + 1), [*range(600)]
     run(db, put, "$", {"a": [0] * 100, "items": items, "z": [0] * 100})
     for step in range(60):
         at = random.randrange(-len(items), len(items))

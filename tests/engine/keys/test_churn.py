@@ -14,7 +14,7 @@ from everwrite.api.database import Database
 from everwrite.api.snapshot import Snapshot
 from everwrite.bindings import access
 from everwrite.fs.memory_files import MemoryFiles
-from tests.support.sampling import seeds, sized
+from tests.support.sampling import FIRST_SEED, seeds, sized
 from tests.support.stores import exchange, open_store
 
 KEY = b"queue"
@@ -77,7 +77,7 @@ def visited(db: Database | Snapshot) -> int:
 
 
 def names_in(order: str) -> Iterator[bytes]:
-    rng = random.Random(1)
+    rng = random.Random(FIRST_SEED + 1)
     for number in range(1 << 30):
         yield b"%09d" % number if order == "ascending" else rng.randbytes(8)
 

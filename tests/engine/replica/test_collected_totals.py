@@ -27,7 +27,7 @@ from tests.engine.replica.test_garbage_collection import (
 from tests.reference.vocabulary import QUARTER, Kind, Request, Verb, score_bytes
 from tests.reference.workload import AMOUNTS, make_request
 from tests.simulation.engine_store import EngineStore
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 MEMBERS = (1, 2, 3)
 OUTSIDER = 4
@@ -195,14 +195,14 @@ def run(seed: int, store_ids: tuple[int, ...] = MEMBERS) -> int:
 
 @pytest.mark.parametrize("first", PARTS)
 def test_members_that_collect_show_what_others_show(first: int) -> None:
-    for seed in range(first, first + sized(5, 40)):
+    for seed in seed_range(first, first + sized(5, 40)):
         # The reports, and the key that made for new checkpoints.
         assert run(seed) == len(MEMBERS) + 1, f"seed {seed}: something is left of the deleted keys"
 
 
 @pytest.mark.parametrize("first", PARTS)
 def test_an_outsider_does_not_show_in_what_merges_exactly(first: int) -> None:
-    for seed in range(first, first + sized(5, 40)):
+    for seed in seed_range(first, first + sized(5, 40)):
         run(seed, (*MEMBERS, OUTSIDER))
 
 

@@ -17,7 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from tests.reference.vocabulary import Request, Verb
 from tests.reference.workload import make_request
 from tests.simulation.engine_store import EngineStore
-from tests.support.sampling import examples, sized
+from tests.support.sampling import examples, seed_range, sized
 
 START_MS = 1_700_000_000_000
 
@@ -492,7 +492,7 @@ def one_way(sender: Database, receiver: Database) -> None:
 
 @pytest.mark.parametrize("first", range(0, 200, 50))
 def test_members_and_a_store_that_is_none_agree_in_the_end(first: int) -> None:
-    for seed in range(first, first + sized(5, 50)):
+    for seed in seed_range(first, first + sized(5, 50)):
         random = Random(seed)
         stores = [EngineStore(open_store(number, memtable_bytes=4 << 10)) for number in STORES]
         members = stores[:2]

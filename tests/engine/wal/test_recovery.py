@@ -22,7 +22,7 @@ from everwrite.util.checksum import checksum
 from everwrite.wal.reader import WalReader
 from everwrite.wal.recovery import OpenedLog, open_log
 from tests.reference import wal_twin
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 STORE_ID = 0x123456789ABC
 FOLDER = "/data/wal"
@@ -444,7 +444,7 @@ def test_a_whole_frame_in_another_place_does_not_pass() -> None:
 
 @pytest.mark.parametrize("first_seed", range(0, 600, 100))
 def test_crashes_lose_nothing_that_was_synced(first_seed: int) -> None:
-    for seed in range(first_seed, first_seed + 100):
+    for seed in seed_range(first_seed, first_seed + 100):
         run_with_crashes(seed)
 
 

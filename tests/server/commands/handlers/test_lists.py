@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.differential import Both, Word, random_commands
 from tests.support.regions import Region, regions
-from tests.support.sampling import seeds, sized
+from tests.support.sampling import FIRST_SEED, seeds, sized
 from tests.support.stores import exchange
 
 MIN, MAX = "-9223372036854775808", "9223372036854775807"
@@ -108,7 +108,7 @@ def two(tmp_path: Path) -> Iterator[list[Region]]:
 
 
 def test_a_deque_across_flushes_and_other_writers(here: Region) -> None:
-    draw = random.Random(1)
+    draw = random.Random(FIRST_SEED + 1)
     model: deque[bytes] = deque()
     for step in range(sized(1500, 30000)):
         item, back = b"%d" % step, draw.random() < 0.5

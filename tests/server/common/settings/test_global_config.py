@@ -20,13 +20,13 @@ from everwrite.server.common.settings.global_config import (
     voter,
 )
 from tests.simulation.config_world import EPOCH_MS, Node, World, check_leaders, storm
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 
 def test_two_leaders_never_both_have_a_configuration_chosen() -> None:
     figures: Counter[str] = Counter()
     runs = sized(40, 300)
-    for seed in range(runs):
+    for seed in seed_range(runs):
         world = storm(seed)
         check_leaders(world)
         last = max(world.chosen.values(), key=lambda document: document.epoch)

@@ -25,6 +25,7 @@ from everwrite.server.control.traffic.health import UNHEARD, Hearing
 from tests.simulation.health_world import Cluster, storm
 from tests.support import eventually_async
 from tests.support.health_agents import FakeEvidence, agent
+from tests.support.sampling import seed_range
 
 DOWN_SECONDS = 3.0
 
@@ -161,7 +162,7 @@ def test_after_any_storm_all_regions_are_healthy() -> None:
 
 @pytest.mark.soak
 def test_after_any_of_many_storms_all_regions_are_healthy() -> None:
-    for seed in range(10, 150):
+    for seed in seed_range(10, 150):
         storm(seed)
 
 

@@ -20,6 +20,7 @@ from tests.simulation.engine_store import EngineStore
 from tests.simulation.node import Node
 from tests.simulation.quorum import QuorumScenario, RegionNode
 from tests.simulation.scenario import Plan
+from tests.support.sampling import seed_range
 
 
 class LateSyncStore(EngineStore):
@@ -117,7 +118,7 @@ class LateSyncScenario(QuorumScenario):
 
 def run_seeds(count: int) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for seed in range(count):
+    for seed in seed_range(count):
         counts.update(LateSyncScenario(seed, LateSyncDisk).run())
     return counts
 

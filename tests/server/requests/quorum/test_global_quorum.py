@@ -11,7 +11,7 @@ from everwrite.server.requests.quorum import global_quorum
 from everwrite.server.requests.sessions import causal_sessions
 from tests.simulation.global_world import World
 from tests.simulation.history_soak import check
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 
 
 def test_registers_are_linearizable() -> None:
@@ -66,4 +66,4 @@ def test_what_becomes_too_large_by_a_write_has_an_unknown_outcome(monkeypatch: p
 @pytest.mark.soak
 @pytest.mark.parametrize("start", range(1000, 1060, 20))
 def test_registers_are_linearizable_in_long_histories(start: int) -> None:
-    check(range(start, start + 20), 1000, "GLOBAL_QUORUM")
+    check(seed_range(start, start + 20), 1000, "GLOBAL_QUORUM")

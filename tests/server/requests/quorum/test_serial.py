@@ -22,7 +22,7 @@ from tests.reference.serial_history import Call, explained, run
 from tests.simulation.global_world import run_in_virtual_time
 from tests.simulation.history_soak import check
 from tests.simulation.serial_world import SerialWorld, value_of
-from tests.support.sampling import sized
+from tests.support.sampling import seed_range, sized
 from tests.support.stores import open_store
 
 NOTHING = Written(0, 0)
@@ -38,7 +38,7 @@ def test_operations_come_one_after_the_other() -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("start", range(1000, 1040, 20))
 def test_operations_come_one_after_the_other_in_long_histories(start: int) -> None:
-    check(range(start, start + 20), 1000, "SERIAL")
+    check(seed_range(start, start + 20), 1000, "SERIAL")
 
 
 # -- reservations -------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from tests.server.tools.transfer.test_files import entries_of, written
 from tests.server.tools.transfer.test_inputs import sealed
 from tests.server.tools.transfer.test_servers import restricted
 from tests.support.differential import decode, redis_server
+from tests.support.sampling import FIRST_SEED
 from tests.support.serving import request
 
 SAVED = FILES / "redis-7.4-json.rdb"
@@ -131,7 +132,7 @@ EDITS = """set K $ {"n":1,"f":0.1,"s":"","t":true,"a":[1,[2],{"n":3}],"o":{"x":1
 def test_redisjson_is_followed_and_loads_the_export(transfer, tmp_path, scan, rules):
     if not (module := os.environ.get("EVERWRITE_TEST_JSON_MODULE")):
         pytest.skip("EVERWRITE_TEST_JSON_MODULE is not set")
-    options, draw = (*SOURCE_OPTIONS, "--loadmodule", module), random.Random(1)
+    options, draw = (*SOURCE_OPTIONS, "--loadmodule", module), random.Random(FIRST_SEED + 1)
     with redis_server(tmp_path, *options) as redis, Transfer(transfer.host, redis) as pair:
         run(pair.theirs, JSON)
         with restricted(pair, rules), pair.following(scan=scan):

@@ -11,6 +11,7 @@ from tests.server.tools.transfer.samples import fill, run
 from tests.server.tools.transfer.workload import write
 from tests.support import eventually, free_port
 from tests.support.differential import decode, redis_server
+from tests.support.sampling import seed_range
 
 PROGRAMS = [each for each in os.environ.get("EVERWRITE_TEST_SOURCES", "").split(":") if each] or [None]
 pytestmark = pytest.mark.soak
@@ -22,7 +23,7 @@ def test_a_server_is_followed_and_loads_the_export(transfer, tmp_path, program, 
     with redis_server(tmp_path, *SOURCE_OPTIONS, program=program) as redis, Transfer(transfer.host, redis) as pair:
         fill(pair.theirs)
         with pair.following(scan=scan):
-            for seed in range(20):
+            for seed in seed_range(20):
                 write(pair.theirs, seed, 200)
                 run(pair.theirs, [["setex", "relative", 1000, seed], ["expire", "text", 2000]])
                 pair.theirs.ask("wait", int(not scan), 60_000)
