@@ -214,7 +214,8 @@ def throughput(bench: Bench) -> Iterator[Row]:
 
 def release(bench: Bench) -> Iterator[Row]:
     """Requests per second of three nodes against three nodes of the latest release."""
-    versions = {RELEASES[-1]: str(build_release(RELEASES[-1])), "current": sys.executable}
+    *_, latest = RELEASES
+    versions = {latest: str(build_release(latest)), "current": sys.executable}
     regions = {name: leader_first(bench.regions([3], python=python)[0]) for name, python in versions.items()}
     for index, where in enumerate(("at the leader", "through a follower")):
         targets = [Target(name, [server_of(nodes[index])], pids(nodes)) for name, nodes in regions.items()]
@@ -223,7 +224,7 @@ def release(bench: Bench) -> Iterator[Row]:
         for command, pipeline in product(bench.arguments.commands, bench.arguments.pipelines):
             base, sample = bench.compare(targets, command, pipeline)
             yield Row(
-                f"3 nodes against {RELEASES[-1]}, {command} {where}, {depth(pipeline)}",
+                f"3 nodes against {latest}, {command} {where}, {depth(pipeline)}",
                 "requests/s",
                 sample.requests_per_second,
                 base.requests_per_second,

@@ -1,4 +1,4 @@
-"""Checks of the features that 81c85918 added, for each stage of a rolling upgrade."""
+"""Checks of the features that 0.2 added, for each stage of a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import redis
 from tests.cluster.processes import HOST, Node
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden.make_release import changed_keys
-from tests.golden.transcripts import DATABASES, Transcript, mismatches, write_features
+from tests.golden.transcripts import DATABASES, Transcript, await_transcript, write_features
 from tests.support import eventually
 
 # The workloads of the upgrade do not write to it.
@@ -37,7 +37,7 @@ class FeatureChecks:
         for node, prefix in zip(self._nodes, prefixes, strict=True):
             written += write_features(node, prefix)
         for node in self._nodes:
-            self._check_transcript(node, self._released + written)
+            await_transcript(node, self._released + written)
             for cursor in self._cursors:
                 self._check_feed(node, cursor, {f"{prefix}:db{FEED_DATABASE}:stream" for prefix in prefixes})
         self._released, self._cursors = self._released or written, cursors
@@ -45,18 +45,6 @@ class FeatureChecks:
         self._check_pubsub()
         # Incremental: it builds on the backups of the earlier stages.
         run_cli("backup", f"--node={HOST}:{self._nodes[0].http_port}", "repository", "--verify", cwd=self._folder)
-
-    def _check_transcript(self, node: Node, transcript: Transcript) -> None:
-        problems: list[str] = []
-
-        def matches() -> bool:
-            problems[:] = mismatches(node, transcript)
-            return not problems
-
-        try:
-            eventually(matches)
-        except AssertionError as error:
-            raise AssertionError("\n".join([str(error), *problems[:20]])) from None
 
     def _check_feed(self, node: Node, cursor: str, keys: set[str]) -> None:
         what = f"{node.name} delivers {keys} after {cursor}"

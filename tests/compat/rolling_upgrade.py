@@ -4,9 +4,10 @@ A region of three nodes and a region of one start on the release. Each node in t
 current code with the same data directory. At every stage, writes and session tokens must pass between all pairs of
 nodes. At the end, every node must hold every acknowledged write, and all stores must be equal.
 
-From f15238b, leases must stay inactive until the region's last node is upgraded; from then on its histories must be
+From 0.1, leases must stay inactive until the region's last node is upgraded; from then on its histories must be
 linearizable. From later releases they must be linearizable at every stage, and the load also has streams, field TTLs,
 float increments, functions, transactions, databases, users, pub/sub, the change feed and online backups.
+From 0.3 it also has JSON documents, a regional database that was taken over, and a sealed home.
 """
 
 from __future__ import annotations
@@ -32,17 +33,19 @@ import redis
 
 import everwrite
 from everwrite.crdt.database_keys import database_prefix
+from everwrite.server.common.settings.version import software_version
 from tests.cluster.contention import contending
 from tests.cluster.processes import HOST, Node, Region, environment, http_get
 from tests.cluster.quorum_history import violations
 from tests.cluster.quorum_load import NOT_APPLIED, Client, Load, NotApplied, Unknown, check_end
 from tests.compat.feature_checks import FeatureChecks
+from tests.compat.ownership_checks import OwnershipChecks
 from tests.golden.make import SHOW, stream_entries
 from tests.golden.transcripts import EXPIRES_AT_MS
 from tests.support import eventually
 
-FIRST_RELEASE = "f15238b"
-RELEASES = (FIRST_RELEASE, "81c85918")
+FIRST_RELEASE = "0.1"
+RELEASES = {"0.1": "f15238b", "0.2": "81c85918", "0.3": "f52622d2"}
 ROOT = Path(__file__).resolve().parents[2]
 # The last one is what the first release answers to a session's command while it drains.
 TRANSIENT_ERRORS = (*NOT_APPLIED, "WRITETIMEOUT", "BEHIND", "the node's memory for requests is used up")
@@ -59,9 +62,9 @@ def build_release(release: str) -> Path:
         return python
     with tempfile.TemporaryDirectory() as scratch:
         source = Path(scratch) / "release.tar"
-        archive = ["git", "archive", "--prefix=release/", f"--output={source}", release]
+        archive = ["git", "archive", "--prefix=release/", f"--output={source}", RELEASES[release]]
         if subprocess.run(archive, cwd=ROOT, check=False).returncode:
-            sys.exit(f"cannot export commit {release}: run `git fetch --unshallow`, or pass --release-python")
+            sys.exit(f"cannot export release {release}: run `git fetch --unshallow`, or pass --release-python")
         print(f"building {release} in {venv}", flush=True)
         subprocess.run([sys.executable, "-m", "venv", "--clear", venv], check=True)
         subprocess.run([python, "-I", "-m", "pip", "install", "--quiet", source], check=True)
@@ -142,7 +145,7 @@ class SessionLoad:
 
 
 class FeatureSessionLoad(SessionLoad):
-    """A session that also uses the types and commands that 81c85918 added."""
+    """A session that also uses the types and commands that 0.2 added."""
 
     LIBRARY = (
         "#!lua name=upgrade\n"
@@ -236,7 +239,7 @@ def check_replication(nodes: list[Node], stage: str) -> None:
 
 
 def check_http(nodes: list[Node], stage: str) -> None:
-    """Check `PUT ?type=` and `why`, which f15238b has no commands for, at each node for a key of each home."""
+    """Check `PUT ?type=` and `why`, which 0.1 has no commands for, at each node for a key of each home."""
 
     def answer(node: Node, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
         with closing(HTTPConnection(HOST, node.http_port, timeout=TIMEOUT_SECONDS)) as connection:
@@ -252,6 +255,17 @@ def check_http(nodes: list[Node], stage: str) -> None:
     for node in nodes:
         for home in ("home", "away"):
             check(node, home)
+
+
+def check_versions(nodes: list[Node], upgraded: int, release: str) -> None:
+    """Check that the status names the release of each node, of which the first `upgraded` run this one."""
+    expected = {node.name: software_version() if node in nodes[:upgraded] else release for node in nodes}
+
+    def shown() -> dict[str, str]:
+        status = json.loads(http_get(nodes[0].http_port, "/v1/cluster")[1])
+        return {node["node"]: node["version"] for node in status["nodes"]}
+
+    eventually(lambda: shown() == expected, what=f"the status shows {expected}")
 
 
 def check_leases(region: Region, capable: list[Node], seed: int) -> None:
@@ -272,10 +286,18 @@ def check_leases(region: Region, capable: list[Node], seed: int) -> None:
 
 
 def upgrade_under_load(
-    home: Region, away: Region, load: Load, session: SessionLoad, features: FeatureChecks | None, writes: int, seed: int
+    home: Region,
+    away: Region,
+    load: Load,
+    session: SessionLoad,
+    features: FeatureChecks | None,
+    release: str,
+    writes: int,
+    seed: int,
 ) -> None:
     """Replace the nodes one at a time while both workloads run. `features` is None for the first release."""
     nodes = home.nodes + away.nodes
+    ownership = None if release in ("0.1", "0.2") else OwnershipChecks(home, away)
     with ThreadPoolExecutor(1) as pool, ExitStack() as cleanup:
         cleanup.callback(session.stopping.set)
         running = pool.submit(session.run)
@@ -290,6 +312,8 @@ def upgrade_under_load(
             if features:
                 check_leases(home, nodes, seed)
                 features.check_stage()
+            if ownership:
+                ownership.check_stage()
             start = len(session.verified)
 
             def all_pairs_verified() -> bool:
@@ -308,9 +332,12 @@ def upgrade_under_load(
             node.python = sys.executable
             node.start()
             check_stage(f"upgraded {node.name}")
+            check_versions(nodes, number, release)
             if node in home.nodes and not features:
                 check_leases(home, nodes[:number], seed)
     running.result()
+    if ownership:
+        ownership.hand_back()
 
 
 def run(folder: Path, release: str, release_python: str, writes: int, seed: int) -> None:
@@ -329,7 +356,7 @@ def run(folder: Path, release: str, release_python: str, writes: int, seed: int)
             node.wait_ready()
         if features:
             home.wait_leaders()
-        upgrade_under_load(home, away, load, session, features, writes, seed)
+        upgrade_under_load(home, away, load, session, features, release, writes, seed)
         check_end(home, load)
         problems = load.errors + violations(load.history)
         assert not problems, "\n".join(problems[:20])

@@ -1,4 +1,4 @@
-"""Snapshot the public surface of a release: `python -m tests.compat.surface COMMIT [MODULE ...]`.
+"""Snapshot the public surface of a release: `python -m tests.compat.surface VERSION [MODULE ...]`.
 
 Run it once, at the release commit. The snapshot covers the exports of the main and client packages, the modules that
 define them, the modules of earlier snapshots, each MODULE, the CLI, the settings, the HTTP routes and the Redis
@@ -215,10 +215,10 @@ def released_modules() -> set[str]:
 def main() -> None:
     """Write the snapshot of the installed build, one entry per line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit", help="the abbreviated release commit, which names the snapshot")
+    parser.add_argument("version", help="the number of the release, which names the snapshot")
     parser.add_argument("modules", nargs="*", help="further modules that the docs tell users to import")
     arguments = parser.parse_args()
-    target = FOLDER / f"surface-{arguments.commit}.json"
+    target = FOLDER / f"surface-{arguments.version}.json"
     if target.exists():
         sys.exit(f"{target.name} exists: the snapshot of a release is never regenerated")
     modules = [*released_modules(), *arguments.modules]

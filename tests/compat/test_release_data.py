@@ -12,15 +12,18 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pytest
 
 import everwrite
 from everwrite.crdt.tokens import decode_token
 from everwrite.replica.identity import decode_identity, encode_identity, place_of
 from everwrite.server.common.settings import certs
+from everwrite.server.replication.protocol.messages import Commits, TenureNews
 from everwrite.server.tools.sink.coordination import Topics
 from tests.cluster.processes import HOST, Node, client, http_get, running_node
 from tests.cluster.processes import everwrite as run_cli
+from tests.golden import ownership
 from tests.golden.make import FOLDER, NOW_MS, show
 from tests.golden.make_release import (
     REPLICAS,
@@ -33,14 +36,17 @@ from tests.golden.make_release import (
     ring_summary,
 )
 from tests.golden.tool_state import SOURCE_OPTIONS, bundle_settings, migrate
-from tests.golden.transcripts import Transcript, mismatches, send
+from tests.golden.transcripts import Transcript, await_transcript, mismatches, send
+from tests.support import eventually
 from tests.support.differential import redis_server
 
 ARCHIVES = sorted(FOLDER.glob("release-*.zip"))
-# For the formats that the first release did not have.
-since_81c85918 = pytest.mark.parametrize(
-    "expected", [path for path in ARCHIVES if path.stem != "release-0.1.0"], ids=lambda path: path.stem, indirect=True
-)
+
+
+def since(version: str) -> pytest.MarkDecorator:
+    """Run a test on the archives of this release and the later ones."""
+    archives = ARCHIVES[ARCHIVES.index(FOLDER / f"release-{version}.zip") :]
+    return pytest.mark.parametrize("expected", archives, ids=lambda path: path.stem, indirect=True)
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.stem)
@@ -160,7 +166,7 @@ def test_nodes_start_and_serve_every_key(expected: dict[str, Any], tmp_path: Pat
 
 
 @pytest.mark.slow
-@since_81c85918
+@since("0.2")
 @pytest.mark.xdist_group("cluster")
 def test_repository_is_restored_and_the_import_resumes(expected: dict[str, Any], tmp_path: Path) -> None:
     # A restore leaves out the cache of the scripts that EVAL has seen.
@@ -174,7 +180,7 @@ def test_repository_is_restored_and_the_import_resumes(expected: dict[str, Any],
         check_import_resumes(node, expected, tmp_path / "source")
 
 
-@since_81c85918
+@since("0.2")
 def test_node_backup_is_restored_with_the_node_state(expected: dict[str, Any], tmp_path: Path) -> None:
     everwrite.restore(tmp_path / "node-backup", tmp_path / "restored")
     for name in ("ring", "ring-votes", "config-votes", "features", "bootstrap"):
@@ -184,7 +190,7 @@ def test_node_backup_is_restored_with_the_node_state(expected: dict[str, Any], t
         assert db.verify().ok
 
 
-@since_81c85918
+@since("0.2")
 def test_interrupted_migration_is_finished(expected: dict[str, Any], tmp_path: Path) -> None:
     folder = tmp_path / "migration"
     contents = {key: shown for node in expected["nodes"].values() for key, shown in node["keys"].items()}
@@ -196,7 +202,7 @@ def test_interrupted_migration_is_finished(expected: dict[str, Any], tmp_path: P
             assert db.verify().ok
 
 
-@since_81c85918
+@since("0.2")
 def test_sink_reads_its_checkpoint(expected: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     kafka, record, end = mock.Mock(), mock.Mock(), mock.Mock()
     record.error.return_value, record.value.return_value = None, expected["sink_checkpoint"].encode()
@@ -211,7 +217,7 @@ def test_sink_reads_its_checkpoint(expected: dict[str, Any], monkeypatch: pytest
     assert (checkpoint.cursor, checkpoint.prefix, checkpoint.database) == (cursor, b"wal:", 1)
 
 
-@since_81c85918
+@since("0.2")
 def test_cluster_directory_keeps_its_founders(expected: dict[str, Any], tmp_path: Path) -> None:
     # The archive has no secrets: its certificate authority would expire.
     certs.init_authority(tmp_path / "shop", cluster="shop")
@@ -222,3 +228,28 @@ def test_cluster_directory_keeps_its_founders(expected: dict[str, Any], tmp_path
     assert [name for name, each in settings.items() if each.get("join")] == ["eu-2"]
     for name, released in expected["bundles"].items():
         assert {setting: settings[name].get(setting) for setting in released} == released
+
+
+@since("0.3")
+def test_tenures_and_seals_are_decoded(expected: dict[str, Any], tmp_path: Path) -> None:
+    with everwrite.open(tmp_path / "region/local-0/data") as db:
+        stored = db.system_items(b"tenures/")
+    ledgers = [msgspec.msgpack.decode(value, type=tuple[TenureNews, Commits])[0] for _, value in stored]
+    assert any(ledger.tenures and ledger.seals for ledger in ledgers)
+
+
+@pytest.mark.slow
+@since("0.3")
+@pytest.mark.xdist_group("cluster")
+def test_moved_databases_are_served_and_handed_back(expected: dict[str, Any], tmp_path: Path) -> None:
+    with ownership.three_regions(tmp_path) as regions:
+        for [node] in (region.nodes for region in regions):
+            keep_identity((tmp_path / "ownership" / node.name / "data").rename(node.folder / "data"))
+        former, holder, _ = nodes = ownership.start(regions)
+        for node in nodes:
+            await_transcript(node, expected["ownership"]["transcripts"][node.name])
+        eventually(lambda: ownership.late_writes(holder, former.region) == expected["ownership"]["late"])
+        await_transcript(holder, ownership.in_database(ownership.TAKEN_OVER, [["SET upgraded yes", "OK"]]))
+        ownership.operate(holder, f"database hand-back {ownership.REGIONAL} {former.region}")
+        await_transcript(former, ownership.in_database(ownership.REGIONAL, [["GET upgraded", "yes"]]))
+        await_transcript(former, expected["ownership"]["transcripts"][former.name])

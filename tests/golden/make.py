@@ -65,6 +65,7 @@ SHOW: dict[str, Callable[[Any, bytes], Any]] = {
     "sorted set": lambda db, key: [[text(member), score] for member, score in db.sorted_set(key).items()],
     "sequence": lambda db, key: [text(each) for each in db.sequence(key)],
     "stream": stream_entries,
+    "json": lambda db, key: db.json(key).get(),
 }
 
 
@@ -136,6 +137,8 @@ def fill(db: everwrite.Database, name: bytes) -> None:
         batch[b"batch 1"] = name
         batch[b"batch 2"] = name
     db.system_set(b"node/" + name, b"its name")
+    db.json(b"json").set("$", {"writer": text(name), "items": [1, None]})
+    db.json(b"json").append("$.items", {"half": 0.5})
 
 
 def make(folder: Path) -> dict[str, Any]:

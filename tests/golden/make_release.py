@@ -1,4 +1,4 @@
-"""Write the golden data of a release: `python -m tests.golden.make_release COMMIT`.
+"""Write the golden data of a release: `python -m tests.golden.make_release VERSION`.
 
 Run it once, with the build of the release commit and a redis-server. The archive is never overwritten. It contains:
 
@@ -7,7 +7,7 @@ Run it once, with the build of the release commit and a redis-server. The archiv
     batches/            the replication batches of another such store
     expected.json       the contents of all these, and session tokens of versions 1 and 2
 
-From 81c85918 on, the region has hash tags, pins, the data of `transcripts` and a cluster setting, and there are also:
+From 0.2 on, the region has hash tags, pins, the data of `transcripts` and a cluster setting, and there are also:
 
     node-backup/        an offline backup of the first node
     repository/         an online backup of the region, with an archived log
@@ -15,6 +15,10 @@ From 81c85918 on, the region has hash tags, pins, the data of `transcripts` and 
     source/dump.rdb     the Redis that an import followed, at the checkpoint that the region holds
     shop.toml, shop/    a cluster file and its founders file
     expected.json       also feed cursors and a checkpoint of the Kafka sink
+
+From 0.3 on, the region and the batches have JSON documents, the region has sealed tenures, and there is also:
+
+    ownership/NODE/data/  three regions, after a takeover, the seal of a home and evictions
 
 The ring files hold the loopback addresses of the generating run. Configured peer addresses take precedence, so the
 nodes start on any ports. Certificates are not stored: each test run issues its own.
@@ -40,7 +44,16 @@ from tests.cluster.processes import HOST, Node, Region, http_get, running_node
 from tests.cluster.processes import everwrite as run_cli
 from tests.golden import tool_state
 from tests.golden.make import FOLDER, fill, make, show
-from tests.golden.transcripts import DATABASES, EXPIRES_AT_MS, mismatches, send, write_features, write_types
+from tests.golden.ownership import make_ownership
+from tests.golden.transcripts import (
+    DATABASES,
+    EXPIRES_AT_MS,
+    mismatches,
+    send,
+    write_documents,
+    write_features,
+    write_types,
+)
 from tests.support import eventually
 
 NODES = 4
@@ -51,6 +64,7 @@ PINS = ("--pinned-buckets=pinned:", "--pinned-databases=1")
 SETTING = "buckets.cart:.policy"
 ARCHIVED = (
     "region/*/data/**/*",
+    "ownership/*/data/**/*",
     "backup/**/*",
     "batches/*",
     "repository/**/*",
@@ -143,7 +157,7 @@ def make_region(folder: Path) -> dict[str, Any]:
         region.wait_leaders()
         with first.client() as client:
             replies = write_keys(client, "table")
-        transcript = write_features(first, "table")
+        transcript = write_features(first, "table") + write_documents(first, "table")
         imported = tool_state.make_import(first, folder)
         replies |= {f"GET {key}": value for key, value in imported.items()}
         keys = key_count(first)
@@ -168,7 +182,7 @@ def make_region(folder: Path) -> dict[str, Any]:
             tool_state.archiving(first, folder),
             joined.client(single_connection_client=True, decode_responses=True) as client,
         ):
-            transcript += write_features(joined, "wal")
+            transcript += write_features(joined, "wal") + write_documents(joined, "wal")
             client.execute_command("EW.CONSISTENCY", "ALL")
             client.execute_command("EW.TOKEN", "")
             replies |= write_keys(client, "wal")
@@ -213,6 +227,7 @@ def make_batches(folder: Path) -> dict[str, Any]:
     (folder / "sender").mkdir()
     with running_node(folder / "sender") as node:
         write_types(node.wait_ready(), "batch")
+        write_documents(node, "batch")
     with everwrite.open(folder / "sender" / "data", "os") as db:
         fill(db, b"a")
         for number, batch in enumerate(db.changes({})):
@@ -233,13 +248,14 @@ def read_files(folder: Path, *patterns: str) -> dict[str, bytes]:
 def main() -> None:
     """Write the archive of the installed build."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("commit", help="the abbreviated release commit, which names the archive")
-    target = FOLDER / f"release-{parser.parse_args().commit}.zip"
+    parser.add_argument("version", help="the number of the release, which names the archive")
+    target = FOLDER / f"release-{parser.parse_args().version}.zip"
     if target.exists():
         sys.exit(f"{target.name} exists: the golden data of a release is never regenerated")
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         expected = {"backup": make(folder), "batches": make_batches(folder), "nodes": {}}
+        expected["ownership"] = make_ownership(folder / "ownership")
         expected |= make_region(folder)
         expected["bundles"] = tool_state.make_cluster_directory(folder)
         expected["written_at_ms"] = time.time_ns() // 1_000_000

@@ -1,4 +1,4 @@
-"""Workloads for the Redis features of 81c85918, and transcripts of the reads that check their results.
+"""Workloads for the Redis features since release 0.2, and transcripts of the reads that check their results.
 
 A transcript is a list of [command, expected reply] in JSON values. It starts and ends in database 0, as `default`.
 """
@@ -13,6 +13,7 @@ from typing import Any
 import hiredis
 
 from tests.cluster.processes import HOST, READY_SECONDS, Node
+from tests.support import eventually
 
 EXPIRES_AT_MS = 7_258_118_400_000  # 2200-01-01
 DATABASES = (0, 1, 15)
@@ -37,7 +38,8 @@ def send(node: Node, *commands: str) -> list[Any]:
             connection.sendall(hiredis.pack_command(tuple(shlex.split(command))))
             while (reply := reader.gets()) is ...:
                 data = connection.recv(1 << 16)
-                assert data, f"{node.name} closed the connection after {command}"
+                if not data:
+                    raise ConnectionError(f"{node.name} closed the connection after {command}")
                 reader.feed(data)
             replies.append(_plain(reply))
     return replies[1:]
@@ -56,6 +58,45 @@ def mismatches(node: Node, transcript: Transcript) -> list[str]:
         f"{node.name}: {command}: expected {expected!r}, got {reply!r}"
         for (command, expected), reply in zip(transcript, replies, strict=True)
         if reply != expected
+    ]
+
+
+def await_transcript(node: Node, transcript: Transcript) -> None:
+    """Wait until a node gives the replies of a transcript."""
+    problems: list[str] = []
+
+    def matches() -> bool:
+        try:
+            problems[:] = mismatches(node, transcript)
+        except ConnectionError as error:  # a database that moves disconnects its clients
+            problems[:] = [str(error)]
+        return not problems
+
+    try:
+        eventually(matches, seconds=READY_SECONDS)
+    except AssertionError as error:
+        raise AssertionError("\n".join([str(error), *problems[:20]])) from None
+
+
+def write_documents(node: Node, prefix: str, database: int = 0) -> Transcript:
+    """Write a JSON document, and edit values of each type. Needs release 0.3. The transcript selects no database."""
+    key = f"{prefix}:json"
+    write(
+        node,
+        f"SELECT {database}",
+        f"""JSON.SET {key} $ '{{"count":1,"gone":[1],"items":["popped","a"],"nested":{{"on":false}},"text":"x"}}'""",
+        f"JSON.NUMINCRBY {key} $.count 1.5",
+        f"JSON.DEL {key} $.gone",
+        f"JSON.ARRAPPEND {key} $.items {{}}",
+        f"JSON.ARRINSERT {key} $.items 2 null",
+        f"JSON.ARRPOP {key} $.items 0",
+        f"JSON.TOGGLE {key} $.nested.on",
+        f"""JSON.STRAPPEND {key} $.text '"y"'""",
+        f"PEXPIREAT {key} {EXPIRES_AT_MS}",
+    )
+    return [
+        [f"JSON.GET {key} $", '[{"count":2.5,"items":["a",null,{}],"nested":{"on":true},"text":"xy"}]'],
+        [f"PEXPIRETIME {key}", EXPIRES_AT_MS],
     ]
 
 
