@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
@@ -12,6 +13,8 @@ REDIS_VERSION: Final = "7.4.0"
 UNKNOWN: Final = "unknown"
 
 
+# Cached, because the package may be upgraded under a running node.
+@cache
 def software_version() -> str:
     """The version of the installed package; `UNKNOWN` in a source tree that isn't installed."""
     try:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-__all__ = ["Link", "NodeReport", "RingSummary", "Vitals", "links_of", "summarize"]
+__all__ = ["TOO_OLD", "Link", "NodeReport", "RingSummary", "Vitals", "links_of", "summarize"]
+
+TOO_OLD: Final = "it is connected, but its release does not report its status"
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +56,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     state: str | None = None
     reasons: list[str] = []
     version: str | None = None
+    numbered: bool = False  # releases before 0.4 report 0.1.0, or the version that was installed over them
     address: str | None = None
     roles: list[str] = []
     at_ms: int | None = None
@@ -150,6 +153,10 @@ def _node(name: str, report: NodeReport | str) -> dict[str, Any]:
     region, _, node = name.partition("/")
     error, report = (report, NodeReport()) if isinstance(report, str) else (None, report)
     fields = msgspec.to_builtins(report)
-    for internal in ("ring", "links", "peers"):
+    for internal in ("ring", "links", "peers", "numbered"):
         del fields[internal]
+    if error == TOO_OLD:
+        fields["version"] = "0.1"
+    elif report.version and not report.numbered:
+        fields["version"] = "0.2" if report.vitals is None else "0.3"
     return {"region": region, "node": node, "reachable": error is None, "error": error, **fields}

@@ -23,7 +23,7 @@ from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import HEALTH, INSPECT, answers
 from everwrite.server.requests.quorum.remote import ask_for_key, request_of
 from everwrite.server.requests.quorum.rpc import InTurn, Outcome, call_peers, everybody
-from everwrite.server.services.inspection.cluster_status import NodeReport, RingSummary, links_of, summarize
+from everwrite.server.services.inspection.cluster_status import TOO_OLD, NodeReport, RingSummary, links_of, summarize
 from everwrite.server.services.inspection.key_report import key_report
 from everwrite.server.services.inspection.problems import (
     EXPECTED_CODES,
@@ -61,7 +61,6 @@ ROUTES_SECONDS: Final = 5.0
 EVENTS_MAX: Final = 20
 UNREACHABLE: Final = "no node has a connection to it"
 SILENT: Final = "it does not answer in time"
-TOO_OLD: Final = "it is connected, but its release does not report its status"
 
 
 class InspectedNode(Protocol):
@@ -320,6 +319,7 @@ class Inspector:
             state=node.state,
             reasons=node.ready_reasons(),
             version=software_version(),
+            numbered=True,
             address=listeners.clients if listeners is not None else None,
             roles=list(node.config.roles),
             at_ms=time.time_ns() // 1_000_000,
