@@ -40,6 +40,7 @@ NODE_OFFSETS = [1, 2, 3]
 # Bounds of a hang, far above what anything takes.
 READY_SECONDS = 60.0
 DRAIN_SECONDS = 30.0
+PROGRAMS_REQUIRED = bool(os.environ.get("EVERWRITE_TEST_REQUIRE_PROGRAMS"))
 
 
 def environment() -> dict[str, str]:
@@ -51,20 +52,18 @@ def environment() -> dict[str, str]:
 
 
 def lacks(message: str) -> NoReturn:
-    """End a test that needs from the system what isn't there.
+    """Skip a test that needs something optional, or fail it where CI has installed everything.
 
-    Elsewhere it is skipped; the continuous integration, which installs all of it, fails instead.
+    The run's summary shows `message`, so it should say how to get what is missing.
     """
-    if os.environ.get("EVERWRITE_TEST_REQUIRE_PROGRAMS"):
+    if PROGRAMS_REQUIRED:
         pytest.fail(message)
     pytest.skip(message)
 
 
 def program(name: str, packages: str = "redis-tools, redis-server") -> str:
     """The path of a program that the test needs from the system; `packages` are those of Debian that have it."""
-    # Servers lie where only administrators look for them.
-    path = shutil.which(name) or shutil.which(name, path="/usr/local/sbin:/usr/sbin")
-    return path or lacks(f"{name} is not installed (Debian: {packages})")
+    return shutil.which(name) or lacks(f"{name} is not on the PATH (Debian: {packages})")
 
 
 def everwrite(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
-import subprocess
 from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
@@ -18,6 +17,8 @@ from tests.project.sources import module_of, sources
 from tests.support import ROOT, lines_of
 
 TEXT_SUFFIXES = {"", ".cfg", ".in", ".md", ".pxd", ".py", ".pyi", ".pyx", ".toml", ".txt", ".typed", ".yaml", ".yml"}
+IGNORED = [line for line in lines_of(ROOT / ".gitignore") if line]
+OUR_DOTFILES = {".ci", ".github", ".gitignore"}
 CODE_SUFFIXES = {".pxd", ".py", ".pyi", ".pyx"}
 # Spelled in two parts, so that this file passes its own rules.
 MACHINE_PATHS = re.compile(
@@ -32,24 +33,15 @@ PAGE_PATH = re.compile(r"(?<![\w/])docs/[\w/-]+\.md\b")
 HEADING = re.compile(r"^#+\s+(.*?)\s*#*$", re.MULTILINE)
 
 
-def repository_files() -> list[Path]:
-    """Every file that is, or is about to be, in version control; without git, every file outside of build products."""
-    listing = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if listing.returncode == 0:
-        paths = [ROOT / line for line in listing.stdout.splitlines()]
-    else:
-        built = {"build", "dist", ".venv"}
-        paths = [path for path in ROOT.rglob("*") if not built & set(path.relative_to(ROOT).parts)]
-    return sorted(path for path in paths if path.is_file() and not path.is_symlink())
+def repository_files(folder: Path = ROOT) -> Iterator[Path]:
+    """Every file that .gitignore does not exclude, outside of tools' hidden folders. Needs no git."""
+    for path in sorted(folder.iterdir()):
+        hidden = folder == ROOT and path.name.startswith(".") and path.name not in OUR_DOTFILES
+        if not (hidden or path.is_symlink() or any(map(("/" / path.relative_to(ROOT)).match, IGNORED))):
+            yield from repository_files(path) if path.is_dir() else [path]
 
 
-FILES = repository_files()
+FILES = list(repository_files())
 TEXTS = [path for path in FILES if path.suffix in TEXT_SUFFIXES]
 CODE = [path for path in FILES if path.suffix in CODE_SUFFIXES]
 PAGES = [path for path in FILES if path.suffix == ".md"]

@@ -8,8 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.omissions import SUBSTITUTE
 from tests.support import eventually
-from tests.support.differential import Both, Redis, redis_server
+from tests.support.differential import Both, Redis, optional_redis
+from tests.support.recordings import Reference, how_to_record, reference_for
 from tests.support.serving import Serving, served
 
 SO_TIMESTAMPNS = 35
@@ -34,9 +36,9 @@ def receive_timestamps() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def real_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Redis]:
-    """This worker's redis-server."""
-    with redis_server(tmp_path_factory.mktemp("redis")) as server:
+def real_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Redis | None]:
+    """This worker's redis-server, if there is one."""
+    with optional_redis(tmp_path_factory.mktemp("redis")) as server:
         yield server
 
 
@@ -47,17 +49,32 @@ def shared_host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serving]:
         yield host
 
 
+@pytest.fixture
+def reference(request: pytest.FixtureRequest, real_redis: Redis | None) -> Iterator[Reference]:
+    """Redis 7.4, or its recorded replies to this test."""
+    with reference_for(request.node, real_redis) as redis:
+        yield redis
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Function) -> Iterator[None]:
+    """Tell the `reference` that its test has passed, and report the use of recorded replies."""
+    redis = item.funcargs.get("reference")
+    if not isinstance(redis, Reference):
+        return (yield)
+    if not redis.real:
+        item.add_report_section("call", "note", f"Redis's replies are recorded ones. {how_to_record(item)}")
+    before = len(redis.replies)
+    result = yield
+    redis.passed = True
+    if not redis.real and len(redis.replies) > before:
+        item.user_properties.append((SUBSTITUTE, "passed against recorded replies instead of a running Redis 7.4"))
+    return result
+
+
 @pytest.fixture(params=[2, 3], ids=["RESP2", "RESP3"])
-def both_since_7_0(request: pytest.FixtureRequest, real_redis: Redis, shared_host: Serving) -> Iterator[Both]:
-    """Connections to two empty servers, for behaviour that has not changed since Redis 7.0."""
-    real_redis.require(7, 0)
-    with Both(shared_host, real_redis, request.param) as pair:
+def both(request: pytest.FixtureRequest, reference: Reference, shared_host: Serving) -> Iterator[Both]:
+    """Connections to an empty server and to an empty Redis 7.4, once in RESP2 and once in RESP3."""
+    with Both(shared_host, reference, request.param) as pair:
         pair.clear()
         yield pair
-
-
-@pytest.fixture
-def both(both_since_7_0: Both) -> Both:
-    """Connections to an empty server and to an empty Redis 7.4, once in RESP2 and once in RESP3."""
-    both_since_7_0.redis.require(7, 4)
-    return both_since_7_0

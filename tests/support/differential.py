@@ -1,8 +1,8 @@
 """Differential testing: send the same commands to this server and to redis-server, and compare the replies.
 
-The fixtures are in tests/server/conftest.py. `both` needs Redis 7.4, from $EVERWRITE_TEST_REDIS or the PATH;
-`both_since_7_0` also runs with the older server that Debian has. Each test worker shares one pair of servers between
-its tests, so a test must undo whatever it changes besides keys.
+The fixtures are in tests/server/conftest.py. `both` compares with Redis 7.4, or without one with its recorded replies
+(recordings.py). Each test worker shares one pair of servers between its tests, so a test must undo whatever it changes
+besides keys.
 """
 
 from __future__ import annotations
@@ -13,17 +13,20 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
-from tests.cluster.processes import lacks
+from tests.cluster.processes import PROGRAMS_REQUIRED, lacks
 from tests.reference.resp_twin import children, split_words
 from tests.support import eventually, free_port
 from tests.support.serving import Peer, Serving, request
 
 Word = bytes | str | int
 
+VERSION = (7, 4)
+NO_REDIS = "Redis 7.4 was not found (conda-forge: redis-server=7.4; set EVERWRITE_TEST_REDIS to its redis-server)"
 # Commands whose reply is a collection in no defined order, and those among them that reply with pairs.
 UNORDERED = {b"smembers", b"sinter", b"sunion", b"sdiff", b"hkeys", b"hvals", b"hgetall", b"keys"}
 PAIRED = {b"hgetall"}
@@ -38,25 +41,39 @@ READERS: Mapping[bytes, tuple[Word, ...]] = {
 }
 
 
-class Redis(NamedTuple):
+class Redis:
     """A running redis-server."""
 
-    port: int
-    version: tuple[int, ...]
+    def __init__(self, port: int, version: tuple[int, ...]) -> None:
+        self.port = port
+        self.version = version
 
-    def require(self, *version: int) -> None:
-        """Skip the test (fail it in CI) if the server is older than `version`."""
-        if self.version < version:
-            wanted, found = (".".join(map(str, each)) for each in (version, self.version))
-            lacks(f"redis-server {found} is older than {wanted}: set EVERWRITE_TEST_REDIS to a newer one")
+    def connect(self) -> Peer:
+        return Peer(self.port)
+
+    def note(self, data: bytes) -> None:
+        """Called with replies that must be the same in every run, for a subclass that checks a recording."""
+
+
+@cache
+def version_of(program: str) -> tuple[int, ...]:
+    """The version of a redis-server executable."""
+    [version] = re.findall(r"\bv=([\d.]+)", subprocess.check_output([program, "--version"], text=True))
+    return tuple(map(int, version.split(".")))
+
+
+def redis_program() -> str | None:
+    """$EVERWRITE_TEST_REDIS if it is Redis 7.4 or later; without that variable, a Redis 7.4 on the PATH."""
+    if named := os.environ.get("EVERWRITE_TEST_REDIS"):
+        return named if version_of(named) >= VERSION else None
+    found = shutil.which("redis-server")
+    return found if found and version_of(found)[:2] == VERSION else None
 
 
 @contextmanager
 def redis_server(directory: Path, *more: str, program: str | None = None) -> Iterator[Redis]:
     """Run redis-server, or another `program` like it, without persistence on a loopback port."""
-    program = program or os.environ.get("EVERWRITE_TEST_REDIS") or shutil.which("redis-server")
-    if program is None:
-        lacks("redis-server is not installed: replies were not compared")
+    program = program or redis_program() or lacks(NO_REDIS)
     port = free_port()
     options = {"--port": str(port), "--bind": "127.0.0.1", "--save": "", "--appendonly": "no", "--dir": str(directory)}
     command = [program, *(word for pair in options.items() for word in pair), *more]
@@ -77,6 +94,11 @@ def redis_server(directory: Path, *more: str, program: str | None = None) -> Ite
         finally:
             # A server that is running a script ignores SIGTERM.
             process.kill()
+
+
+def optional_redis(directory: Path, *more: str) -> AbstractContextManager[Redis | None]:
+    """`redis_server`, or None where recordings may take the place of a missing one."""
+    return redis_server(directory, *more) if redis_program() or PROGRAMS_REQUIRED else nullcontext()
 
 
 class Error(bytes):
@@ -154,7 +176,7 @@ class Both:
         self.protocol = protocol
         self._stack = ExitStack()
         self.ours = self._stack.enter_context(host.connect())
-        self.theirs = self._stack.enter_context(Peer(redis.port))
+        self.theirs = self._stack.enter_context(redis.connect())
         for peer in (self.ours, self.theirs):
             assert peer.ask("HELLO", protocol).startswith(b"%" if protocol == 3 else b"*")
 
@@ -191,6 +213,7 @@ class Both:
         """
         ours, theirs = self.ours.reply(), self.theirs.reply()
         left, right = (in_order(ours, unordered), in_order(theirs, unordered)) if unordered else (ours, theirs)
+        self.redis.note(right)
         assert left == right, f"{what}\n   ours: {ours[:2000]!r}\n  Redis: {theirs[:2000]!r}"
         return ours
 

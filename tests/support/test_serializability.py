@@ -113,7 +113,5 @@ def interleaved_history(port: int, workload: Workload) -> tuple[list[Call], Call
 @pytest.mark.parametrize("server", [redis_server, served])
 def test_the_model_agrees_with_a_single_server(server, tmp_path) -> None:
     with server(tmp_path) as running:
-        if server is redis_server:
-            running.require(7, 0)
         for name, workload in WORKLOADS.items():
             assert violations(*interleaved_history(running.port, workload(name))) == []

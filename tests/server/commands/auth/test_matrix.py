@@ -9,7 +9,6 @@ from everwrite.server.commands.handlers.command_table import SUBCOMMANDS, TABLE,
 from everwrite.server.services.web import app
 from everwrite.server.services.web.guard import ADMIN, OPEN, RULES
 from tests.support.differential import Error, decode
-from tests.support.serving import Peer
 
 ROWS = [row for row in TABLE if row.name not in SUBCOMMANDS or row.accepts(1)]
 NO_AUTH = {"auth", "hello", "quit", "reset"}
@@ -103,13 +102,15 @@ def test_an_admin(secured):
     [f"+@{name} ~* &*" for name in ("read", "write", "admin", "dangerous", "keyspace", "blocking", "scripting")]
     + ["+@all %R~k", "+@all %W~k", "+@all ~other &k", "-@all (+@write %W~k) (+@read +publish %R~k &other)"],
 )
-def test_verdicts_equal_those_of_redis(secured, real_redis, rules):
-    real_redis.require(7, 4)
+def test_verdicts_equal_those_of_redis(secured, reference, rules):
     different = []
-    with secured.connect("admin") as ours, Peer(real_redis.port) as theirs:
+    with secured.connect("admin") as ours, reference.connect() as theirs:
         for peer in (ours, theirs):
             assert peer.ask("ACL", "SETUSER", "compared", "reset", *rules.split()) == b"+OK\r\n"
-        for row in ROWS:
+        known = set(decode(theirs.ask("COMMAND", "LIST")))
+        shared = sorted((row for row in ROWS if row.name.encode() in known), key=lambda row: row.name)
+        assert len(shared) > 250
+        for row in shared:
             words = sample(row, b"k")
             mine, expected = (decode(peer.ask("ACL", "DRYRUN", "compared", *words)) for peer in (ours, theirs))
             if mine != expected and not isinstance(expected, Error) and row.name not in REFUSED:

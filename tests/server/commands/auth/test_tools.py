@@ -2,7 +2,6 @@
 
 import json
 import pickle
-import shutil
 import ssl
 import subprocess
 import sys
@@ -25,6 +24,7 @@ from everwrite.server.control.traffic.polling import WEIGHTS, ask
 from everwrite.server.control.traffic.weights import told_weights
 from everwrite.server.tools.cmdline import cli
 from everwrite.server.tools.cmdline.login import Login
+from tests.cluster.processes import program
 from tests.server.commands.auth.conftest import PASSWORD, running
 
 
@@ -130,7 +130,7 @@ def test_generated_configurations_use_tls_and_hold_no_password(node, run, tmp_pa
     status, text = run("config", "haproxy", *at)
     assert (status, text.count("check-ssl verify required"), "mode http" in text) == (0, 2, False)
     (file := tmp_path / "haproxy.cfg").write_text(text)
-    subprocess.run([shutil.which("haproxy") or "/usr/sbin/haproxy", "-c", "-f", file], check=True, capture_output=True)
+    subprocess.run([program("haproxy", "haproxy"), "-c", "-f", file], check=True, capture_output=True)
 
 
 def test_pollers_need_only_info_and_log_a_refusal_once(node, run, caplog, monkeypatch):

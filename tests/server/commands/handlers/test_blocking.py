@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from tests.support import eventually
 from tests.support.differential import Both, commands_of
 from tests.support.serving import request
 
@@ -36,7 +35,7 @@ def block(both: Both, command: str, other: Both | None = None) -> Both:
     """Connections that are blocked in a command at both servers."""
     other, before = other or both.another(), blocked(both)
     other.send(*command.split())
-    eventually(lambda: blocked(both) == [count + 1 for count in before])
+    both.redis.eventually(lambda: blocked(both) == [count + 1 for count in before])
     return other
 
 
@@ -121,7 +120,7 @@ def test_a_pipeline_goes_on_behind_a_blocked_command(both: Both) -> None:
     for peer in (other.ours, other.theirs):
         peer.send(b"".join(request(*command) for command in commands))
     other.compare_next()
-    eventually(lambda: blocked(both) == [1, 1])
+    both.redis.eventually(lambda: blocked(both) == [1, 1])
     both.run("get n / rpush a 1 2")
     for _ in commands[1:]:
         other.compare_next()
@@ -131,7 +130,7 @@ def test_a_client_that_has_left_takes_nothing(both: Both) -> None:
     with Both(both.host, both.redis, both.protocol) as other:
         block(both, "blpop a 0", other)
         other.send("ping")
-    eventually(lambda: blocked(both) == [0, 0])
+    both.redis.eventually(lambda: blocked(both) == [0, 0])
     both.run("rpush a 1 / llen a")
 
 
@@ -142,7 +141,8 @@ def test_client_unblock(both: Both, how: tuple[str, ...]) -> None:
     block(both, "blmove a b left left 0", other)
     for expected in (b":1\r\n", b":0\r\n"):
         for peer, number in zip((both.ours, both.theirs), numbers, strict=True):
-            assert peer.ask("client", "unblock", number, *how) == expected
+            with both.redis.varying():
+                assert peer.ask("client", "unblock", number, *how) == expected
     other.compare_next()
     other.run("rpush a 1 / llen a")
 
@@ -181,10 +181,10 @@ def test_a_reader_that_stays_blocked_does_not_hold_up_the_next(both: Both) -> No
     ahead = block(both, "xread block 0 streams s 9-0")
     stuck = both.another().ours
     stuck.send(request("xread", "block", 0, "streams", "other", "s", 0, 0))
-    eventually(lambda: sorted(blocked(both)) == [1, 2])
+    both.redis.eventually(lambda: sorted(blocked(both)) == [1, 2])
     reader = both.another()
     reader.send("xread", "block", 0, "streams", "s", 0)
-    eventually(lambda: sorted(blocked(both)) == [2, 3])
+    both.redis.eventually(lambda: sorted(blocked(both)) == [2, 3])
     both.run("set other text / xadd s 1-1 f v")
     reader.compare_next()
     both.run("xadd s 9-1 f v")

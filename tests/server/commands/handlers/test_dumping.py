@@ -41,7 +41,7 @@ def sealed(body: bytes, version: int = 9) -> bytes:
 def payloads_of_redis(both: Both) -> dict[bytes, bytes]:
     for words in FILL:
         assert not both.theirs.ask(*words).startswith(b"-")
-    return {key: decode(both.theirs.ask("dump", key)) for key in decode(both.theirs.ask("keys", "*"))}
+    return {key: decode(both.theirs.ask("dump", key)) for key in sorted(decode(both.theirs.ask("keys", "*")))}
 
 
 def compare_all(both: Both, keys: list[bytes]) -> None:
@@ -58,6 +58,7 @@ def compare_all(both: Both, keys: list[bytes]) -> None:
 
 
 def test_values_go_from_redis_and_back(both: Both) -> None:
+    both.redis.require_real()  # it loads our payloads, which contain the time
     dumped = payloads_of_redis(both)
     for key, payload in dumped.items():
         assert both.ours.ask("restore", key, 0, payload) == b"+OK\r\n", key

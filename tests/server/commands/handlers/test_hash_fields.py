@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.support import eventually
 from tests.support.differential import random_commands
 from tests.support.sampling import seeds
 
@@ -42,7 +41,7 @@ def test_ttls_and_errors(both):
 
 def test_expired_fields_are_hidden_from_every_read(both):
     both.run("hset h a 1 b 2 / hset gone a 1 / hpexpire h 1 fields 1 a / hpexpire gone 1 fields 1 a")
-    eventually(lambda: both.ask("hget", "gone", "a") == both.ask("hget", "h", "a") == (None, None))
+    both.redis.eventually(lambda: both.ask("hget", "gone", "a") == both.ask("hget", "h", "a") == (None, None))
     both.run("""
         hlen h / hgetall h / hkeys h / hvals h / hmget h a b / hexists h a / hstrlen h a / hscan h 0 / hrandfield h 5
         httl h fields 1 a / exists gone / type gone / ttl gone / get gone / hlen gone / scan 0

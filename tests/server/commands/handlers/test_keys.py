@@ -78,7 +78,7 @@ def test_fields_keep_their_ttls(both: Both) -> None:
         hset e b 1 / hexpireat e 9000000000 fields 1 b / rename c e / hexpiretime e fields 2 a b
         hpexpire h 1 fields 1 b
     """)
-    eventually(lambda: both.ask("hexists", "h", "b") == (0, 0))
+    both.redis.eventually(lambda: both.ask("hexists", "h", "b") == (0, 0))
     both.run("rename h i / hgetall i / hlen i")
 
 
@@ -131,7 +131,7 @@ def test_object(both: Both) -> None:
         both.compare(command, f"many:{name}", *range(3000 * width))
         both.compare(command, f"long:{name}", *[1] * (width - 1), "x" * 9000)
     both.compare("set", "long:string", "x" * 45)
-    for key in (*KEYS, *both.ask("keys", "*:*")[1], "words", "number", "padded", "none"):
+    for key in (*KEYS, *sorted(both.ask("keys", "*:*")[1]), "words", "number", "padded", "none"):
         both.compare("object", "encoding", key)
     both.run("""
         object refcount list / object refcount none / object freq list / object freq none / object idletime none

@@ -117,9 +117,9 @@ def as_json(reply: Any) -> Any:
 
 
 @pytest.fixture
-def servers(both_since_7_0: Both) -> Iterator[list[tuple[Peer, Peer]]]:
+def servers(both: Both) -> Iterator[list[tuple[Peer, Peer]]]:
     """A connection and a subscriber to keyspace events: of this server, and of Redis if it has the commands."""
-    both, listener = both_since_7_0, both_since_7_0.another()
+    listener = both.another()
     both.run("config set notify-keyspace-events EAn")
     listener.run("! hello 3 / psubscribe __keyevent@*")
     yield [(both.ours, listener.ours), (both.theirs, listener.theirs)][: 1 + (both.redis.version >= SINCE)]
@@ -152,8 +152,8 @@ def test_digests(servers: list[tuple[Peer, Peer]]) -> None:
             assert decode(peer.ask("digest", "k")) == digest.encode(), size
 
 
-def test_hsetex_takes_the_key_conditions_of_valkey_and_checks_sizes_first(both_since_7_0: Both) -> None:
-    ask = both_since_7_0.ours.ask
+def test_hsetex_takes_the_key_conditions_of_valkey_and_checks_sizes_first(both: Both) -> None:
+    ask = both.ours.ask
     replies = [decode(ask("hsetex", "h", option, "fields", 1, at, "v")) for at, option in enumerate(["xx", "nx"] * 2)]
     assert replies == [0, 1, 1, 0]
     assert isinstance(decode(ask("hsetex", "h", "fields", 2, "a", "v", "f" * 70_000, "v")), Error)
@@ -174,8 +174,7 @@ def test_acked_keeps_an_entry_that_arrived_below_the_last_delivered_id(tmp_path:
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=0))
-def test_random_commands(both_since_7_0: Both, seed: int) -> None:
-    both = both_since_7_0
+def test_random_commands(both: Both, seed: int) -> None:
     if both.redis.version < SINCE:
         pytest.skip("set EVERWRITE_TEST_REDIS to a redis-server 8.4 or later")
     templates = """

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 import everwrite
-from tests.support import eventually
 from tests.support.differential import Both, commands_of, decode, random_commands
 from tests.support.serving import request, served
 
@@ -84,7 +83,7 @@ def test_watch_sees_expiry_but_not_the_removal_of_an_expired_key(both: Both) -> 
     other = both.another()
     both.run("set k 1 px 50 / watch k")
     watched_in_time = other.ask("exists", "k")[0]
-    eventually(lambda: other.ask("exists", "k") == (0, 0))
+    both.redis.eventually(lambda: other.ask("exists", "k") == (0, 0))
     both.run("multi / ping")
     assert both.ask("exec")[0] is None or not watched_in_time
     both.run("watch k")

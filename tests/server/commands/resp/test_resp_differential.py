@@ -1,6 +1,6 @@
 """The same commands to this server and to redis-server: the replies must be the same bytes.
 
-Only the order of unordered collections may differ. Skipped where there is no redis-server.
+Only the order of unordered collections may differ.
 """
 
 from __future__ import annotations
@@ -11,14 +11,9 @@ from hypothesis import strategies as st
 
 from tests.support.differential import Both, Redis, commands_of
 from tests.support.sampling import examples
-from tests.support.serving import Peer, Serving, request
+from tests.support.serving import Serving, request
 
 FAR_MS = 33_000_000_000_000  # a time to live that doesn't end while tests run
-
-
-@pytest.fixture
-def both(both_since_7_0: Both) -> Both:
-    return both_since_7_0
 
 
 # One list a subject, run in order on empty databases; each line is a command as redis-cli takes it.
@@ -146,8 +141,8 @@ BROKEN = [
 
 
 @pytest.mark.parametrize("data", BROKEN, ids=lambda data: repr(data[:24]))
-def test_protocol_errors_are_those_of_redis(shared_host: Serving, real_redis: Redis, data: bytes) -> None:
-    with shared_host.connect() as ours, Peer(real_redis.port) as theirs:
+def test_protocol_errors_are_those_of_redis(shared_host: Serving, reference: Redis, data: bytes) -> None:
+    with shared_host.connect() as ours, reference.connect() as theirs:
         for peer in (ours, theirs):
             peer.send(b"PING\r\n" + data)
         assert [ours.reply(), ours.reply()] == [theirs.reply(), theirs.reply()]
@@ -190,6 +185,7 @@ STEPS = st.one_of(
 @settings(max_examples=examples(60), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(STEPS, min_size=1, max_size=40))
 def test_random_histories(both: Both, steps: list[tuple[bytes, ...]]) -> None:
+    both.redis.require_real()  # the examples depend on the version of Hypothesis
     both.clear()
     for step in steps:
         both.compare(*step)

@@ -75,6 +75,7 @@ def test_the_life_of_a_library(both: Both) -> None:
 
 
 def test_dumps_go_both_ways(both: Both) -> None:
+    both.redis.require_real()  # the order of the libraries in its dump varies
     for code in (COUNTER, READER):
         both.compare("function", "load", code)
     for dump in both.ask("function", "dump"):

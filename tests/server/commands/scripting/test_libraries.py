@@ -166,9 +166,8 @@ collectgarbage(), type(collectgarbage('count')), type(gcinfo())
 
 
 @pytest.fixture
-def pair(real_redis: Redis, shared_host: Serving) -> Iterator[Both]:
-    real_redis.require(7, 4)
-    with Both(shared_host, real_redis, 2) as both:
+def pair(reference: Redis, shared_host: Serving) -> Iterator[Both]:
+    with Both(shared_host, reference, 2) as both:
         yield both
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import eventually
 from tests.support.differential import Both, decode
 
 
@@ -25,5 +24,5 @@ def both(both: Both) -> Both:
             b"pubsub_clients:0" in theirs and b"tracking_clients:0" in theirs and not (ours.channels or ours.tracking)
         )
 
-    eventually(quiet)
+    both.redis.eventually(quiet)
     return both

@@ -166,7 +166,8 @@ def test_redirection(both: Both) -> None:
     target.compare("subscribe", "__redis__:invalidate")
     reader.run("! hello 3")
     for peer, number in zip((reader.ours, reader.theirs), ids, strict=True):
-        assert peer.ask("client", "tracking", "on", "redirect", number) == b"+OK\r\n"
+        with both.redis.varying():
+            assert peer.ask("client", "tracking", "on", "redirect", number) == b"+OK\r\n"
         assert decode(peer.ask("client", "getredir")) == number
     reader.run("get a / get b")
     both.run("set a 1")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,12 +21,10 @@ from everwrite.server.replication.protocol.effects import LeadersChanged
 from everwrite.server.services.admin.command_info import TOP_LEVEL
 from everwrite.server.services.admin.info import SECTIONS
 from everwrite.server.services.admin.replication_commands import WAIT_SECONDS_MAX
+from tests.cluster.processes import program
 from tests.reference.resp_twin import children
 from tests.support import eventually
 from tests.support.serving import Peer, Serving, request, served
-
-REDIS_CLI = shutil.which("redis-cli")
-REDIS_BENCHMARK = shutil.which("redis-benchmark")
 
 
 @pytest.fixture
@@ -267,14 +264,12 @@ def run(*command: str | Path) -> str:
     return outcome.stdout
 
 
-@pytest.mark.skipif(REDIS_CLI is None, reason="REDIS-CLI IS MISSING: its modes were not tried")
 def test_redis_cli_modes(host: Serving, peer: Peer) -> None:
-    assert REDIS_CLI is not None
     for number in range(200):
         peer.ask("SET", f"string:{number}", "v" * number)
     peer.ask("SADD", "set", *range(30))
     peer.ask("HSET", "hash", *range(40))
-    cli = [REDIS_CLI, "-p", str(host.port)]
+    cli = [program("redis-cli"), "-p", str(host.port)]
     assert run(*cli, "-3", "hgetall", "hash").count("\n") == 20
     assert len(run(*cli, "--scan", "--pattern", "string:*").split()) == 200
     bigkeys = run(*cli, "--bigkeys")
@@ -284,16 +279,14 @@ def test_redis_cli_modes(host: Serving, peer: Peer) -> None:
     assert run(*cli, "ping") == "PONG\n"
 
 
-@pytest.mark.skipif(REDIS_CLI is None, reason="REDIS-CLI IS MISSING: --stat was not tried")
 def test_redis_cli_stat(host: Serving, peer: Peer) -> None:
-    assert REDIS_CLI is not None
     peer.ask("MSET", "a", 1, "b", 2)
     # To a pipe it writes by the block, and a block takes a minute.
     terminal, shown = os.openpty()
     with (
         os.fdopen(terminal, "rb", buffering=0) as reader,
         os.fdopen(shown, "wb", buffering=0) as writer,
-        subprocess.Popen([REDIS_CLI, "-p", str(host.port), "--stat"], stdout=writer) as process,
+        subprocess.Popen([program("redis-cli"), "-p", str(host.port), "--stat"], stdout=writer) as process,
     ):
         output = b""
         try:
@@ -306,11 +299,11 @@ def test_redis_cli_stat(host: Serving, peer: Peer) -> None:
     assert lines[2].split()[0] == b"2"
 
 
-@pytest.mark.skipif(REDIS_BENCHMARK is None, reason="REDIS-BENCHMARK IS MISSING: it was not tried")
 def test_redis_benchmark_runs(host: Serving) -> None:
-    assert REDIS_BENCHMARK is not None
     tests = "ping_inline,ping_mbulk,set,get,incr,sadd,hset,mset"
-    lines = run(REDIS_BENCHMARK, "-p", str(host.port), "-n", "500", "-c", "10", "-P", "4", "-t", tests, "--csv")
+    lines = run(
+        program("redis-benchmark"), "-p", str(host.port), "-n", "500", "-c", "10", "-P", "4", "-t", tests, "--csv"
+    )
     assert len(lines.splitlines()) == 1 + len(tests.split(","))
 
 

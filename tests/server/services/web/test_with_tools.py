@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.processes import program
+from tests.cluster.processes import lacks, program
 from tests.server.commands.auth.conftest import PASSWORD, running
 from tests.server.services.web.conftest import Api, connected
 from tests.support import ROOT, eventually, free_port
@@ -33,7 +33,7 @@ def secured(tmp_path):
 def test_the_api_conforms_to_its_openapi_document(secured, tmp_path, options):
     schemathesis = Path(sys.executable).with_name("schemathesis")
     if not schemathesis.exists():
-        pytest.skip("schemathesis is not installed")
+        lacks("schemathesis is not installed (pip install schemathesis)")
     port = secured.node.ports["http"]
     with connected(port) as connection:
         paths = Api(connection)("GET", "/openapi.json", **LOGIN)[1]["paths"]

@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import cached_property
 
 import pytest
 
@@ -10,7 +11,7 @@ from everwrite.server.tools.transfer.connection import Endpoint
 from everwrite.server.tools.transfer.importing import Options, import_file, import_server
 from everwrite.server.tools.transfer.report import Report
 from tests.support import eventually
-from tests.support.differential import Both, decode, redis_server
+from tests.support.differential import Both, decode, optional_redis
 from tests.support.serving import served
 
 SOURCE_OPTIONS = ("--repl-diskless-sync-delay", "0", "--repl-backlog-size", "16mb", "--hz", "100")
@@ -25,8 +26,13 @@ class Transfer(Both):
 
     def __init__(self, host, redis):
         super().__init__(host, redis, 2)
-        self.source, self.target = local(redis.port), local(host.port)
+        self.target = local(host.port)
         self.messages = []
+
+    @cached_property
+    def source(self):
+        """Lazy, because a test that only imports files also runs with recorded replies."""
+        return local(self.redis.port)
 
     def from_file(self, path, **flags):
         report = Report(self.messages.append)
@@ -57,7 +63,7 @@ class Transfer(Both):
         """Compare all keys, by the replies of both servers rather than by the code under test."""
         for database in (15, 3, 2, 1, 0):
             self.compare("select", database)
-            for key in decode(self.compare("keys", "*")):
+            for key in sorted(decode(self.compare("keys", "*"))):
                 if key == b"sketch":
                     self.compare("pfcount", key)
                 else:
@@ -65,19 +71,21 @@ class Transfer(Both):
 
 
 @pytest.fixture(scope="package")
-def servers(tmp_path_factory):
-    with (
-        served(tmp_path_factory.mktemp("target")) as host,
-        redis_server(tmp_path_factory.mktemp("source"), *SOURCE_OPTIONS) as redis,
-    ):
-        yield host, redis
+def shared_host(tmp_path_factory):
+    with served(tmp_path_factory.mktemp("target")) as host:
+        yield host
+
+
+@pytest.fixture(scope="package")
+def real_redis(tmp_path_factory):
+    with optional_redis(tmp_path_factory.mktemp("source"), *SOURCE_OPTIONS) as redis:
+        yield redis
 
 
 @pytest.fixture
-def transfer(servers):
+def transfer(shared_host, reference):
     """An empty Redis 7.4 and an empty target."""
-    servers[1].require(7, 4)
-    with Transfer(*servers) as pair:
+    with Transfer(shared_host, reference) as pair:
         pair.clear()
         pair.compare("function", "flush")
         yield pair

@@ -14,7 +14,7 @@ from tests.server.tools.transfer.samples import fill, run
 from tests.server.tools.transfer.test_servers import finish, restricted, stopped_at_a_checkpoint
 from tests.server.tools.transfer.workload import write
 from tests.support import eventually, free_port
-from tests.support.differential import decode, redis_server
+from tests.support.differential import decode, redis_program, redis_server
 
 pytestmark = pytest.mark.slow
 
@@ -146,7 +146,8 @@ def test_a_high_database_is_reported_also_without_info(transfer, tmp_path):
 
 
 def test_a_sentinel_is_no_source(transfer, tmp_path):
-    program = decode(transfer.theirs.ask("info", "server")).partition(b"executable:")[2].splitlines()[0]
+    transfer.redis.require_real()
+    program = redis_program()
     transfer.source = local(free_port())
     config, log = tmp_path / "sentinel.conf", tmp_path / "log"
     config.write_text(f"bind 127.0.0.1\nport {transfer.source.port}\nlogfile {log}\n")
