@@ -64,6 +64,21 @@ def test_commands_resume_within_a_second_and_a_half_of_a_leaders_failure(members
     assert region.world.now - failed_at <= 1.5
 
 
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(20, 1))
+@pytest.mark.parametrize("lost", ["inbound", "outbound"])
+def test_a_leader_behind_a_one_way_cut_is_replaced_as_fast(members: int, seed: int, lost: str) -> None:
+    region = Region(members, seed=seed)
+    leader, followers = region.leader, region.followers
+    assert region.incr(followers[0]) == 1
+    failed_at = region.world.now
+    for node in followers:
+        region.network.cut_one_way(*((node, leader) if lost == "inbound" else (leader, node)))
+    assert region.incr(followers[0]) == 2
+    assert region.world.now - failed_at <= 1.5
+    assert region.judge.violations() == []
+
+
 @pytest.mark.parametrize("seed", seeds(10, 1))
 @pytest.mark.parametrize("behind", [0, 1])
 def test_a_successor_has_the_sealed_log_before_it_serves(behind: int, seed: int) -> None:

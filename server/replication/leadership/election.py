@@ -84,12 +84,14 @@ class Election:
             if group.partitions & partitions & self.standing:
                 self._give_up_at[group] = min(at, now + self._back_off())
 
+    def quorate(self, sets: ReplicaSets, partitions: int, alive: Collection[str]) -> int:
+        """Those of `partitions` in which this node hears a majority. In others it would only hold their promises."""
+        return partitions and majority(sets.reads, dict.fromkeys((self._node, *alive), sets.all), partitions)
+
     def stand(self, now: float, sets: ReplicaSets, vacant: int, alive: Collection[str], *, willing: bool) -> None:
         """Update `standing`. `vacant`: the partitions without a leader that this node is able to lead."""
         self._stand_at = math.inf
-        if vacant:
-            # A node that hears too few replicas would only hold their promises.
-            vacant = majority(sets.reads, dict.fromkeys((self._node, *alive), sets.all), vacant)
+        vacant = self.quorate(sets, vacant, alive)
         self.standing &= vacant
         self._released &= vacant
         if not vacant:
@@ -115,11 +117,16 @@ class Election:
             else:
                 self._stand_at = min(self._stand_at, at)
 
-    def abandoned(self, now: float, lapsed: int) -> int:
-        """Those of the tenures with a `lapsed` lease that this node should stop renewing."""
+    def abandoned(self, now: float, sets: ReplicaSets, lapsed: int, alive: Collection[str]) -> int:
+        """Those of the tenures with a `lapsed` lease that this node should stop renewing.
+
+        A leader that hears no majority steps down at once: its requests may still arrive, and block an election.
+        """
         self._lapsed_at = min(self._lapsed_at, now) if lapsed else math.inf
-        since = max(self._lapsed_at, min(self._stalled_at, self._lapsed_at + self._busy_timeout))
-        return lapsed if now >= since + PATIENCE * self._duration else 0
+        stalled_at = min(self._stalled_at, self._lapsed_at + self._busy_timeout)
+        if now >= max(self._lapsed_at, stalled_at) + PATIENCE * self._duration:
+            return lapsed
+        return lapsed & ~self.quorate(sets, lapsed, alive) if now >= stalled_at + self._duration else 0
 
     def excuse_lapse(self, now: float) -> None:
         """This node or a grantor could not take part in renewals until `now`, so a lapse counts from then."""

@@ -326,7 +326,7 @@ class Leases:
         if tenures is not None:
             tenures.sealing.keep(holder.tenure & ~begun)
             superseded = tenures.sealing.superseded()
-        if lost := (lapsed & rivals) | superseded | self._election.abandoned(now, lapsed):
+        if lost := (lapsed & rivals) | superseded | self._election.abandoned(now, sets, lapsed, alive):
             self._counters["leases_lost"] += 1
             self._log(
                 logging.WARNING, "lease_lost", f"the lease on {plural(lost.bit_count(), 'partition')} has expired"
@@ -421,11 +421,14 @@ class Leases:
         if wanted & ~self._sent[0]:
             self._changed_at = now
         self._sent_at, self._sent = now, (wanted, self._holder.valid)
+        assert self._sets is not None
+        # Otherwise the other candidates would wait for the turn of a node that they hear, but that cannot hear them.
+        able = self._able()
+        able = (able & wanted) | self._election.quorate(self._sets, able & ~wanted, self._living)
         request = LeaseRequest(
             self._round, encode_mask(wanted), encode_mask(self._holder.valid), ceiling, self._store.last_timestamp,
-            encode_mask(self._able()), self._willing(), bool(self._takeover.behind),
+            encode_mask(able), self._willing(), bool(self._takeover.behind),
         )  # fmt: skip
-        assert self._sets is not None
         voters = self._sets.ring.data_nodes()
         for peer in self._membership.peers:
             # One connection per voter keeps requests in order. Data nodes do not dial the other nodes.
