@@ -51,7 +51,7 @@ cdef class Events:
     cdef void settle(self, Connection* c, const Call* call, int level, size_t start, bint changed) noexcept with gil
     # Deliver what need not wait any longer. Not within a round.
     cdef int release(self) except -1
-    # A tenure has ended: commands that wrote nothing may run again elsewhere, so forget what they announced.
+    # Drop the waiting messages of tenures that have ended: their commands may be void, or run again elsewhere.
     cdef int depose(self) except -1
     # Answer a command that a subscribed RESP2 connection may not run, or runs differently. False: it is any other.
     cdef bint answer_subscriber(self, Connection* c, const Command* command) noexcept nogil

@@ -19,7 +19,7 @@ from everwrite.server.requests.connections.connection cimport (
     AWAITS_ATTEMPT, KEPT_BUFFER_BYTES, Connection, ConnectionState, monotonic_ns,
 )
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
-from everwrite.server.requests.routing.leaders cimport ROLE_NONE
+from everwrite.server.requests.routing.leaders cimport ROLE_HOLDER, ROLE_NONE
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, LEVEL_LOCAL_QUORUM, LEVEL_ONE, PARTITION_ANY
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -77,7 +77,19 @@ cdef class _Pending:
     cdef int level
     cdef int partition
     cdef bint changed
+    cdef bint leased
     cdef int64_t deadline_ns
+
+    cdef bint is_deposed(self, HeldReplies replies) noexcept:
+        return self.leased and replies.leaders.role(self.partition) == ROLE_NONE
+
+    cdef bint is_committed(self, HeldReplies replies, int64_t now) noexcept:
+        """As for a reply, acknowledgements count only under the lease: replicas also acknowledge void writes."""
+        if self.timestamp > replies.synced:
+            return False
+        if self.leased and (now >= replies.leaders.until_ns or replies.leaders.role(self.partition) < ROLE_HOLDER):
+            return False
+        return self.level <= LEVEL_ONE or replies.quorums.reached(self.partition, self.level, self.timestamp)
 
 
 @cython.final
@@ -172,7 +184,7 @@ cdef class Events:
 
     cdef void settle(self, Connection* c, const Call* call, int level, size_t start, bint changed) noexcept with gil:
         cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
-        cdef int partition = self.replies.quorums.partition_of(walk.key) if keys_next(&walk) else PARTITION_ANY
+        cdef int partition = self.replies.leaders.partition_of(walk.key) if keys_next(&walk) else PARTITION_ANY
         cdef list messages = self.staged
         self.staged = []
         self.has_staged = False
@@ -200,6 +212,7 @@ cdef class Events:
         entry.level = min(level, LEVEL_ALL)
         entry.partition = partition
         entry.changed = changed
+        entry.leased = self.replies.leaders.governs(level, 0)
         entry.deadline_ns = monotonic_ns() + self.replies.levels.timeout_ns
         self.pending.append(entry)
         self.pending_by_client[client] = self.pending_by_client.get(client, 0) + 1
@@ -212,11 +225,9 @@ cdef class Events:
         while self.pending:
             entry = self.pending[0]
             synced = entry.timestamp <= self.replies.synced
-            if failed and entry.changed and entry.timestamp:
+            if (failed and entry.changed and entry.timestamp) or entry.is_deposed(self.replies):
                 self.dropped += len(entry.messages)
-            elif synced and (
-                entry.level <= LEVEL_ONE or self.replies.quorums.reached(entry.partition, entry.level, entry.timestamp)
-            ):
+            elif not entry.messages or entry.is_committed(self.replies, now):
                 self.ready += entry.messages
             elif synced and now >= self.replies.levels.watchdog.deferred(
                 entry.deadline_ns, entry.deadline_ns + self.replies.levels.watchdog.limit_ns
@@ -250,7 +261,7 @@ cdef class Events:
     cdef int depose(self) except -1:
         cdef _Pending entry
         for entry in self.pending:
-            if not entry.changed:
+            if entry.is_deposed(self.replies):
                 self.dropped += len(entry.messages)
                 entry.messages = []
         return 0
@@ -384,7 +395,7 @@ cdef class Events:
         cdef int level = LEVEL_LOCAL_QUORUM if self.replies.quorums.members > 1 else 0
         try:
             messages, timestamp = self.listener.evicted(slice_bytes(key)), self.store.keyspace.last_timestamp()
-            self._enqueue(messages, 0, timestamp, level, self.replies.quorums.partition_of(key), True)
+            self._enqueue(messages, 0, timestamp, level, self.replies.leaders.partition_of(key), True)
         except Exception:
             logger.exception("announcing an evicted key failed")
 
