@@ -1,0 +1,1 @@
+"""The combination test: docs/internals/combination.md."""

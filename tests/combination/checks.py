@@ -1,0 +1,163 @@
+"""The guarantees of the manual that are checked between the steps and after the last one."""
+
+import re
+import time
+from functools import cache, partial
+
+from tests.combination import copies
+from tests.combination.cluster import FIRST_REGION
+from tests.combination.connection import Connection
+from tests.combination.contents import differences, read_database, shown
+from tests.combination.findings import HANG_SECONDS, Stuck, until
+from tests.combination.tables.clusters import REPLICAS
+from tests.combination.tables.data import CACHE_BYTES, PROBE_DATABASE
+
+# A difference is a finding once it has stayed the same for so long, although every node has the log of every other.
+PERSISTENCE_SECONDS = 12.0
+FAILOVER_SECONDS = 30.0
+
+
+def checkpoint(run):
+    """Pause the clients, and compare every replica and consumer with the ledger. Later checks start from the result."""
+    cluster = run.cluster
+    run.load.pause()
+    cluster.wait_ready()
+    _await_writes(run.load.writers, HANG_SECONDS)
+    _await_replication(cluster)
+    started = changed = time.monotonic()
+    last = None
+    while True:
+        contents, problems = until(partial(_inspect, run), "every node can be read")
+        now = time.monotonic()
+        if problems != last:
+            last, changed = problems, now
+        if not problems or now > changed + PERSISTENCE_SECONDS or now > started + HANG_SECONDS:
+            break
+        time.sleep(min(0.2 + now - changed, 3))
+    for problem in problems:
+        run.report(*problem)
+    run.known_problems.update(problems)
+    for place, values in contents.items():
+        run.ledger.replace(place, values)
+    run.close_period()
+    cluster.update_peers(cluster.nodes)
+
+
+def _await_writes(writers, seconds):
+    for writer in writers:
+        until(partial(writer.attempt, writer.probe), f"{writer.region} writes ({writer.lane})", seconds)
+
+
+def _await_replication(cluster):
+    """Wait until every node has a mark from every log. Unlike `region converged`, this repairs nothing."""
+    keys = [f"mark:{node.name}:{time.monotonic_ns()}" for node in cluster.nodes]
+
+    def call(node, *words):
+        with Connection(node, PROBE_DATABASE, "ONE") as connection:
+            return connection.call(*words)
+
+    for node, key in zip(cluster.nodes, keys, strict=True):
+        until(partial(call, node, "SET", key, ""), f"{node.name} takes a write at ONE")
+    for node in cluster.nodes:
+        until(lambda node=node: call(node, "EXISTS", *keys) == len(keys), f"{node.name} gets the writes of all nodes")
+
+
+def _inspect(run):
+    contents, problems = {}, []
+    run.count_failovers()
+    for place in run.places():
+        first, *others = run.cluster.up(place.region)
+        values = contents[place] = read_database(first, place.database)
+        for node in [first, *others] if others else []:
+            wrong = differences(read_database(node, place.database, "ONE"), values)
+            problems += [("replicas converge", f"{place}, {node.name} and {first.region}", text) for text in wrong]
+        problems += _lost_writes(run, place, values)
+        problems += [("the feed replays", str(place), text) for text in run.feeds[place].differences(values)]
+        if run.sink and place == run.sink.place:
+            problems += [("the sink replays", str(place), text) for text in run.sink.differences(values)]
+    for key, (lane, place) in run.load.published.items():
+        if key in run.heard and key not in contents[place] and not run.may_lose(lane, place):
+            problems.append(("subscribers hear only commits", str(lane), repr(key)))
+    return contents, [problem for problem in problems if problem not in run.known_problems]
+
+
+def _lost_writes(run, place, values):
+    evicts = any(
+        lane.is_cache and lane.lifetime != "noeviction" and lane.database == place.database for lane in run.plan.lanes
+    )
+    if evicts and (size := sum(len(key) + len(value.content or b"") for key, value in values.items())) > CACHE_BYTES:
+        yield "eviction keeps the limit", str(place), f"{size} bytes, with a limit of {CACHE_BYTES}"
+
+    @cache
+    def unreplicated():
+        return run.cluster.tool("database", "unreplicated", *filter(None, place), at=FIRST_REGION)[1]
+
+    for key, expectation, lane in run.ledger.violations(place, values):
+        text = f"{key!r}: {shown(values.get(key))}, not {expectation}"
+        if evicts and key not in values:
+            continue
+        if not (lane and run.may_lose(lane, place)):
+            yield "acknowledged writes survive", str(lane or place), text
+        elif key not in values and (lane.bucket or copies.printable_start(key) not in unreplicated()):
+            yield "unreachable data is reported", str(lane), text
+        elif key in values and values[key].ttl_days == 0:
+            yield "keys expire", str(lane), text
+
+
+def abandoned_instances_are_reported(run, region, said):
+    """No client can select the regional databases of an expelled region, so the tool or the status must name them."""
+    for place, values in run.ledger.settled.copy().items():
+        if place.region == region and values:
+            status = run.cluster.must("status", at=FIRST_REGION)
+            if not re.search(rf"databases? (\d+(,| and) )*{place.database}\b", said + status):
+                run.report("unreachable data is reported", str(place), f"{len(values)} keys; expel said: {said}")
+
+
+def restart(run, rng):
+    """Every node restarts, some after a crash, and has the same data."""
+    cluster = run.cluster
+    crashing = [node for node in cluster.nodes if rng.random() < 0.5]
+    cluster.kill(crashing)
+    cluster.stop(cluster.up())
+    cluster.start(cluster.nodes)
+    checkpoint(run)
+
+
+def final_backup(run, rng):
+    path = run.cluster.new_path("backup")
+    run.cluster.must("backup", path, at=rng.choice(run.cluster.nodes))
+    copies.check_backup(run, path, rng.choice(run.cluster.regions), run.ledger.settled)
+
+
+def next_failure(run, rng):
+    """The status becomes clean, and then the cluster survives the loss of a region, or else of a leader."""
+    cluster, writers = run.cluster, run.load.writers
+    # Flap damping can multiply the waits for recovery by 16.
+    until(lambda: cluster.tool("status", "--wait=55s", at=FIRST_REGION)[0] == 0, "the status is clean", 160)
+    if len(cluster.regions) > 2:
+        automatic = any(lane.failover == "automatic" for lane in run.plan.lanes)
+        region = cluster.automatic_home() if automatic else rng.choice(cluster.regions)
+        victims = cluster.up(region)
+        writers = [each for each in writers if each.region != region and each.lane.failover != "manual"]
+    elif len(cluster.up(FIRST_REGION)) >= REPLICAS:
+        victims = [cluster.leader()]
+        writers = [each for each in writers if each.lane.level != "ALL"]
+    else:
+        return
+    cluster.kill(victims)
+    survivor = cluster.first_up()
+    try:
+        _await_writes(writers, FAILOVER_SECONDS)
+        cluster.must("config", "lead", survivor.region, at=survivor)
+        cluster.must("config", "set", "features.alerts=off", at=survivor)
+    except Stuck as error:
+        run.report("a clean status survives a failure", f"without {[node.name for node in victims]}", str(error))
+
+
+def no_tracebacks(run):
+    for name, log in run.cluster.logs().items():
+        for match in re.finditer(r"Traceback \(most recent call last\).*(\n[ |+].*)*\n?.*", log):
+            run.report("nodes log no traceback", name, match[0][-900:])
+
+
+FINAL = {"restart": restart, "final backup": final_backup, "next failure": next_failure}

@@ -1,0 +1,237 @@
+"""The processes of a run, and the operator's access to them."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from http.client import HTTPException
+from itertools import count
+
+from everwrite.server.common.settings import certs
+from tests.cluster.processes import EVERWRITE, HOST, Node, environment, http_get
+from tests.combination.connection import Connection, Failed, Refused
+from tests.combination.findings import HANG_SECONDS, Stuck, until
+from tests.combination.tables.data import POLICIES, RESOLVER, SCOPES
+
+FIRST_REGION = "r0"  # is never removed
+BUCKETS = [
+    f"--bucket={prefix}{name}:=+{policy}"
+    for prefix in sorted({scope.prefix for scope in SCOPES.values()})
+    for name, policy in POLICIES.items()
+]
+
+
+class Cluster:
+    """`nodes` are the members. `reference` is a separate single node that suffers no fault.
+
+    A node keeps its data in `node.folder / "data"`. Nodes and tools run under the interpreter `python`.
+    """
+
+    def __init__(self, folder, python, network, options):
+        self.folder, self.python, self.network = folder, python, network
+        self.nodes = []
+        self._common_options = options
+        self._options = {}  # of every node that has ever been a member
+        self._up = set()
+        self._paths = count()
+        certs.init_authority(folder / "certs")
+        certs.add_token_key(folder / "certs")
+        (folder / "combination_resolver.py").write_text(RESOLVER)
+        self.reference = self._node("reference", "local")
+        self.reference.options = [*BUCKETS, "--durability=os"]
+
+    def close(self):
+        for node in [self.reference, *self._options]:
+            node.end()
+
+    def note(self, text):
+        with (self.folder / "operator.log").open("a") as log:
+            print(f"{time.strftime('%T')}.{int(time.time() % 1 * 1000):03} {text}", file=log)
+
+    def new_path(self, name):
+        return self.folder / f"{name}-{next(self._paths)}"
+
+    # Membership
+
+    @property
+    def regions(self):
+        return sorted({node.region for node in self.nodes})
+
+    def unused_region(self):
+        return f"r{len({node.region for node in self._options})}"
+
+    def up(self, region=""):
+        """The members that run and are not paused."""
+        return [node for node in self.nodes if node in self._up and region in ("", node.region)]
+
+    def any_up(self, region, rng):
+        if nodes := self.up(region):
+            return rng.choice(nodes)
+        raise Refused(f"no node of {region} is up")
+
+    def _node(self, name, region):
+        (self.folder / name).mkdir()
+        node = Node(self.folder / name, region=region)
+        node.python = self.python
+        node.variables["PYTHONPATH"] = os.pathsep.join(
+            filter(None, [str(self.folder), environment().get("PYTHONPATH")])
+        )
+        return node
+
+    def add(self, region, nodes, *options):
+        """Make new members, without starting them."""
+        for _ in range(nodes):
+            node = self._node(f"{region}-{sum(each.region == region for each in self._options)}", region)
+            files = certs.make_node(self.folder / "certs", region=region, node=node.name)
+            self._options[node] = [
+                *(f"--region={region}", f"--node={node.name}", f"--peer-address={self.network.address(node)}"),
+                *(f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"),
+                *(f"--token-keys={self.folder / 'certs' / 'tokens.key'}", *BUCKETS, *self._common_options, *options),
+            ]
+            self.nodes = [*self.nodes, node]
+        return self.nodes[-nodes:]
+
+    def remove(self, nodes):
+        self.nodes = [node for node in self.nodes if node not in nodes]
+        self.kill(nodes)
+
+    def update_peers(self, nodes):
+        """List the current members in the settings for the next start."""
+        for node in nodes:
+            peers = [peer for peer in self.nodes if peer is not node]
+            node.options = self._options[node] + [
+                f"--peer={peer.region}/{peer.name}={self.network.address(peer)}" for peer in peers
+            ]
+
+    # Processes
+
+    def start(self, nodes):
+        self.update_peers([node for node in nodes if not node.options])
+        for node in nodes:
+            self.note(f"start {node.name}")
+            node.launch()
+            self.network.pids[node] = node.background.process.pid
+        for node in nodes:
+            until(lambda node=node: self._has_started(node), f"{node.name} starts")
+            self._up.add(node)
+
+    def _has_started(self, node):
+        self._require_running(node)
+        return self.get(node, "/v1/status")["state"] != "starting"
+
+    def _require_running(self, node):
+        if (status := node.background.process.poll()) is not None:
+            raise Stuck(f"{node.name} has exited with status {status}: {node.background.output()[-900:]}")
+
+    def signal(self, nodes, number):
+        for node in nodes:
+            self.note(f"{number.name} {node.name}")
+            self._require_running(node)
+            (self._up.add if number == signal.SIGCONT else self._up.discard)(node)
+            node.background.process.send_signal(number)
+
+    def kill(self, nodes):
+        for node in nodes:
+            self.note(f"kill {node.name}")
+            if node in self._up:
+                self._require_running(node)
+            self._up.discard(node)
+            self.network.pids.pop(node, None)
+            node.end()
+
+    def stop(self, nodes):
+        self.signal(nodes, signal.SIGTERM)
+        for node in nodes:
+            until(lambda node=node: node.background.process.poll() is not None, f"{node.name} exits on SIGTERM")
+            if node.background.process.returncode:
+                self._require_running(node)
+
+    def wait_ready(self):
+        def is_ready(node):
+            if node in self._up:
+                self._require_running(node)
+            return self._request(node, "/readyz")
+
+        until(lambda: all(is_ready(node) for node in self.nodes), "every node is ready")
+
+    def logs(self):
+        return {path.parent.name: path.read_text(errors="replace") for path in self.folder.glob("*/node.log")}
+
+    # Requests
+
+    def _request(self, node, path):
+        try:
+            status, body = http_get(node.http_port, path)
+        except HTTPException as error:
+            status, body = 0, error
+        if status != 200:
+            raise Refused(f"{path} at {node.name}: {status} {body}")
+        return body
+
+    def get(self, node, path):
+        return json.loads(self._request(node, path))
+
+    def first_up(self, region=""):
+        return until(lambda: self.up(region), f"a node of {region} is up")[0]
+
+    def command(self, region, database, *words):
+        """Repeat an idempotent Redis command until it succeeds."""
+
+        def attempt():
+            with Connection(self.first_up(region), database) as connection:
+                return [connection.call(*words)]
+
+        return until(attempt, f"{words[0]} succeeds in {region}")[0]
+
+    def leader(self):
+        """A node that leads partitions of the first region."""
+
+        def leads(node):
+            with Connection(node) as connection:
+                return re.search(rb"leadership:(leader|none)", connection.call("INFO", "replication"))
+
+        return until(lambda: next(filter(leads, self.up(FIRST_REGION)), None), "a leader is elected")
+
+    def homes(self):
+        return [home for home in self.get(self.first_up(), "/v1/homes") if home["region"]]
+
+    def automatic_home(self):
+        homes = [home for home in self.homes() if home["failover"] == "automatic"]
+        return min(homes, key=lambda home: home["database"] or 16)["region"]
+
+    def move_home(self, keys, region, *options):
+        """`keys` is a bucket's prefix or a database's number."""
+        self.must("home", "move", *["--database"] * isinstance(keys, int), keys, region, *options, at=FIRST_REGION)
+
+    def tool(self, *arguments, at=None):
+        """Run `everwrite`, with `--node` if `at` is a node or a region. Returns its exit status and its output."""
+        node = self.first_up(at) if isinstance(at, str) else at
+        words = [*map(str, arguments), *([f"--node={HOST}:{node.http_port}"] if node else [])]
+        self.note(f"everwrite {' '.join(words)}  # {node.name if node else ''}")
+        try:
+            done = subprocess.run(
+                [self.python, *EVERWRITE[1:], *words], cwd=self.folder, env=environment(), timeout=1.5 * HANG_SECONDS,
+                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace",
+            )  # fmt: skip
+        except subprocess.TimeoutExpired as error:
+            raise Stuck(f"`{' '.join(words)}` hangs: {(error.output or b'')[-500:]}") from None
+        self.note(f"exit status {done.returncode}: {done.stdout[-2000:].strip()}")
+        if "Traceback (most recent call last)" in done.stdout:
+            raise Stuck(f"`{' '.join(words)}` crashed: {done.stdout[-900:]}")
+        return done.returncode, done.stdout
+
+    def must(self, *arguments, at=None, done=lambda: False):
+        """Repeat a tool until it succeeds, or a failed attempt has `done` the job. Returns its last output."""
+
+        def attempt():
+            status, output = self.tool(*arguments, at=at)
+            with suppress(Failed):
+                if status == 0 or done():
+                    return [output]
+            time.sleep(0.5)  # each attempt starts an interpreter
+            raise Refused(output[-700:])
+
+        return until(attempt, f"`{' '.join(map(str, arguments))}` succeeds")[0]

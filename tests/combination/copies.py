@@ -1,0 +1,74 @@
+"""Checks of the tools that copy data. They load the copy into the reference node, so the clients must be paused."""
+
+import re
+
+from tests.cluster.processes import HOST
+from tests.combination.clients import words_of
+from tests.combination.connection import Connection
+from tests.combination.contents import differences, read_database
+from tests.combination.tables.commands import TYPES
+
+REDIS_TYPES = ("string", "map", "set", "sequence", "sorted set", "stream", "json")
+
+
+def url(node):
+    return f"redis://{HOST}:{node.redis_port}"
+
+
+def _empty_reference(run):
+    with Connection(run.cluster.reference) as connection:
+        connection.call("FLUSHALL")
+    return run.cluster.reference
+
+
+def compare(run, tool, place, before, copy):
+    """A copy that was made between two checkpoints must have every key that is the same in both."""
+    after = run.ledger.settled[place]
+    stable = {key: value for key, value in before.items() if after.get(key) == value}
+    compared = copy if before is after else {key: copy[key] for key in stable.keys() & copy.keys()}
+    for text in differences(compared, stable):
+        run.report("tools do their whole job", f"{tool}, {place}", text)
+
+
+def check_backup(run, path, region, before):
+    reference = _empty_reference(run)
+    if scopes := [f"databases.{place.database}.scope=regional" for place in run.places(region) if place.region]:
+        run.cluster.must("config", "set", *scopes, at=reference)
+    run.cluster.must("restore", path, "--no-config", f"--from-region={region}", "--existing=replace", at=reference)
+    for place in run.places(region):
+        compare(run, "backup", place, before[place], read_database(reference, place.database))
+
+
+def check_export(run, path, region, before, said):
+    reference = _empty_reference(run)
+    run.cluster.must("import", path, f"--to={url(reference)}")
+    for place in run.places(region):
+        copy = read_database(reference, place.database)
+        expected = {}
+        for key, value in before[place].items():
+            # Redis lacks some types. Such a key is exported as a string, or else reported by name.
+            if key in copy and value.type in ("multi", "bounded counter"):
+                forms = value.content if value.type == "multi" else [b"%d" % value.content]
+                if copy[key].content in forms:
+                    continue
+            elif key not in copy and key and printable_start(key) in said:
+                continue
+            expected[key] = value
+        compare(run, "export", place, expected, copy)
+
+
+def printable_start(key):
+    """Enough of a key to recognize it in a tool's output, however that quotes or shortens it."""
+    return re.match(rb"[\w:.{}]{0,36}", key)[0].decode()
+
+
+def make_dump(run, region):
+    """An RDB file with new keys for each lane. Returns its path, and its values by their place in `region`."""
+    reference, path = _empty_reference(run), run.cluster.new_path("dump")
+    lanes = [lane for lane in run.plan.lanes if not lane.is_cache]
+    for index, lane in enumerate(lanes):
+        with Connection(reference, lane.database) as connection:
+            for name in REDIS_TYPES:
+                connection.call(*words_of(TYPES[name][0], lane, [lane.key(f"{path.name}.{index}.{name}")]))
+    run.cluster.must("export", path, f"--from={url(reference)}")
+    return path, {lane.place(region): read_database(reference, lane.database) for lane in lanes}

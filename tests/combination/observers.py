@@ -1,0 +1,117 @@
+"""Clients that watch the cluster: consumers of the change feed, subscribers, and probes of a failover."""
+
+import time
+from contextlib import suppress
+
+from everwrite.feed.events import unpack
+from tests.combination.clients import CHANNEL
+from tests.combination.connection import Failed, Frozen
+from tests.combination.contents import Value, days_until, differences
+from tests.combination.tables.data import PROBE_DATABASE
+from tests.combination.worker import Worker
+from tests.support.mirror import Mirror
+
+
+def _comparable(value):
+    """The feed has no consumer groups, and shows a single sibling as `multi` too."""
+    if value.type == "multi":
+        return Value("string", sorted(value.content), value.ttl_days)
+    content = [value.content] if value.type == "string" else value.content
+    return Value(value.type, content, value.ttl_days)
+
+
+class Replay:
+    """The copy that a sequence of events gives. It checks that no new event of a register has an older value."""
+
+    def __init__(self, run, place, source):
+        self.mirror = Mirror()
+        self._run, self._place, self._source = run, place, source
+        self._newest, self._seen = {}, set()
+
+    def apply(self, changes, cursor=None):
+        self.mirror.apply(changes, cursor)
+        for change in changes:
+            if change.op == "snapshot_begin":
+                self._newest.clear()
+            lane = self._run.load.registers.get(change.key)
+            if lane and change.op == "set" and (change.key, change.id) not in self._seen:
+                self._seen.add((change.key, change.id))
+                value = max(change.value) if change.type == "multi" else change.value
+                if value < (newest := self._newest.get(change.key, b"")):
+                    text = f"{time.strftime('%T')} {change.key!r}: {value!r} ({change.id}) follows {newest!r}"
+                    self._run.suspect(lane, self._place, f"the {self._source} is ordered", text)
+                self._newest[change.key] = value
+
+    def differences(self, values):
+        copy = {
+            key: _comparable(Value(kind, content, days_until(at_ms)))
+            for key, (kind, content, at_ms) in self.mirror.content(time.time() * 1000).items()
+        }
+        return differences(copy, {key: _comparable(value) for key, value in values.items()})
+
+
+class Feed(Worker):
+    """Follows one database, and resumes at any node that serves it."""
+
+    def __init__(self, run, place):
+        super().__init__(run, f"feed of {place}", place.region, place.database)
+        self.replay = Replay(run, place, "feed")
+        self._cursor = None
+
+    def stop(self):
+        super().stop()
+        self.replay.mirror.close()
+
+    def restart(self):
+        with self.lock:
+            self._cursor = None
+
+    def act(self):
+        caught_up, deadline = False, time.monotonic() + 1
+        while not caught_up and time.monotonic() < deadline:
+            start = ("CURSOR", self._cursor) if self._cursor else ()
+            reply = self.connection.call("EW.CHANGES", *start, "SNAPSHOT", "WHEN_NEEDED", "FORMAT", "MSGPACK")
+            self._cursor, events, caught_up = reply
+            self.replay.apply(unpack(events))
+
+    def differences(self, values):
+        self.attempt(self.act)
+        with self.lock:
+            return self.replay.differences(values)
+
+
+class Subscriber(Worker):
+    """Collects the keys of `Writer.publish` that it hears of, by their message or their keyspace notification."""
+
+    def __init__(self, run, region):
+        super().__init__(run, "subscriber", region)
+        self._subscribed = None
+
+    def act(self):
+        if self._subscribed is not self.connection:
+            self._subscribed = self.connection
+            self.connection.pipeline([("SUBSCRIBE", CHANNEL), ("PSUBSCRIBE", "__keyevent@*__:set")])
+        with suppress(Frozen):
+            while True:
+                self.run.heard.add(self.connection.receive(0.001)[-1])
+
+
+class Probe(Worker):
+    """Writes at one node while its leader fails. An error means that the pause has exceeded `request_timeout_ms`."""
+
+    def __init__(self, run, node):
+        super().__init__(run, node.name, node.region, PROBE_DATABASE)
+        self._node, self._succeeded = node, time.monotonic()
+
+    def choose_node(self):
+        return self._node
+
+    def act(self):
+        try:
+            self.connection.call("INCR", f"probe:{self.name}")
+        except Failed as error:
+            self.run.report(
+                "a leader's failure is masked", self.name, f"after {time.monotonic() - self._succeeded:.1f} s: {error}"
+            )
+            raise
+        self._succeeded = time.monotonic()

@@ -1,0 +1,202 @@
+"""Running a plan."""
+
+import random
+import sys
+import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+
+from tests.combination import checks
+from tests.combination.cluster import FIRST_REGION, Cluster
+from tests.combination.connection import Failed
+from tests.combination.contents import string
+from tests.combination.findings import Finding, Stuck
+from tests.combination.ledger import Ledger, OneOf
+from tests.combination.load import Load
+from tests.combination.network import WIDE_AREA, Network
+from tests.combination.observers import Feed, Probe, Subscriber
+from tests.combination.sink import Sink
+from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
+from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, MOVE_DATABASE, SWAP_DATABASES, Place
+from tests.combination.tables.faults import FAULTS, TARGETS
+from tests.combination.tables.operations import OPERATIONS
+from tests.support.kafka import running_broker
+
+# Incompressible data in each global database, so that copying one takes time.
+BALLAST_KEYS, BALLAST_BYTES = 50, 8000
+
+
+class Run:
+    """One execution of a plan, with its files in `folder`.
+
+    Nodes and tools run under `python`, and in a mixed cluster every other node under `old_python`. `timed` adds the
+    check that needs spare CPU. `progress` is called with the name of each phase.
+    """
+
+    no_fault = nullcontext()
+
+    def __init__(self, plan, folder, *, python=sys.executable, old_python=None, timed=False, progress=lambda _: None):
+        self.plan, self.ledger, self.load = plan, Ledger(), Load(self)
+        self.findings, self.known_problems = [], set()
+        self.steps_finished = 0
+        self.written = defaultdict(set)  # lane -> types with an acknowledged write
+        self.feeds, self.sink, self.heard = {}, None, set()
+        self.taken_over = set()  # places, since the last checkpoint
+        self._folder, self._python, self._old_python = folder, python, old_python
+        self._timed, self._progress = timed, progress
+        self._subscribers, self._suspicions = {}, []
+        self._failovers = self._failovers_before = self._steps_begun = 0
+        self._phase = "setup"
+
+    def execute(self, final=checks.FINAL):
+        """Run the steps and the `final` checks, and collect `findings`. Only a hang or a crash ends the run early."""
+        with ExitStack() as stack:
+            stack.callback(self._follow, [])  # last, when no paused node can keep a client waiting
+            try:
+                self._start(stack)
+                self._configure(self._rng("setup"))
+                for step in self.plan.steps:
+                    self._perform(step)
+                for name, check in final.items():
+                    self._begin(name)
+                    check(self, self._rng(name))
+            except (Stuck, Failed) as error:
+                self.report("the cluster makes progress", "", str(error))
+            self.count_failovers()
+            self.close_period()
+            checks.no_tracebacks(self)
+        return self
+
+    def places(self, region=None):
+        """The places that a region's clients can select, or all."""
+        regions = [region] if region else self.cluster.regions
+        swapped = SWAP_DATABASES if any(step.operation == "swap" for step in self.plan.steps) else ()
+        fixed = map(Place, (0, MOVE_DATABASE, *swapped))
+        return sorted({*fixed, *(lane.place(each) for lane in self.plan.lanes for each in regions)})
+
+    def follow_regions(self):
+        """Start and stop clients after a region was added or removed."""
+        self._follow(self.cluster.regions)
+
+    # Findings
+
+    def report(self, check, subject, text):
+        self.findings.append(Finding(check, self._steps_begun, self._phase, subject, text))
+
+    def suspect(self, lane, place, check, text):
+        """Report an anomaly at the next checkpoint, unless a failover has turned out to permit it."""
+        self._suspicions.append((lane, place, check, text))
+
+    def count_failovers(self):
+        self._failovers = sum(log.count("home_failover") for log in self.cluster.logs().values())
+
+    def may_lose(self, lane, place):
+        """Whether the keys have got a new owner that, by the manual, may lack the writes since the last checkpoint."""
+        failed_over = lane.failover == "automatic" and self._failovers > self._failovers_before
+        return lane.level not in GLOBAL_LEVELS and (failed_over or place in self.taken_over)
+
+    def close_period(self):
+        suspicions, self._suspicions = self._suspicions, []
+        for lane, place, check, text in suspicions:
+            if not self.may_lose(lane, place):
+                self.report(check, str(lane), text)
+        self._failovers_before = self._failovers
+        self.taken_over.clear()
+        self.load.published.clear()
+
+    # Phases
+
+    def _rng(self, purpose):
+        return random.Random(f"{self.plan.seed} {purpose}")
+
+    def _begin(self, phase):
+        self._phase = phase
+        self.cluster.note(f"== {phase}")
+        self._progress(phase)
+
+    def _start(self, stack):
+        plan = self.plan
+        broker = stack.enter_context(running_broker(self._folder)) if plan.needs_kafka else None
+        options = ["--notify-keyspace-events=E$", "--moves-at-once=64"]
+        options += [f"--kafka-brokers={broker.address}"] if plan.transport == "kafka" else []
+        network = stack.enter_context(closing(Network(WIDE_AREA if plan.transport == "wide area" else None)))
+        cluster = self.cluster = stack.enter_context(closing(Cluster(self._folder, self._python, network, options)))
+        for size in plan.sizes:
+            cluster.add(cluster.unused_region(), size)
+        for node in cluster.nodes[1::2] if plan.release == "mixed" else []:
+            node.python = self._old_python
+        cluster.reference.launch()
+        cluster.start(cluster.nodes)
+        cluster.reference.wait_ready()
+        cluster.wait_ready()
+        if plan.consumer == "sink":
+            self.sink = stack.enter_context(closing(Sink(self, broker)))
+
+    def _configure(self, rng):
+        cluster, lanes, settings = self.cluster, self.plan.lanes, set()
+        home = rng.choice(cluster.regions)
+        for lane in lanes:
+            values = {"scope": "regional"} if lane.is_regional else {}
+            values |= {"home": home, "failover": lane.failover} if lane.failover and not lane.bucket else {}
+            values |= {"maxmemory": CACHE_BYTES, "maxmemory-policy": lane.lifetime} if lane.is_cache else {}
+            settings |= {f"databases.{lane.database}.{name}={value}" for name, value in values.items()}
+        settings.add(f"replication.topology={TOPOLOGIES[self.plan.topology]}")
+        cluster.must("config", "set", *sorted(settings), at=FIRST_REGION)
+        for bucket, failover in sorted({(lane.bucket, lane.failover) for lane in lanes if lane.bucket}):
+            cluster.move_home(bucket, home, f"--failover={failover}")
+        for place, lane in {lane.place(home): lane for lane in lanes if not lane.is_cache}.items():
+            for number in range(BALLAST_KEYS):
+                key, value = b"ballast:%d" % number, rng.randbytes(BALLAST_BYTES)
+                cluster.command(home, place.database, "SET", key, value)
+                self.ledger.expect(place, key, OneOf(string(value)), lane)
+        self.follow_regions()
+        self._begin("no fault")
+        self.load.advance(150)
+        checks.checkpoint(self)
+
+    def _follow(self, regions):
+        self.load.follow(regions)
+        places = self.places() if regions else []
+        for workers, wanted, kind in ((self.feeds, places, Feed), (self._subscribers, regions, Subscriber)):
+            for gone in workers.keys() - set(wanted):
+                workers.pop(gone).stop()
+            for new in set(wanted) - workers.keys():
+                workers[new] = kind(self, new).start(0.4)
+
+    def _perform(self, step):
+        self._steps_begun += 1
+        self._begin(str(step))
+        operation = OPERATIONS[step.operation]
+        if not operation.quiet:
+            self.load.advance(20)
+        operation.perform(self, self._rng(step.number), self._fault(step) if step.fault else self.no_fault)
+        self.load.advance()
+        checks.checkpoint(self)
+        self.steps_finished += 1
+
+    @contextmanager
+    def _fault(self, step):
+        """Inject the step's fault at about the start of the block. The block ends no earlier than the fault."""
+        cluster, rng = self.cluster, self._rng(f"fault {step.number}")
+        fault, target = FAULTS[step.fault], TARGETS[step.target]
+        victims, local = target.choose(cluster, rng), cluster.up(FIRST_REGION)
+        masked = fault.masked and (step.operation, step.target, len(local)) == ("none", "leader", REPLICAS)
+
+        def suffer():
+            # A tool needs about half a second to start, so the fault begins before its work or in the middle of it.
+            time.sleep(rng.choice([0, rng.uniform(0.3, 1.2)]))
+            cluster.note(f"{step.fault}: {[node.name for node in victims]}")
+            with fault.inject(cluster, victims, rng), ExitStack() as probes:
+                for node in local if masked and self._timed else []:
+                    if node not in victims:
+                        probes.callback(Probe(self, node).start(0.02).stop)
+                time.sleep(target.seconds)
+            cluster.note(f"{step.fault} has ended")
+
+        with ThreadPoolExecutor(1) as pool:
+            suffered = pool.submit(suffer)
+            try:
+                yield
+            finally:
+                suffered.result()

@@ -1,0 +1,62 @@
+"""`everwrite kafka-sink` for database 0, and a consumer that replays its topic."""
+
+import base64
+import json
+
+from everwrite.feed.events import Change
+from tests.cluster.processes import HOST, Background
+from tests.combination.findings import Stuck
+from tests.combination.observers import Replay
+from tests.combination.tables.data import Place
+
+TOPIC = "changes"
+
+
+def _change(record):
+    source, row = record["source"], record["after"] or record["before"]
+    if record["op"] == "t":
+        return Change("snapshot_begin")
+
+    def decoded(value):
+        if isinstance(value, str):
+            return base64.b64decode(value) if row.get("encoding") == "base64" else value.encode()
+        if isinstance(value, dict):
+            return {decoded(name): decoded(each) for name, each in value.items()}
+        return [*map(decoded, value)] if isinstance(value, list) else value
+
+    fields = {
+        name: decoded(row.get(name)) for name in ("key", "value", "elements", "expires_at_ms", "fields_expire_at_ms")
+    }
+    return Change(source["event"], type=row["type"], part=source["id"], **fields)
+
+
+class Sink:
+    place = Place(0)
+
+    def __init__(self, run, broker):
+        import confluent_kafka
+        from confluent_kafka.admin import AdminClient, NewTopic
+
+        cluster, settings = run.cluster, {"bootstrap.servers": broker.address}
+        admin = AdminClient(settings)
+        admin.create_topics([NewTopic(TOPIC, 1)])[TOPIC].result()
+        self._replay = Replay(run, self.place, "sink")
+        self._consumer = confluent_kafka.Consumer(settings | {"group.id": "test", "isolation.level": "read_committed"})
+        self._consumer.assign([confluent_kafka.TopicPartition(TOPIC, 0, confluent_kafka.OFFSET_BEGINNING)])
+        nodes = ",".join(f"{HOST}:{node.redis_port}" for node in cluster.nodes)
+        options = [f"--brokers={broker.address}", f"--from=redis://{nodes}", "--snapshot=when_needed"]
+        self._sink = Background(["kafka-sink", TOPIC, *options], cluster.folder, "sink", python=cluster.python)
+
+    def close(self):
+        self._sink.end()
+        self._consumer.close()
+        self._replay.mirror.close()
+
+    def differences(self, values):
+        if self._sink.process.poll() is not None:
+            raise Stuck(f"the sink has exited: {self._sink.output()[-900:]}")
+        while messages := self._consumer.consume(1000, 0.2):
+            self._replay.apply(
+                [_change(json.loads(each.value())) for each in messages if each.value() and not each.error()]
+            )
+        return self._replay.differences(values)

@@ -1,0 +1,1 @@
+"""The rows from which a seed draws its plan."""

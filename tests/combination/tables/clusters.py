@@ -1,0 +1,26 @@
+"""The clusters that a run can start with."""
+
+from dataclasses import dataclass
+
+REGIONS = {"1": 1, "2": 2, "3": 3, "4": 4}
+# The nodes of the first regions. Further regions have one, which keeps a run affordable.
+LAYOUTS = {"single": (1,), "replicated": (3,), "twice replicated": (3, 3), "sharded": (4,)}
+TOPOLOGIES = {"mesh": "mesh", "hub": "hub: r1, r2", "hierarchical": "hierarchical: r0; r1, r2"}
+TRANSPORTS = ("direct", "wide area", "kafka")
+RELEASES = ("current", "mixed")
+CONSUMERS = ("feed", "sink")
+REPLICAS = 3
+
+
+@dataclass(frozen=True)
+class Shape:
+    """What the preconditions of operations and faults know about the cluster before a step."""
+
+    regions: int
+    nodes: int  # of the first region, where rings change and single nodes fail
+    direct: bool
+    mixed: bool
+    homed: bool
+    automatic: bool
+    regional: bool
+    was_sharded: bool

@@ -1,0 +1,95 @@
+"""Every mutating Redis command, in cases: short sequences on new keys.
+
+A case first creates the key A with its type's command. B is a second key, and M an element's name. The expected replies
+and values come from a single node without faults, so a case must be deterministic, with TTLs of whole days. The reply
+of a command that starts with ~ is not compared. `words_of` has the other placeholders.
+"""
+
+from typing import NamedTuple
+
+# fmt: off
+TYPES = {
+    "string": ("SET A 10", [
+        "APPEND A M", "DECR A", "DECRBY A 3", "DELEX A IFEQ 10", "DELIFEQ A 10", "GETDEL A", "GETEX A EX 86400",
+        "GETSET A M", "INCR A; INCRBY A 5", "INCRBYFLOAT A 0.5", "MSET A 1 B 2", "MSETEX 2 A 1 B 2 EX 86400",
+        "DEL A; MSETNX A 1 B 2", "PSETEX A 86400000 x", "SET A M GET", "SETEX A 86400 x", "SETNX A x; SETNX B y",
+        "SETRANGE A 2000 x; APPEND A y", "BITFIELD A INCRBY u8 0 1", "BITOP NOT B A", "SETBIT A 30 1",
+        "EW.CAS A 10 11", "EW.ONCE ID INCR A; EW.ONCE ID INCR A", "EW.GROUP INCREMENTS A B",
+        "~EW.SIBLINGS A; EW.RESOLVE A CONTEXT x", "~DUMP A; RESTORE B 0 REPLY",
+    ]),
+    "map": ("HSET A f 1 M 2", [
+        "HDEL A M", "HEXPIRE A 86400 FIELDS 1 f", "HEXPIREAT A TOMORROW FIELDS 1 f", "HGETDEL A FIELDS 1 M",
+        "HGETEX A EX 86400 FIELDS 1 f", "HINCRBY A M 2", "HINCRBYFLOAT A f 0.5", "HMSET A g 3",
+        "HPEXPIRE A 86400000 FIELDS 1 f; HPERSIST A FIELDS 1 f", "HPEXPIREAT A TOMORROW_MS FIELDS 1 f",
+        "HSETEX A EX 86400 FIELDS 1 f 5", "HSETNX A M 3",
+    ]),
+    "set": ("SADD A x M", [
+        "SDIFFSTORE B A B", "SADD B x; SINTERSTORE B A B", "SMOVE A B M", "SREM A x; SPOP A", "SUNIONSTORE B A",
+    ]),
+    "sequence": ("RPUSH A x M z", [
+        "LINSERT A BEFORE M y", "LMOVE A B LEFT RIGHT", "LMPOP 2 B A LEFT", "LPOP A", "LPUSH A v; LPUSHX A w",
+        "LREM A 0 M", "LSET A 1 y", "LTRIM A 1 1", "RPOP A; RPUSHX A y", "RPOPLPUSH A B", "SORT A ALPHA STORE B",
+        "BLMOVE A B LEFT LEFT 1", "BLMPOP 1 1 A RIGHT", "BLPOP A 1", "BRPOP B A 1", "BRPOPLPUSH A B 1",
+    ]),
+    "sorted set": ("ZADD A 1 x 2 M 3 z", [
+        "ZDIFFSTORE B 1 A", "ZINCRBY A 2 M", "ZINTERSTORE B 1 A", "ZMPOP 1 A MIN", "ZPOPMAX A; ZPOPMIN A",
+        "ZRANGESTORE B A 0 1", "ZREM A M", "ZREMRANGEBYLEX A - +", "ZREMRANGEBYRANK A 0 0", "ZREMRANGEBYSCORE A 2 3",
+        "ZUNIONSTORE B 2 A B", "BZMPOP 1 1 A MAX", "BZPOPMAX A 1; BZPOPMIN A 1",
+        "GEOADD A 13 38 p; GEORADIUS A 13 38 1 km STORE B", "GEOADD A 13 38 p; GEORADIUSBYMEMBER A p 1 km STORE B",
+        "GEOADD A 13 38 p; GEOSEARCHSTORE B A FROMMEMBER p BYRADIUS 1 km",
+    ]),
+    "stream": ("XADD A 1-1 M x", [
+        "XADD A 2-1 f y; XDEL A 1-1", "XADD A 2-1 f y; XDELEX A IDS 1 1-1", "XADD A 2-1 f y; XTRIM A MAXLEN 1",
+        "XSETID A 5-1", "XGROUP CREATE A g 0; XGROUP CREATECONSUMER A g c; XGROUP DELCONSUMER A g c",
+        "XGROUP CREATE A g 0; XGROUP SETID A g 1-1; XGROUP DESTROY A g",
+        *(f"XGROUP CREATE A g 0; XREADGROUP GROUP g c STREAMS A >; {last}" for last in (
+            "XACK A g 1-1", "XACKDEL A g IDS 1 1-1", "XAUTOCLAIM A g d 0 0", "XCLAIM A g d 0 1-1",
+        )),
+    ]),
+    "json": ('JSON.SET A $ {"a":[1,2],"n":2,"s":"x","t":true,"":{}}', [
+        "JSON.ARRAPPEND A $.a 3; JSON.ARRINSERT A $.a 1 4", "JSON.ARRPOP A $.a", "JSON.ARRTRIM A $.a 1 1",
+        "JSON.CLEAR A $.a", "JSON.DEL A $.s; JSON.FORGET A $.t", 'JSON.MERGE A $ {"n":null,"o":{"p":1}}',
+        "JSON.MSET A $.n 5 B $ [1]", "JSON.NUMINCRBY A $.n 2; JSON.NUMMULTBY A $.n 3", 'JSON.STRAPPEND A $.s "y"',
+        "JSON.TOGGLE A $.t",
+    ]),
+    "hyperloglog": ("PFADD A x M", ["PFADD B y; PFMERGE B A"]),
+    "multi": ("EW.SETMULTI A x", ["EW.SETMULTI A M"]),
+    "flag": ("EW.SETFLAG A 1", ["EW.SETFLAG A 0"]),
+    "max": ("EW.SETMAX A 5", ["EW.SETMAX A 7; EW.SETMAX A 6"]),
+    "min": ("EW.SETMIN A 5", ["EW.SETMIN A 3; EW.SETMIN A 4"]),
+    "bounded counter": ("~EW.BCOUNTER A MIN 0 ADD 100", ["INCRBY A 5; DECRBY A 2", "~EW.QUOTA B 1000 86400"]),
+}
+FOR_EVERY_TYPE = [
+    "COPY A B", "RENAME A B", "RENAMENX A B", "MOVE A DATABASE", "DEL A", "UNLINK A B", "EXPIRE A 86400; PERSIST A",
+    "PEXPIRE A 86400000", "EXPIREAT A TOMORROW", "PEXPIREAT A TOMORROW_MS",
+]
+AT_SERIAL = {
+    "SET", "GETDEL", "DEL", "DELIFEQ", "DELEX", "INCR", "INCRBY", "DECR", "DECRBY", "EXPIRE", "PEXPIRE", "EXPIREAT",
+    "PEXPIREAT", "PERSIST", "EW.CAS",
+}
+# fmt: on
+
+
+class Case(NamedTuple):
+    type: str
+    commands: tuple[str, ...]
+
+    @property
+    def names(self):
+        return {command.lstrip("~").split()[0] for command in self.commands}
+
+
+CASES = [
+    Case(name, (create, *rest.split("; "))) for name, (create, own) in TYPES.items() for rest in own + FOR_EVERY_TYPE
+]
+
+
+def cases_of(lane):
+    if lane.is_cache:
+        return []
+    if lane.level == "SERIAL":
+        return [case for case in CASES if case.names <= AT_SERIAL]
+    if lane.level == "ONE":
+        # A second command might run at a replica that lacks the first.
+        return [Case(name, (create,)) for name, (create, _) in TYPES.items()]
+    return [case for case in CASES if "EW.CAS" not in case.names]

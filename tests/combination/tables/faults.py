@@ -1,0 +1,114 @@
+"""The faults, and the nodes that they hit.
+
+A fault is a generator of `(cluster, victims, rng)`: it injects the fault, yields while that lasts, and undoes it.
+"""
+
+import signal
+from collections.abc import Callable
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from tests.combination.connection import Connection, Failed
+from tests.combination.network import SLOW
+from tests.combination.tables.clusters import REPLICAS
+
+
+class Target(NamedTuple):
+    choose: Callable  # (cluster, rng) -> nodes
+    needs: Callable  # (shape) -> bool
+    seconds: float  # long enough for the failover that it provokes
+
+
+def _follower(cluster, rng):
+    leader = cluster.leader()
+    return [rng.choice([node for node in cluster.up(leader.region) if node is not leader])]
+
+
+TARGETS = {
+    "leader": Target(lambda cluster, rng: [cluster.leader()], lambda shape: shape.nodes >= REPLICAS, 4),
+    "follower": Target(_follower, lambda shape: shape.nodes >= REPLICAS, 2),
+    "region": Target(lambda cluster, rng: cluster.up(rng.choice(cluster.up()).region), lambda shape: True, 3),
+    "home": Target(lambda cluster, rng: cluster.up(cluster.automatic_home()), lambda shape: shape.automatic, 11),
+}
+
+
+class Fault(NamedTuple):
+    inject: Callable
+    needs: Callable  # (shape, name of the target) -> bool
+    masked: bool  # at a leader, it causes no error for clients of the other nodes
+
+
+FAULTS = {}
+
+
+def fault(name, needs=lambda shape, target: True, *, masked=False):
+    def register(function):
+        FAULTS[name] = Fault(contextmanager(function), needs, masked)
+        return function
+
+    return register
+
+
+def has_links(shape, target):
+    return target in ("leader", "follower") or (shape.regions > 1 and shape.direct)
+
+
+def _outbound(cluster, victims):
+    return {(victim.name, node.name) for victim in victims for node in cluster.nodes if node not in victims}
+
+
+def _inbound(cluster, victims):
+    return {pair[::-1] for pair in _outbound(cluster, victims)}
+
+
+@fault("kill", masked=True)
+def kill(cluster, victims, rng):
+    cluster.kill(victims)
+    yield
+    cluster.start(victims)
+
+
+@fault("pause", masked=True)
+def pause(cluster, victims, rng):
+    cluster.signal(victims, signal.SIGSTOP)
+    yield
+    cluster.signal(victims, signal.SIGCONT)
+
+
+@fault("cut", has_links, masked=True)
+def cut(cluster, victims, rng):
+    cluster.network.block(_inbound(cluster, victims) | _outbound(cluster, victims))
+    yield
+    cluster.network.heal(reset=rng.random() < 0.7)
+
+
+@fault("cut inbound", has_links, masked=True)
+def cut_inbound(cluster, victims, rng):
+    cluster.network.block(_inbound(cluster, victims))
+    yield
+    cluster.network.heal(reset=rng.random() < 0.5)
+
+
+@fault("cut outbound", has_links, masked=True)
+def cut_outbound(cluster, victims, rng):
+    cluster.network.block(_outbound(cluster, victims))
+    yield
+    cluster.network.heal(reset=rng.random() < 0.5)
+
+
+@fault("slow links", has_links)
+def slow_links(cluster, victims, rng):
+    cluster.network.throttle(_inbound(cluster, victims) | _outbound(cluster, victims), SLOW)
+    yield
+    cluster.network.heal(reset=False)
+
+
+@fault("long outage", lambda shape, target: target != "region" or shape.regions > 1)
+def long_outage(cluster, victims, rng):
+    """The outage outlasts the retained log, so the victims need a resync."""
+    cluster.kill(victims)
+    yield
+    for node in cluster.up():
+        with suppress(Failed), Connection(node) as connection:
+            connection.call("EW.COMPACT", "TRUNCATE")
+    cluster.start(victims)

@@ -1,0 +1,365 @@
+"""What an operator does, as the manual describes it.
+
+An operation is a function of `(run, rng, fault)`. It starts just after a checkpoint, with the clients running unless it
+is `quiet`. It enters `fault` once, around the part that the step's fault is to overlap.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from tests.combination import checks, copies
+from tests.combination.cluster import FIRST_REGION
+from tests.combination.connection import Connection
+from tests.combination.contents import read_database, string
+from tests.combination.findings import until
+from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
+from tests.combination.tables.data import ALIAS_DATABASE, SCOPES, SWAP_DATABASES, Place
+
+LIBRARY = "#!lua name=combination\nredis.register_function('one', function() return 1 end)"
+
+
+class Operation(NamedTuple):
+    perform: Callable
+    commands: tuple[str, ...]  # of Redis and of the command line, for the test of completeness
+    needs: Callable  # (shape) -> bool
+    leaves: Callable  # (shape) -> the shape afterwards
+    quiet: bool
+
+
+OPERATIONS = {}
+
+
+def operation(name, *commands, needs=lambda shape: True, leaves=lambda shape: shape, quiet=False, **arguments):
+    def register(function):
+        OPERATIONS[name] = Operation(partial(function, **arguments), commands, needs, leaves, quiet)
+        return function
+
+    return register
+
+
+def _has_linked_regions(shape):
+    return shape.regions > 1 and shape.direct
+
+
+@operation("none")
+def none(run, rng, fault):
+    with fault:
+        run.load.advance()
+
+
+# Rings
+
+
+def _change_ring(cluster, fault, options, leaving=()):
+    wanted = {node.name for node in cluster.up(FIRST_REGION) if node not in leaving}
+    asked = next(node for node in cluster.up(FIRST_REGION) if node not in leaving)
+
+    def is_finished():
+        ring = cluster.get(asked, "/v1/ring")
+        return not ring["change"] and {node["name"] for node in ring["nodes"]} == wanted
+
+    with fault:
+        cluster.must("ring", "apply", *options, "--wait", at=asked, done=is_finished)
+    until(is_finished, "the rebalance ends")
+
+
+def _grown(shape):
+    return replace(shape, nodes=max(REPLICAS, shape.nodes + 1), was_sharded=shape.nodes >= REPLICAS)
+
+
+@operation("grow", "ring apply", needs=lambda shape: shape.nodes < 5, leaves=_grown)
+def grow(run, rng, fault):
+    cluster = run.cluster
+    added = cluster.add(FIRST_REGION, max(1, REPLICAS - len(cluster.up(FIRST_REGION))), "--join=true")
+    cluster.start(added)
+    _change_ring(cluster, fault, [f"--add={node.name}={cluster.network.address(node)}" for node in added])
+
+
+@operation("shrink", needs=lambda shape: shape.nodes > REPLICAS, leaves=lambda old: replace(old, nodes=old.nodes - 1))
+def shrink(run, rng, fault):
+    old = rng.choice(run.cluster.up(FIRST_REGION))
+    _change_ring(run.cluster, fault, [f"--remove={old.name}"], [old])
+    run.cluster.stop([old])
+    run.cluster.remove([old])
+
+
+@operation("replace node", needs=lambda shape: shape.nodes >= REPLICAS, quiet=True)
+def replace_node(run, rng, fault):
+    cluster = run.cluster
+    old = rng.choice(cluster.up(FIRST_REGION))
+    cluster.remove([old])
+    run.load.resume()
+    [new] = cluster.add(FIRST_REGION, 1, "--join=true")
+    cluster.start([new])
+    _change_ring(cluster, fault, [f"--replace={old.name}={new.name}={cluster.network.address(new)}"])
+
+
+@operation("pin", "ring pin", needs=lambda shape: not shape.was_sharded)
+def pin(run, rng, fault):
+    with fault:
+        run.cluster.must("ring", "pin", f"--database={rng.choice(run.plan.lanes).database}", at=FIRST_REGION)
+
+
+@operation("repair", "repair", "region converged", needs=lambda shape: shape.regions * shape.nodes > 1)
+def repair(run, rng, fault):
+    with fault:
+        run.cluster.must("repair", "--thorough", at=rng.choice(run.cluster.nodes))
+        run.cluster.must("region", "converged", at=FIRST_REGION)
+
+
+@operation("upgrade", needs=lambda shape: shape.mixed, leaves=lambda shape: replace(shape, mixed=False))
+def upgrade(run, rng, fault):
+    cluster = run.cluster
+    old = [node for node in cluster.nodes if node.python != cluster.python]
+    for node in old:
+        cluster.stop([node])
+        node.python = cluster.python
+        cluster.start([node])
+        if node is not old[-1]:
+            cluster.wait_ready()
+    with fault:  # new features turn on now
+        cluster.wait_ready()
+
+
+# Regions
+
+
+def _vacate(run, rng):
+    """Choose a region other than the first, and move its homes away."""
+    cluster = run.cluster
+    region = rng.choice(cluster.regions[1:])
+    for home in cluster.homes():
+        if home["region"] == region:
+            cluster.move_home(home["database"] or home["prefix"], FIRST_REGION)
+    return region
+
+
+@operation("drain", "region drain", "region restore", needs=_has_linked_regions)
+def drain(run, rng, fault):
+    region = _vacate(run, rng)
+    with fault:
+        run.cluster.must("region", "drain", region, f"--to={FIRST_REGION}", at=FIRST_REGION)
+        run.load.advance()
+    run.cluster.must("region", "restore", region, at=FIRST_REGION)
+
+
+@operation("fail region", "region fail", needs=lambda shape: shape.regions > 1)
+def fail_region(run, rng, fault):
+    region = rng.choice(run.cluster.regions[1:])
+    with fault:
+        run.cluster.must("region", "fail", region, "--force", at=FIRST_REGION)
+        run.load.advance()
+    run.cluster.must("region", "restore", region, at=FIRST_REGION)
+
+
+@operation(
+    "add region",
+    needs=lambda shape: shape.regions < 4 and shape.direct,
+    leaves=lambda shape: replace(shape, regions=shape.regions + 1),
+)
+def add_region(run, rng, fault):
+    added = run.cluster.add(run.cluster.unused_region(), 1)
+    with fault:
+        run.cluster.start(added)
+    run.cluster.wait_ready()
+    run.follow_regions()
+
+
+@operation(
+    "expel region",
+    "region expel",
+    needs=lambda shape: shape.regions > (3 if shape.automatic else 1),
+    leaves=lambda shape: replace(shape, regions=shape.regions - 1),
+    quiet=True,
+)
+def expel_region(run, rng, fault):
+    cluster = run.cluster
+    region = _vacate(run, rng)
+    cluster.must("config", "lead", FIRST_REGION, at=FIRST_REGION)
+    cluster.remove(cluster.up(region))
+    run.follow_regions()
+    run.load.resume()
+    with fault:
+        said = cluster.must("region", "expel", region, at=FIRST_REGION)
+    checks.abandoned_instances_are_reported(run, region, said)
+
+
+@operation("replace region", needs=_has_linked_regions, quiet=True)
+def replace_region(run, rng, fault):
+    expel_region(run, rng, run.no_fault)
+    add_region(run, rng, fault)
+
+
+@operation("change topology", "config set", needs=lambda shape: shape.regions > 2)
+def change_topology(run, rng, fault):
+    topology = rng.choice([*TOPOLOGIES.values()])
+    regions = run.cluster.regions
+    topology = topology.replace("r2", regions[2]).replace("r1", regions[1])
+    with fault:
+        run.cluster.must("config", "set", f"replication.topology={topology}", at=FIRST_REGION)
+
+
+# Ownership
+
+
+@operation("move home", "home move", needs=lambda shape: shape.homed and shape.regions > 1, clear=False)
+@operation("clear home", "home clear", needs=lambda shape: shape.homed and shape.regions > 1, clear=True)
+def move_home(run, rng, fault, clear):
+    cluster = run.cluster
+    homes = cluster.homes()
+    with fault:
+        for home in homes:
+            keys = home["database"] or home["prefix"]
+            if clear:
+                cluster.must("home", "clear", *["--database"] * bool(home["database"]), keys, at=FIRST_REGION)
+            region = rng.choice([region for region in cluster.regions if region != home["region"]])
+            cluster.move_home(keys, region, f"--failover={home['failover']}")
+
+
+def _can_take_over(shape):
+    return shape.regional and shape.regions > 1
+
+
+@operation("take over", "database take-over", "database discard", needs=_can_take_over, disturbed="take-over")
+@operation("hand back", "database hand-back", needs=_can_take_over, disturbed="hand-back")
+def take_over(run, rng, fault, disturbed):
+    """Take an instance over and hand it back. Its region is down meanwhile, if the others are a majority."""
+    cluster = run.cluster
+    place = Place(SCOPES["regional"].database, rng.choice(cluster.regions[1:]))
+    lost = cluster.up(place.region) if len(cluster.regions) > 2 else []
+    before = run.ledger.settled[place]
+    cluster.must("config", "lead", FIRST_REGION, at=FIRST_REGION)
+    run.taken_over.add(place)
+    cluster.kill(lost)
+
+    def move(verb, *options, held):
+        def is_done():
+            settings = cluster.get(cluster.first_up(FIRST_REGION), "/v1/config")["settings"]
+            instance = settings.get("instances", {}).get(f"{place.database}/{place.region}", {})
+            return bool(instance.get("holder")) == held and not instance.get("moving")
+
+        with fault if verb == disturbed else run.no_fault:
+            cluster.must("database", verb, *place, *options, at=FIRST_REGION, done=is_done)
+
+    move("take-over", f"--as={ALIAS_DATABASE}", *["--force"] * (not lost), held=True)
+    served = until(lambda: [read_database(cluster.first_up(FIRST_REGION), ALIAS_DATABASE)], "the holder serves")[0]
+    cluster.start(lost)
+    run.load.advance()
+    move("hand-back", held=False)
+    run.feeds[place].restart()
+    checks.checkpoint(run)
+    copies.compare(run, "take-over", place, before, served)
+    cluster.must("database", "discard", *place, "--force", at=FIRST_REGION)
+
+
+# Data
+
+
+def _restore(run, *options, at):
+    run.load.replace_registers()
+    for lane in run.plan.lanes:
+        if lane.lifetime == "noeviction":  # a full database would refuse the restore
+            run.cluster.must("config", "set", f"databases.{lane.database}.maxmemory=0", at=FIRST_REGION)
+    for region in at[:-1]:
+        run.cluster.tool("restore", *options, at=region)
+    run.cluster.must("restore", *options, at=at[-1])
+
+
+@operation("flush all", "FLUSHALL", quiet=True, command="FLUSHALL")
+@operation("flush database", "FLUSHDB", quiet=True, command="FLUSHDB")
+def flush(run, rng, fault, command):
+    """Flush by mistake, go on working, and undo the flush."""
+    cluster, ledger = run.cluster, run.ledger
+    regions = rng.sample(cluster.regions, len(cluster.regions))
+    backed_up, flushing, database = regions[0], regions[-1], rng.choice(run.plan.lanes).database
+    backup, before = cluster.new_path("backup"), dict(ledger.settled)
+    flushed = [place for place in run.places(flushing) if command == "FLUSHALL" or place.database == database]
+    cluster.must("backup", backup, at=backed_up)
+    with fault:
+        cluster.command(flushing, database, command)
+    for place in flushed:
+        ledger.replace(place, {})
+    run.load.forget_versions()
+    checks.checkpoint(run)
+    # The restore may be refused in the region that is backed up, but not in the one that flushed.
+    _restore(run, backup, "--before-flush", "--existing=overwrite", at=[*dict.fromkeys([backed_up, flushing])])
+    for place in flushed:
+        ledger.replace(place, ledger.settled[place] | before[place])
+
+
+@operation("restore", "restore", quiet=True)
+def restore(run, rng, fault):
+    cluster = run.cluster
+    region, backup, before = rng.choice(cluster.regions), cluster.new_path("backup"), dict(run.ledger.settled)
+    cluster.must("backup", backup, at=rng.choice(cluster.regions))
+    run.load.advance()
+    checks.checkpoint(run)
+    with fault:
+        _restore(run, backup, "--existing=replace", at=[region])
+    for place in run.places(region):
+        run.ledger.replace(place, before[place])
+
+
+@operation("backup", "backup")
+def backup(run, rng, fault):
+    region, before = rng.choice(run.cluster.regions), dict(run.ledger.settled)
+    path = run.cluster.new_path("backup")
+    with fault:
+        run.cluster.must("backup", path, at=region)
+    checks.checkpoint(run)
+    copies.check_backup(run, path, rng.choice(run.cluster.regions), before)
+
+
+@operation("export", "export")
+def export(run, rng, fault):
+    node, before = rng.choice(run.cluster.nodes), dict(run.ledger.settled)
+    path = run.cluster.new_path("export")
+    with fault:
+        said = run.cluster.must("export", path, f"--from={copies.url(node)}", done=path.exists)
+    checks.checkpoint(run)
+    copies.check_export(run, path, node.region, before, said)
+
+
+@operation("import", "import", quiet=True)
+def import_(run, rng, fault):
+    node = rng.choice(run.cluster.nodes)
+    path, contents = copies.make_dump(run, node.region)
+    for place, values in contents.items():
+        run.ledger.replace(place, run.ledger.settled[place] | values)
+    run.load.resume()
+    with fault:
+        run.cluster.must("import", path, f"--to={copies.url(node)}")
+
+
+@operation("swap", "SWAPDB", needs=lambda shape: shape.nodes <= REPLICAS)
+def swap(run, rng, fault):
+    one, other = map(Place, SWAP_DATABASES)
+    key, before = b"swapped:%d" % rng.getrandbits(32), dict(run.ledger.settled)
+    run.cluster.command(FIRST_REGION, one.database, "SET", key, "x")
+    with Connection(run.cluster.leader()) as connection:
+        connection.call("SWAPDB", *SWAP_DATABASES)
+    run.ledger.replace(one, before[other])
+    run.ledger.replace(other, before[one] | {key: string(b"x")})
+    with fault:  # only its replication, because a swap of unknown outcome cannot be retried
+        run.load.advance()
+
+
+@operation("functions", "FUNCTION LOAD", "FUNCTION DELETE", "FUNCTION RESTORE", "FUNCTION FLUSH")
+def functions(run, rng, fault):
+    cluster = run.cluster
+
+    def change(*words, libraries):
+        cluster.command(rng.choice(cluster.regions), 0, "FUNCTION", *words)
+        until(
+            lambda: all(len(cluster.command(each, 0, "FUNCTION", "LIST")) == libraries for each in cluster.regions),
+            f"FUNCTION {words[0]} reaches every region",
+        )
+
+    change("LOAD", "REPLACE", LIBRARY, libraries=1)
+    payload = cluster.command(FIRST_REGION, 0, "FUNCTION", "DUMP")
+    change("DELETE", "combination", libraries=0)
+    with fault:
+        change("RESTORE", payload, "REPLACE", libraries=1)
+    change("FLUSH", libraries=0)

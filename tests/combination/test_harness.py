@@ -1,0 +1,68 @@
+"""The parts of the combination test that need no processes."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.combination.contents import Value, string
+from tests.combination.ledger import Contended, GrowingSet, Ledger, OneOf, Register, Sum
+from tests.combination.pairs import pairs_of, report
+from tests.combination.plan import Plan, Step, draw
+from tests.combination.shrink import shrink
+from tests.combination.tables.data import Lane, Place
+
+LANES = Lane("global", "ALL", "lww", "plain", "ttl"), Lane("regional", "ONE", "custom", "long", "permanent")
+STEPS = Step(1, "backup", "cut", "leader"), Step(2, "grow", "pause", "region"), Step(3, "shrink", "kill", "leader")
+PLAN = Plan(0, "2", "replicated", "mesh", "direct", "current", "feed", LANES, STEPS)
+
+
+def members(names):
+    return Value("set", dict.fromkeys(names, True))
+
+
+@pytest.mark.parametrize(
+    ("kind", "make", "base", "updates", "right", "wrong"),
+    [
+        (Register, string, "a", "bcd", "cd", "abe"),
+        (Contended, string, "a", "bcd", "bcd", "ae"),
+        (GrowingSet, members, "a", "bcd", ["abc", "abcd"], ["bc", "abd", "abce"]),
+        (Sum, string, b"1", [10, 100, 1000], [b"111", b"1111"], [b"110", b"101", b"121", b"2111"]),
+    ],
+)
+def test_acknowledged_updates_are_required_and_unknown_ones_optional(kind, make, base, updates, right, wrong):
+    expectation = kind(make(base))
+    expectation.acknowledged, expectation.unknown = list(updates[:2]), list(updates[2:])
+    assert all(expectation.allows(make(each)) for each in right)
+    assert not any(map(expectation.allows, [None, *map(make, wrong)]))
+
+
+def test_the_ledger_finds_lost_changed_and_invented_keys():
+    ledger, place, value = Ledger(), Place(0), string(b"x")
+    ledger.replace(place, dict.fromkeys(["kept", "lost", "deleted", "expires"], value))
+    ledger.expect(place, "deleted", OneOf(None), LANES[0])
+    found = dict.fromkeys(["kept", "deleted", "invented"], value) | {"expires": string(b"x", 1)}
+    assert [key for key, *_ in ledger.violations(place, found)] == ["deleted", "expires", "invented", "lost"]
+
+
+def test_fewer_steps_are_a_prefix_of_the_plan():
+    assert draw(7, 2) == replace(draw(7), steps=draw(7).steps[:2])
+
+
+def test_shrinking_keeps_the_cause_and_its_precondition():
+    short = shrink(PLAN, lambda plan: STEPS[2] in plan.steps and LANES[1] in plan.lanes, 50)
+    assert (short.lanes, short.steps) == (LANES[1:], (Step(2, "grow"), STEPS[2]))
+
+
+def test_shrinking_keeps_to_its_budget():
+    tried = []
+    assert shrink(PLAN, tried.append, 3) == PLAN
+    assert len(tried) == 3
+
+
+def test_only_rows_that_met_are_a_pair():
+    pairs = pairs_of(PLAN, {LANES[0]: {"set"}})
+    assert {("operation=backup", "fault=cut"), ("level=ALL", "type=set"), ("type=set", "fault=kill")} <= pairs
+    assert not {("operation=backup", "fault=kill"), ("level=ALL", "type=json"), ("level=ONE", "fault=cut")} & pairs
+    assert ("scope=global", "level=ONE") not in pairs_of(PLAN)
+    missing = report(pairs - {("level=ALL", "type=set")}, pairs)
+    assert missing == f"level=ALL has not run with: type=set\n{len(pairs) - 1} of {len(pairs)} pairs have run"
