@@ -191,6 +191,8 @@ class Node:
             opened.callback(close_all, redis)
             clustered = listen(config.host, cluster_port(config), "redis_cluster_port") if config.redis_cluster else []
             opened.callback(close_all, clustered)
+            sentinel = listen(config.host, config.sentinel_port, "sentinel_port") if config.sentinel_port else []
+            opened.callback(close_all, sentinel)
             http = listen(config.host, config.http_port, "http_port")
             opened.callback(close_all, http)
             peers = listen(config.peer_host, config.peer_port, "peer_port") if config.certs is not None else []
@@ -202,7 +204,8 @@ class Node:
                 frontend.add_listener(unix)
             opened.callback(close_frontend, frontend)
             opened.callback(self.conflicts.journal.close)
-            for name, sockets in (("redis", redis), ("http", http), ("peer", peers), ("cluster", clustered)):
+            listening = {"redis": redis, "http": http, "peer": peers, "cluster": clustered, "sentinel": sentinel}
+            for name, sockets in listening.items():
                 if sockets:
                     self.ports[name] = sockets[0].getsockname()[1]
             self.failover.health.addresses.own = own_listeners(config, self.ports)
@@ -215,8 +218,9 @@ class Node:
                 self._nursery = nursery
                 loop = NativeLoop()
                 await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
-                for sock in (*redis, *clustered):
-                    frontend.add_listener(sock, tls.redis_context if tls is not None else None, sock in clustered)
+                context = tls.redis_context if tls is not None else None
+                for sock in (*redis, *clustered, *sentinel):
+                    frontend.add_listener(sock, context, sock in clustered, sock in sentinel)
                 if tls is not None:
                     nursery.start_soon(tls.run)
                 self.store.writers_look = True

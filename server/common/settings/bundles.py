@@ -215,7 +215,8 @@ def _create_secrets(directory: Path, cluster: str) -> None:
 
 
 def _hosts(cluster: Cluster, member: Member, config: NodeConfig) -> list[str]:
-    advertised = [split_address(each)[0] for each in (config.client_address, config.redis_cluster_address) if each]
+    addresses = config.client_address, config.redis_cluster_address, config.sentinel_address
+    advertised = [split_address(each)[0] for each in addresses if each]
     return list(dict.fromkeys([member.address, *advertised, *cluster.client_names, *certs.DEFAULT_HOSTS]))
 
 

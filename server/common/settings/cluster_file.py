@@ -29,7 +29,8 @@ PORT_STEP: Final = 10
 SHARED_HOST_BLOCK_CACHE_BYTES: Final = 256 << 20
 
 _PORTS: Final = ("redis_port", "http_port", "peer_port")
-_ADDRESSES: Final = ("peer_address", "client_address", "redis_cluster_address", "agent_check")
+_ALL_PORTS: Final = (*_PORTS, "redis_cluster_port", "sentinel_port")
+_ADDRESSES: Final = ("peer_address", "client_address", "redis_cluster_address", "sentinel_address", "agent_check")
 _KEYS: Final = ["cluster", "client_names", "client_tls", "nodes_per_host", "settings", "regions"]
 _GENERATED: Final = ("cluster", "region", "node", "peers", "join", "auto_join", "certs", "token_keys", "password_file")
 _DEFAULTS: Final = NodeConfig()
@@ -193,7 +194,7 @@ def _nodes_of_host(host: Member, count: int) -> Iterator[Member]:
         step = PORT_STEP * (number - 1)
         # One name server answers for the host.
         settings = {path: value for path, value in first.settings.items() if not path.startswith("dns.")}
-        settings |= {path: port + step for path in (*_PORTS, "redis_cluster_port") if (port := host.setting(path))}
+        settings |= {path: port + step for path in _ALL_PORTS if (port := host.setting(path))}
         for path in filter(host.setting, _ADDRESSES):
             name, port = split_host_port(host.setting(path))
             settings[path] = join_host_port(name, port + step)
@@ -212,7 +213,7 @@ def _host_problems(members: tuple[Member, ...]) -> Iterator[str]:
         if not _is_name(member.name) or names.count(member.name) > 1:
             yield f"node {member.number} of a host would be named {member.name}, which is too long or taken"
         addresses = [int(member.setting(path).rpartition(":")[2]) for path in _ADDRESSES if member.setting(path)]
-        if max(*addresses, *map(member.setting, (*_PORTS, "redis_cluster_port"))) > 65535:
+        if max(*addresses, *map(member.setting, _ALL_PORTS)) > 65535:
             yield f"the ports of {member.name} would be above 65535"
         rack = racks.setdefault(member.address.lower(), member.setting("rack"))
         if rack != member.setting("rack") and not is_loopback(member.address):

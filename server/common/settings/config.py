@@ -441,7 +441,7 @@ def _convert(path: str, value: Any, origin: str, problems: list[str], *, hint: A
             converted = normalize_topology(converted)
         elif path == "notify_keyspace_events":
             converted = normalize_keyspace_events(converted)
-        elif path in ("client_address", "redis_cluster_address") and converted:
+        elif path in ("client_address", "redis_cluster_address", "sentinel_address") and converted:
             converted = normalize_address(converted, _CLIENT_SCHEMES)
         elif path.endswith("roles") and len(set(converted)) < len(converted):
             raise ValueError
@@ -523,7 +523,13 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
         )
         yield "host", text
     ports: dict[int, str] = {}
-    for path in ("redis_port", "http_port", "peer_port", *["redis_cluster_port"] * config.redis_cluster):
+    for path in (
+        "redis_port",
+        "http_port",
+        "peer_port",
+        "sentinel_port",
+        *["redis_cluster_port"] * config.redis_cluster,
+    ):
         port = cluster_port(config) if path == "redis_cluster_port" else getattr(config, path)
         if port and port in ports:
             other = ports[port]

@@ -485,6 +485,23 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             "the same."
         ),
     ] = False
+    sentinel_port: Annotated[
+        Port, msgspec.Meta(description="Port on which the node is only a Redis Sentinel, usually 26379. 0: none.")
+    ] = 0
+    sentinel_address: Annotated[
+        str,
+        msgspec.Meta(
+            description="Address that this node advertises for sentinel_port.",
+            extra={"allowed": "HOST:PORT, or [IPv6]:PORT", "default": "<host of client_address>:<sentinel_port>"},
+        ),
+    ] = ""
+    redis_port_discovery: Annotated[
+        bool,
+        msgspec.Meta(
+            description="Answer SENTINEL and CLUSTER on the Redis port too. If false, that port appears as a "
+            "standalone Redis, and only sentinel_port and redis_cluster_port answer them."
+        ),
+    ] = True
     follower_role: Annotated[
         Literal["master", "replica"],
         msgspec.Meta(description="Role that a follower reports in ROLE, HELLO and INFO. It accepts writes with both."),

@@ -61,7 +61,10 @@ def client_address(config: NodeConfig, port: int | None) -> str:
 def own_listeners(config: NodeConfig, ports: Mapping[str, int]) -> Listeners:
     """What a node with these ports tells others of where it takes clients."""
     cluster = (config.redis_cluster_address or f":{ports['cluster']}") if "cluster" in ports else ""
-    return listeners_of(config.host, ports, config.agent_check, client_address(config, ports["redis"]), cluster)
+    sentinel = (config.sentinel_address or f":{ports['sentinel']}") if "sentinel" in ports else ""
+    return listeners_of(
+        config.host, ports, config.agent_check, client_address(config, ports["redis"]), cluster, sentinel
+    )
 
 
 def place_lines(region: str, node: str, places: Iterable[Place]) -> Mapping[str, object]:

@@ -25,7 +25,7 @@ class Listeners(msgspec.Struct, array_like=True, frozen=True):
     """Each `HOST:PORT`; without the host it is where other nodes reach this one, and empty: there is none.
 
     `clients` is where Redis clients are told to go, which may be in front of the node; empty: not known. `cluster`
-    is the same for the cluster port; without a host it has that of the node's other clients.
+    and `sentinel` are the same for those ports; without a host they have that of the node's other clients.
     """
 
     redis: str = ""
@@ -33,16 +33,19 @@ class Listeners(msgspec.Struct, array_like=True, frozen=True):
     agent_check: str = ""
     clients: str = ""
     cluster: str = ""
+    sentinel: str = ""
 
 
 class Roster(msgspec.Struct, array_like=True, frozen=True):
     """A region as Sentinel clients are told of it: its leader (empty: none), and its data nodes.
 
     `nodes` has the host, the Redis port and the liveness of each. A node that does not know its host leaves it empty.
+    `sentinels` has `Listeners.sentinel` of the nodes that have one.
     """
 
     leader: str
     nodes: dict[str, tuple[str, int, bool]]
+    sentinels: dict[str, str] = {}
 
 
 class _Announcement(msgspec.Struct, array_like=True, frozen=True):
@@ -53,7 +56,7 @@ class _Announcement(msgspec.Struct, array_like=True, frozen=True):
 
 
 def listeners_of(
-    host: str, ports: Mapping[str, int], agent_check: str, clients: str = "", cluster: str = ""
+    host: str, ports: Mapping[str, int], agent_check: str, clients: str = "", cluster: str = "", sentinel: str = ""
 ) -> Listeners:
     """Those of a node that listens on `host`, with these `ports` by name, and with this setting `agent_check`."""
     place = "" if host in ANY_HOST else f"[{host}]" if ":" in host else host
@@ -65,11 +68,16 @@ def listeners_of(
         f"{agent_place}:{agent_port}" if agent_check else "",
         clients,
         cluster,
+        sentinel,
     )
 
 
 def _shown(listeners: Listeners) -> dict[str, str]:
-    return {name: value for name, value in msgspec.structs.asdict(listeners).items() if value or name != "cluster"}
+    return {
+        name: value
+        for name, value in msgspec.structs.asdict(listeners).items()
+        if value or name not in ("cluster", "sentinel")
+    }
 
 
 class AddressBook:

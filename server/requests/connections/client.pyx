@@ -112,6 +112,16 @@ cdef class Client:
         return self.connection != NULL and self.connection.clustered
 
     @property
+    def sentinel(self):
+        """Whether it has connected to the sentinel port."""
+        return self.connection != NULL and self.connection.sentinel
+
+    @property
+    def unserved(self):
+        """Whether it has been sent UNAVAILABLE, READTIMEOUT or WRITETIMEOUT."""
+        return self.connection != NULL and self.connection.unserved
+
+    @property
     def reads_replicas(self):
         """Whether it has sent READONLY, so that a replica does not redirect its reads."""
         return self.connection != NULL and self.connection.reads_replicas

@@ -192,6 +192,9 @@ cdef struct Connection:
     bint roams                  # a connection with a token, whose commands may be forwarded
     bint refused                # a connection with a token, whose next command this node doesn't serve
     bint clustered              # it has come to the cluster port: see reactor/redirects.pxd
+    bint sentinel               # it has come to the sentinel port, which serves no data
+    bint unserved               # it has been sent an error for lack of replicas
+    bint dismissed              # it is closed as soon as none of its commands is in flight
     bint reads_replicas         # it has sent READONLY
     bint across                 # it has asked for a level of regions: its commands with keys go up to Python
     bint in_session

@@ -62,6 +62,7 @@ cdef class Connections:
     cdef size_t lingering
     cdef int pause                      # a Pausing
     cdef bint draining
+    cdef bint refuses_sentinel          # new connections to the sentinel port are closed at once
     cdef bint ticking                   # `tick` is at work; it must not be called from within
     cdef bint closed
     cdef int64_t now_ns                 # monotonic, of the round

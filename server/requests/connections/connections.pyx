@@ -42,6 +42,7 @@ cdef struct ListenerSource:
     Source source
     void* tls                           # the callable that returns its SSLContext; NULL: plaintext
     bint clustered
+    bint sentinel
 
 
 cdef int WAIT_INDEX = [row.name for row in _TABLE].index("wait")
@@ -64,15 +65,16 @@ cdef void _close_socket(Connection* c) noexcept nogil:
     close(c.source.descriptor)
 
 
-cdef void _announce_close(Connection* c) noexcept nogil:
+cdef bint _announce_close(Connection* c) noexcept nogil:
     """Tell the client that a request which crosses the close was not run, so it may go to another node.
 
-    Only clients that have sent EW.DEADLINE EACH get the push: others might take it for a reply.
+    Only clients that have sent EW.DEADLINE EACH get the push: others might take it for a reply. Returns whether it
+    was added to the output.
     """
     cdef const char* push = b">1\r\n$7\r\nclosing\r\n"
     if c.state == ConnectionState.CONNECTION_OPEN and c.source.descriptor >= 0 and c.protocol == 3 and c.each_ns:
-        if put_bytes(&c.output, push, strlen(push)) == 0:
-            _send(c)
+        return put_bytes(&c.output, push, strlen(push)) == 0
+    return False
 
 
 @cython.final
@@ -127,7 +129,7 @@ cdef class Connections:
 
     # -- for the frontend
 
-    def add_listener(self, sock, tls=None, bint clustered=False):
+    def add_listener(self, sock, tls=None, bint clustered=False, bint sentinel=False):
         """Accept clients from a listening socket; see `Frontend.add_listener`."""
         cdef _Listener listener
         if self.closed or self.draining:
@@ -138,6 +140,7 @@ cdef class Connections:
         listener.tls = tls
         listener.watched.tls = NULL if tls is None else <void*>tls
         listener.watched.clustered = clustered
+        listener.watched.sentinel = sentinel
         listener.watched.source.kind = SourceKind.SOURCE_LISTENER
         listener.watched.source.descriptor = sock.fileno()
         if poller_add(self.poller, sock.fileno(), &listener.watched, Interest.WATCH_READ) < 0:
@@ -189,6 +192,13 @@ cdef class Connections:
                 return True
             c = c.next
         return False
+
+    def dismiss(self, Client client not None):
+        """Close a connection between two commands; see `Frontend.dismiss`."""
+        if not client.closed and client.connection.state == ConnectionState.CONNECTION_OPEN:
+            client.connection.dismissed = True
+            if not client.connection.touched:
+                self.flush(client.connection)
 
     def drain(self):
         """Stop accepting. The following ticks answer what was received and close each connection that is quiet."""
@@ -263,10 +273,14 @@ cdef class Connections:
                         socket_refuse(descriptor, b"-ERR max number of clients reached\r\n")
                     self.spare = open_file(b"/dev/null", O_RDONLY | O_CLOEXEC)
                 return
+            if self.refuses_sentinel and (<ListenerSource*>listener).sentinel:
+                close(descriptor)
+                continue
             before = self.connected
             self._admit(descriptor)
             if self.connected > before:
                 self.first.clustered = (<ListenerSource*>listener).clustered
+                self.first.sentinel = (<ListenerSource*>listener).sentinel
                 if tls != NULL and tls_start(self.first, tls) < 0:
                     self.drop(self.first)
 
@@ -363,7 +377,8 @@ cdef class Connections:
         cdef Connection* c = self.first
         while c != NULL:
             if output_waiting(c) == 0 and (c.blocked or not (must_wait(c) or c.ready or c.input.size)):
-                _announce_close(c)
+                if _announce_close(c):
+                    _send(c)
                 self.drop(c)
             elif c.subscribed and not must_wait(c) and not c.ready:
                 # It may never catch up with its messages.
@@ -397,11 +412,16 @@ cdef class Connections:
             self.append_pushes(c)
             if c.state == ConnectionState.CONNECTION_DEAD:
                 return
+        if c.dismissed and c.state == ConnectionState.CONNECTION_OPEN and not (
+            must_wait(c) or c.spans.size or has_sequel(c)
+        ):
+            _announce_close(c)
+            c.state = ConnectionState.CONNECTION_CLOSING
         before = output_waiting(c)
         self.reply_counts.count(c)
         sent = _send(c)
         c.counted = output_waiting(c)
-        if sent < 0:
+        if sent < 0 or (sent and c.dismissed and c.blocked):
             self.drop(c)
             return
         self.traffic.bytes_sent += before - output_waiting(c)

@@ -35,6 +35,7 @@ cdef class ReplyCounts:
                 self.replies += 1
             if kind == c'-':
                 _count_sent_error(self, <const char*>data + line, at - line)
+                c.unserved |= _reports_missing_replicas(data + line, at - line)
             elif data[line] == c'-':
                 pass    # a null of RESP2
             elif kind == c'$' or kind == c'=':
@@ -48,6 +49,12 @@ cdef class ReplyCounts:
     def errors(self):
         """The number of errors by code, including those inside arrays. Codes after the first 64 count as ERR."""
         return {self.codes[i].code.decode("ascii"): self.codes[i].count for i in range(self.code_count)}
+
+
+cdef bint _reports_missing_replicas(const uint8_t* text, size_t size) noexcept nogil:
+    return size >= 12 and not (
+        memcmp(text, b"UNAVAILABLE ", 12) and memcmp(text, b"READTIMEOUT ", 12) and memcmp(text, b"WRITETIMEOUT", 12)
+    )
 
 
 cdef void _count_sent_error(ReplyCounts self, const char* text, size_t size) noexcept nogil:

@@ -190,7 +190,7 @@ cdef class Executor:
         self.call.authorize = authorize_nested
         self.stats = CommandStats(self.connections)
         self.disk_waits = DiskWaits(self.store, self.connections)
-        self.redirects = Redirects(forwarder.routes)
+        self.redirects = Redirects(forwarder.routes, self.levels)
         self.evictor = Evictor(self.store, self.levels)
         self.evictor.call = &self.call
         self.events = Events(replies)
@@ -390,7 +390,7 @@ cdef class Executor:
         if c.subscribed and c.protocol == 2 and self.events.answer_subscriber(c, command):
             self.counters.commands_processed += 1
             return text.size
-        if c.clustered and sent and self.redirects.moves(c, command):
+        if (c.clustered or c.sentinel) and sent and self.redirects.refuses(c, command):
             c.transaction.failed |= c.transaction.open
             self._refuse(c, self.redirects.error)
             self.stats.note(c, command, start, text, False)

@@ -34,7 +34,7 @@ from everwrite.server.requests.reactor.python_commands cimport PythonCommands
 from everwrite.server.requests.reactor.redirects cimport Redirects
 from everwrite.server.requests.reactor.rounds cimport TICK_NS_MAX, Rounds
 from everwrite.server.requests.reactor.shedding cimport Shedding
-from everwrite.server.requests.routing.blocking cimport Blocking
+from everwrite.server.requests.routing.blocking cimport Blocking, Waiter
 from everwrite.server.requests.routing.followers cimport Followers
 from everwrite.server.requests.routing.forwarding cimport Forwarder
 from everwrite.server.requests.routing.held_replies cimport HeldReplies
@@ -268,13 +268,28 @@ cdef class Frontend:
 
     # -- clients
 
-    def add_listener(self, sock, tls=None, clustered=False):
+    def add_listener(self, sock, tls=None, clustered=False, sentinel=False):
         """Accept clients from a listening socket, which the frontend owns from now on.
 
         With `tls`, a callable that returns the `ssl.SSLContext` for a new connection, they must speak TLS.
         With `clustered` they are Redis Cluster clients, which `redirects` may answer with MOVED.
+        With `sentinel` they can use only the commands of a Redis Sentinel.
         """
-        self.connections.add_listener(sock, tls, clustered)
+        self.connections.add_listener(sock, tls, clustered, sentinel)
+
+    def refuse_sentinel_clients(self, bint refuse):
+        """Start or stop closing new connections to the sentinel port."""
+        self.connections.refuses_sentinel = refuse
+
+    def dismiss(self, client):
+        """Close a connection after the replies to its commands in flight. Blocked and later commands are not run."""
+        self.connections.dismiss(client)
+        self._settle()
+
+    def level_of_client(self, client):
+        """The consistency level of the command in which a client is blocked, or else of its connection."""
+        cdef Waiter waiter = self.blocking.clients.get(client.id)
+        return waiter.level if waiter is not None else client.across or client.level or self.levels.default_level
 
     def clients(self):
         """The connected clients, a list."""

@@ -7,21 +7,33 @@ from everwrite.crdt.placement cimport CLUSTER_SLOT_BITS, cluster_slot
 from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, KeyWalk, arity_fits, keys_begin, keys_next
 from everwrite.server.requests.connections.connection cimport Connection
 from everwrite.server.requests.routing.leaders cimport NO_MEMBER
+from everwrite.server.requests.routing.levels cimport Levels
+from everwrite.server.requests.routing.quorums cimport LEVEL_ONE
 from everwrite.server.requests.routing.routes cimport Routes
 
+from everwrite.server.commands.handlers.command_table import TABLE
+
 __all__ = ["Redirects"]
+
+SENTINEL_COMMANDS = frozenset(
+    "auth client command hello info ping psubscribe punsubscribe quit reset role sentinel subscribe unsubscribe".split()
+)
 
 
 @cython.final
 cdef class Redirects:
     """The addresses to which a node sends cluster clients. It redirects nothing until `assign` has given some."""
 
-    def __cinit__(self, Routes routes not None):
+    def __cinit__(self, Routes routes not None, Levels levels not None):
         self.routes = routes
+        self.levels = levels
+        self.sentinel_rows = bytes([row.name.partition("|")[0] in SENTINEL_COMMANDS for row in TABLE])
+        self.of_sentinel = self.sentinel_rows
 
-    def assign(self, addresses):
+    def assign(self, addresses, bint stranded=False):
         """Set `HOST:PORT` of each partition's leader, or "" to redirect none of its commands.
 
+        With `stranded`, the address of a partition without a leader is used too, for commands above ONE.
         Raises ValueError for an address that is too long, or more than 255 different ones.
         """
         targets = [address.encode() for address in sorted(set(addresses) - {""})]
@@ -33,8 +45,18 @@ cdef class Redirects:
         self.targets = <const RedirectTarget*><const char*>self.memory
         self.numbers = self.numbered
         self.partitions = len(self.numbered)
+        self.stranded = stranded
 
-    cdef bint moves(self, const Connection* c, const Command* command) noexcept nogil:
+    cdef bint refuses(self, const Connection* c, const Command* command) noexcept nogil:
+        if not c.sentinel:
+            return self._moves(c, command)
+        if command == NULL or self.of_sentinel[command.index]:
+            return False
+        snprintf(self.error, MOVED_BYTES, b"ERR unknown command '%s' on the sentinel port; use the Redis port",
+                 command.text)
+        return True
+
+    cdef bint _moves(self, const Connection* c, const Command* command) noexcept nogil:
         cdef KeyWalk walk
         cdef int slot, partition, member, bits = self.routes.quorums.ring_bits
         # A database and a session belong to the connection, so another node would not have them.
@@ -48,11 +70,14 @@ cdef class Redirects:
         slot = cluster_slot(walk.key)
         partition = slot >> (CLUSTER_SLOT_BITS - bits)
         member = self.routes.leaders.members[partition]
-        if self.numbers[partition] == 0 or member == NO_MEMBER:
+        if self.numbers[partition] == 0:
             return False
-        if not (self.routes.reachable & ~self.routes.leaders.relays) >> member & 1:
+        if member == NO_MEMBER:
+            if not self.stranded or self.levels.level_of(c, command, &c.parser) == LEVEL_ONE:
+                return False
+        elif not (self.routes.reachable & ~self.routes.leaders.relays) >> member & 1:
             return False
-        if c.reads_replicas and command.family == FAMILY_READ and self.routes.quorums.coordinates(partition):
+        elif c.reads_replicas and command.family == FAMILY_READ and self.routes.quorums.coordinates(partition):
             return False
         while True:
             # A pin can place a key apart from its slot.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.messaging import Messaging
@@ -9,7 +11,9 @@ from everwrite.server.runtime.subsystems.multi_node import MultiNode
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.services.discovery.cluster import RedisCluster
+from everwrite.server.services.discovery.dismissals import Dismissals
 from everwrite.server.services.discovery.locator import Locator
+from everwrite.server.services.discovery.ports import Ports
 from everwrite.server.services.discovery.roles import Roles
 from everwrite.server.services.discovery.sentinel import Sentinel
 from everwrite.server.services.discovery.slot_map import SlotMap
@@ -22,10 +26,19 @@ def assemble_discovery(
 ) -> Locator:
     """Register the discovery commands that the settings enable. The node has to run the returned locator."""
     config, control = core.config, redis.control
-    locator = Locator(config, core.membership, routing.coordination, failover.health, redis.access.later)
+    locator = Locator(
+        config,
+        core.membership,
+        routing.coordination,
+        failover.health,
+        redis.access.later,
+        redis.frontend.level_of_client,
+    )
     if config.sentinel_region_failover:
         failover.health.rosters = locator.rosters
-    control.add(Sentinel(config, locator, messaging.pubsub.announce).handlers())
+    ports = Ports(config)
+    sentinel = Sentinel(config, locator, messaging.pubsub.announce)
+    control.add(ports.for_sentinels(sentinel.handlers()))
     if config.follower_role == "replica":
         roles = Roles(config.region, locator)
         control.add({"role": roles.role})
@@ -36,8 +49,10 @@ def assemble_discovery(
         multi_node.scatter.scope = multi_node.sweeps.scope = slot_map.scope
         multi_node.sweeps.partition_of = routing.coordination.partition_of
         control.remove("cluster")
-        control.add(RedisCluster(config, locator, slot_map).handlers())
-        control.hello_fields.append(lambda: {"mode": "cluster"})
-        control.info_fields["server"].append(lambda: {"redis_mode": "cluster"})
-        control.info_fields["cluster"].append(lambda: {"cluster_enabled": 1})
+        control.add(ports.for_cluster_clients(RedisCluster(config, locator, slot_map).handlers()))
+    control.add({"role": partial(sentinel.role, control.remove("role"))})
+    control.hello_fields.append(ports.hello_fields)
+    control.port_fields = ports.info_fields
+    # Last, so that a subscriber gets the events before it is disconnected.
+    locator.watchers.append(Dismissals(config.region, locator, redis.frontend).review)
     return locator

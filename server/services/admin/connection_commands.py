@@ -36,7 +36,7 @@ class ConnectionCommands:
         self,
         host: Host,
         resets: Sequence[Callable[[Client], object]],
-        hello_fields: Sequence[Callable[[], Mapping[str, object]]],
+        hello_fields: Sequence[Callable[[Client], Mapping[str, object]]],
     ) -> None:
         self._hello_fields = hello_fields
         self._host = host
@@ -93,7 +93,7 @@ class ConnectionCommands:
             "modules": [],
         }
         for fields in self._hello_fields:
-            greeting |= fields()
+            greeting |= fields(client)
         return greeting
 
     def _auth(self, client: Client, args: list[bytes]) -> object:

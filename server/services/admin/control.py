@@ -49,8 +49,9 @@ class Control:
         resets: Functions that RESET calls with the client.
         statistics_resets: Functions that CONFIG RESETSTAT calls.
         client_fields: Functions that give more fields of a client for CLIENT LIST; "flags" adds to its flags.
-        hello_fields: Functions that give fields of the reply to HELLO.
+        hello_fields: Functions that give fields of the reply to a client's HELLO.
         info_fields: By section of INFO, functions that give more fields.
+        port_fields: Gives the fields of INFO that depend on a client's port, by section. A script has no client.
     """
 
     def __init__(self, host: Host) -> None:
@@ -60,8 +61,9 @@ class Control:
         self.idle_clients = IdleClients(host, self.parameters, self._is_monitor)
         self.resets: list[Callable[[Client], object]] = []
         self.client_fields: list[Callable[[Client], Mapping[str, object]]] = []
-        self.hello_fields: list[Callable[[], Mapping[str, object]]] = []
+        self.hello_fields: list[Callable[[Client], Mapping[str, object]]] = []
         self.info_fields: defaultdict[str, list[Callable[[], Mapping[str, object]]]] = defaultdict(list)
+        self.port_fields: Callable[[Client | None], Mapping[str, dict[str, object]]] = lambda client: {}
         self._diagnostics: Diagnostics | None = None
         self._totals = Totals(host)
         self.statistics_resets: list[Callable[[], object]] = [self._totals.reset]
@@ -71,7 +73,7 @@ class Control:
         self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.databases).fields)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
         self._commands = {
-            "info": lambda client, args: self.info(args),
+            "info": lambda client, args: self.info(args, client),
             "config|resetstat": self._reset_statistics,
             **command_info.COMMANDS,
             **memory_commands(host),
@@ -89,9 +91,9 @@ class Control:
         """Register handlers by row name. Each returns a value for `encode` or `LATER`, or raises `CommandError`."""
         self._commands.update(commands)
 
-    def remove(self, name: str) -> None:
-        """Unregister a handler, such as the refusal of a command that a setting enables."""
-        del self._commands[name]
+    def remove(self, name: str) -> Callable[[Client, list[bytes]], object]:
+        """Unregister and return a handler, such as the refusal of a command that a setting enables."""
+        return self._commands.pop(name)
 
     def start_diagnostics(self, push: Callable[[Client, bytes], object]) -> None:
         """Add SLOWLOG, LATENCY, MONITOR and per-command statistics, once the host has its frontend.
@@ -145,9 +147,10 @@ class Control:
             return bool(keys)
         return not client.level and Level(self.host.frontend.level_of_keys(keys)).of_regions
 
-    def info(self, args: list[bytes]) -> object:
+    def info(self, args: list[bytes], client: Client | None = None) -> object:
         """The reply to INFO with these arguments, the first of which is its name."""
-        return Verbatim(info_text(self.host, [shown(arg) for arg in args[1:]], self.info_fields))
+        own = {name: [*self.info_fields[name], fields.copy] for name, fields in self.port_fields(client).items()}
+        return Verbatim(info_text(self.host, [shown(arg) for arg in args[1:]], self.info_fields | own))
 
     def _is_monitor(self, client: Client) -> bool:
         return self._diagnostics is not None and bool(self._diagnostics.client_fields(client))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from everwrite.crdt.placement import key_slot
 from everwrite.server.commands.resp.arguments import OK, CommandError, shown
 from everwrite.server.commands.resp.resp import Error, Verbatim
-from everwrite.server.services.discovery.groups import redis_id
+from everwrite.server.services.discovery.groups import Group, redis_id
 from everwrite.server.services.discovery.locator import local_host
 from everwrite.server.services.discovery.shards import SLOTS, Shard
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers
-    from everwrite.server.services.discovery.groups import Group, Member
+    from everwrite.server.services.discovery.groups import Member
     from everwrite.server.services.discovery.locator import Locator
     from everwrite.server.services.discovery.slot_map import SlotMap
 
@@ -42,6 +42,7 @@ _UNSUPPORTED: Final = {
     "countkeysinslot getkeysinslot": "keys are not indexed by slot; use SCAN",
     "links count-failure-reports": "there is no cluster bus; 'everwrite status' shows the links between nodes",
 }
+_STRANDED: Final = Error("CLUSTERDOWN this node cannot reach a majority of its replicas; ask another node")
 
 
 class _Topology(NamedTuple):
@@ -65,6 +66,7 @@ class RedisCluster:
     def __init__(self, config: NodeConfig, locator: Locator, slot_map: SlotMap) -> None:
         self._region, self._locator, self._slot_map = config.region, locator, slot_map
         self._shard_id = redis_id(config.cluster, config.region)
+        self._on_redis_port = config.redis_port_discovery
         self._port_field = "port" if config.tls is None else "tls-port"
 
     def handlers(self) -> Handlers:
@@ -80,9 +82,9 @@ class RedisCluster:
             "readwrite": partial(_read_replicas, False),
             # A partition that moves is served throughout, so no client gets ASK.
             "asking": lambda client, args: OK,
-            "cluster|slots": partial(self._describe, self._slots),
-            "cluster|shards": partial(self._describe, self._shards),
-            "cluster|nodes": partial(self._describe, self._nodes),
+            "cluster|slots": partial(self._route, self._slots),
+            "cluster|shards": partial(self._route, self._shards),
+            "cluster|nodes": partial(self._route, self._nodes),
             "cluster|info": partial(self._describe, self._info),
             "cluster|replicas": self._replicas,
             "cluster|slaves": self._replicas,
@@ -90,6 +92,14 @@ class RedisCluster:
             "cluster|myid": lambda client, args: self._locator.own_id,
             "cluster|myshardid": partial(self._describe, self._own_shard_id),
         }
+
+    def _route(self, reply: Callable[[_Topology], object], client: Client, args: list[bytes]) -> object:
+        """Answer a query by which clients route. An error makes them ask another node; a stale map would keep them."""
+
+        def current(topology: _Topology) -> object:
+            return _STRANDED if self._locator.stranded and self._locator.needs_quorum(client) else reply(topology)
+
+        return self._describe(current, client, args)
 
     def _describe(self, reply: Callable[[_Topology], object], client: Client, args: list[bytes]) -> object:
         host = local_host(client)
@@ -109,6 +119,12 @@ class RedisCluster:
             listed = (each for shard in shards for each in shard.group.members if each.id == myself.id)
             return _Topology(shards, next(listed, myself), round(SLOTS * self._slot_map.vacant))
         group = self._locator.group(self._region, host)
+        if not self._on_redis_port:
+            moved = {each.id: each.at(host) for each in self._locator.members_on("cluster", self._region).values()}
+            myself, primary, *replicas = (
+                replace(moved.get(each.id, each), alive=each.alive) for each in (myself, *group.members)
+            )
+            group = Group.of(primary, replicas, group.epoch)
         listed = (each for each in group.members if each.address == myself.address)
         return _Topology([Shard(group)], next(listed, myself), 0 if group.primary.alive else SLOTS)
 

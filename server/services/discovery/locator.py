@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 import trio
 
+from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.control.region_health.health import LOOK_SECONDS
 from everwrite.server.control.region_health.listeners import Roster
 from everwrite.server.services.discovery.groups import Group, Member, redis_id, reported_roster, serving_region
+from everwrite.server.services.discovery.stranding import Persisting, is_cut_off
 from everwrite.util.host_port import split_host_port
 
 if TYPE_CHECKING:
@@ -32,6 +33,9 @@ __all__ = ["Later", "Locator", "local_host"]
 # How long after the loss of a leader queries wait for its successor: above the usual election, and below the 2 s
 # that Jedis waits for a reply.
 ELECTION_SECONDS: Final = 1.8
+# A node that was merely paused finds its peers again within this time.
+STRANDED_SECONDS: Final = 1.0
+LEADERLESS_LOOK_SECONDS: Final = 0.1
 _UNKNOWN: Final = Roster("", {})
 
 # Replies to a client with what the coroutine function returns; see `Access.later`.
@@ -48,14 +52,23 @@ class Locator:
 
     Attributes:
         leaders: The primary's name for each tracked region that has one now.
+        stranded: Whether this node has been cut off from its replicas' majority for `STRANDED_SECONDS`.
         watchers: Functions that `update` calls, so that they see every primary that a client is told of.
     """
 
     def __init__(
-        self, config: NodeConfig, membership: Membership, coordination: Coordination, health: HealthAgent, later: Later
+        self,
+        config: NodeConfig,
+        membership: Membership,
+        coordination: Coordination,
+        health: HealthAgent,
+        later: Later,
+        level_of: Callable[[Client], int],
     ) -> None:
         self._config, self._membership, self._coordination, self._health = config, membership, coordination, health
-        self._later = later
+        self._later, self._level_of = later, level_of
+        self.stranded = False
+        self._cut_off = Persisting(STRANDED_SECONDS)
         self.leaders: dict[str, str] = {}
         self.watchers: list[Callable[[], object]] = []
         self.own_id = redis_id(config.cluster, config.region, config.node)
@@ -68,7 +81,11 @@ class Locator:
         """Follow elections and health reports until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow, self._coordination.leadership.wait_change)
-            nursery.start_soon(self._follow, partial(next_beat, LOOK_SECONDS))
+            nursery.start_soon(self._follow, self._next_look)
+
+    async def _next_look(self) -> None:
+        undecided = not self.stranded and self._config.region not in self.leaders
+        await next_beat(LEADERLESS_LOOK_SECONDS if undecided else LOOK_SECONDS)
 
     async def _follow(self, wait: Callable[[], Awaitable[object]]) -> None:
         while True:
@@ -99,8 +116,19 @@ class Locator:
             elif region in self.leaders:
                 self._lost_at[region] = trio.current_time()
         self.leaders = leaders
+        ring, node, shown = self._membership.ring, self._config.node, self._coordination.leadership.shown
+        cut_off = ring is not None and is_cut_off(ring, node, shown, self._coordination.living_neighbours())
+        self.stranded = self._cut_off.observe(cut_off, trio.current_time())
         for watcher in self.watchers:
             watcher()
+
+    def needs_quorum(self, client: Client) -> bool:
+        """Whether a client's consistency level is above ONE."""
+        return self._level_of(client) != Level.ONE
+
+    def is_blind(self, region: str) -> bool:
+        """Whether this node is stranded and knows no primary of `region`, which other nodes may know."""
+        return self.stranded and region not in self.leaders
 
     def answer(self, client: Client, region: Callable[[], str], reply: Callable[[], object]) -> object:
         """Answer a command with `reply()`: at once, or when the election in `region()` has ended or is overdue.
@@ -119,12 +147,12 @@ class Locator:
 
         async def after_election() -> object:
             with trio.move_on_at(deadline()):
-                while deadline():
+                while deadline() and not self.stranded:
                     await self._updated.wait()
             return reply()
 
         self.update()
-        return reply() if deadline() <= trio.current_time() else self._later(client, after_election)
+        return reply() if self.stranded or deadline() <= trio.current_time() else self._later(client, after_election)
 
     def primary(self, region: str) -> Member | None:
         """A region's primary; the last one, marked as not alive, while it has none; None if none was ever known."""
@@ -141,16 +169,20 @@ class Locator:
         """The data nodes of a region whose client addresses are known."""
         return list(self._members(region).values())
 
-    def cluster_members(self) -> dict[str, Member]:
-        """This region's data nodes that have announced a cluster port, by name, with their addresses there."""
+    def members_on(self, kind: Literal["cluster", "sentinel"], region: str) -> dict[str, Member]:
+        """A region's data nodes that have announced such a port, by name, with their addresses there."""
         found = {}
-        for node, member in self._members(self._config.region).items():
-            listeners = self._health.addresses.of(self._config.region, node)
-            announced = listeners.cluster if listeners is not None else ""
+        for node, member in self._members(region).items():
+            announced = self._announced(kind, region, node)
             with suppress(ValueError):
                 host, port = (member.host, int(announced[1:])) if announced[:1] == ":" else split_host_port(announced)
                 found[node] = replace(member, host=host, port=port)
         return found
+
+    def _announced(self, kind: Literal["cluster", "sentinel"], region: str, node: str) -> str:
+        if kind == "sentinel" and region in self._remote:
+            return self._remote[region].sentinels.get(node, "")
+        return getattr(self._health.addresses.of(region, node), kind, "")
 
     def rosters(self, elsewhere: bool) -> dict[str, Roster]:
         """This region for the health report. A node has links to only some nodes of another region, or to none.
@@ -159,7 +191,8 @@ class Locator:
         """
         region = self._config.region
         nodes = {node: (each.host, each.port, each.alive) for node, each in self._members(region).items()}
-        return {**(self._remote if elsewhere else {}), region: Roster(self.leaders.get(region, ""), nodes)}
+        sentinels = {node: address for node in nodes if (address := self._announced("sentinel", region, node))}
+        return {**(self._remote if elsewhere else {}), region: Roster(self.leaders.get(region, ""), nodes, sentinels)}
 
     def data_node_count(self, region: str) -> int:
         """The number of a region's data nodes, including those that this node has never heard."""
@@ -193,9 +226,9 @@ class Locator:
         source = region if self._membership.stores else self._config.region
         roster = reported_roster(region, self._health.health.fresh(trio.current_time(), source))
         if roster is None and region in self._remote:
-            roster = Roster(
-                "", {node: (host, port, False) for node, (host, port, _) in self._remote[region].nodes.items()}
-            )
+            last = self._remote[region]
+            nodes = {node: (host, port, False) for node, (host, port, _) in last.nodes.items()}
+            roster = Roster("", nodes, last.sentinels)
         if roster is None:
             return ""
         self._remote[region] = roster

@@ -27,7 +27,7 @@ class Roles:
             return ["master", 0, [[each.host, str(each.port), "0"] for each in group.replicas if each.alive]]
         return ["slave", group.primary.host, group.primary.port, "connected" if group.primary.alive else "connect", 0]
 
-    def hello_fields(self) -> dict[str, object]:
+    def hello_fields(self, client: Client) -> dict[str, object]:
         """Fields of the reply to HELLO."""
         return {"role": "master" if self._is_primary(self._group()) else "replica"}
 

@@ -1,22 +1,26 @@
-"""The SENTINEL command and the `+switch-master` event. Every node is a sentinel, on its Redis port."""
+"""The SENTINEL command and its events. Every node is a sentinel."""
 
 from __future__ import annotations
 
 import ipaddress
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from everwrite.server.commands.resp.arguments import CommandError, shown
 from everwrite.server.commands.resp.resp import NULL_ARRAY, Error, Simple
 from everwrite.server.commands.table.pubsub import SWITCH_MASTER
+from everwrite.server.services.discovery.groups import Group, Member
 from everwrite.server.services.discovery.locator import local_host
+from everwrite.server.services.discovery.sentinel_events import MasterWatch
 
 if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.requests.connections.client import Client
     from everwrite.server.services.admin.host import Handlers
-    from everwrite.server.services.discovery.groups import Group, Member
     from everwrite.server.services.discovery.locator import Locator
 
 __all__ = ["Sentinel"]
@@ -38,10 +42,12 @@ class Sentinel:
 
     def __init__(self, config: NodeConfig, locator: Locator, announce: Callable[[bytes, bytes], object]) -> None:
         self._config, self._locator, self._announce = config, locator, announce
-        self._announced: dict[str, Member] = {}
+        self._watches: defaultdict[str, MasterWatch] = defaultdict(MasterWatch)
+        # Until then only `+switch-master` is published, to spare applications that subscribe to `*`.
+        self._in_use = bool(config.sentinel_port)
         # Where a client last reached this node: its address in events, if it knows no other.
         self._local_host = ""
-        locator.watchers.append(self._announce_switches)
+        locator.watchers.append(self._publish_events)
 
     def handlers(self) -> Handlers:
         """The handlers by row name."""
@@ -55,12 +61,16 @@ class Sentinel:
             "sentinel|get-master-addr-by-name": self._master_address,
             "sentinel|masters": self._masters,
             "sentinel|master": partial(self._about, self._master),
-            "sentinel|replicas": partial(self._about, self._replicas),
-            "sentinel|slaves": partial(self._about, self._replicas),
-            "sentinel|sentinels": partial(self._about, self._sentinels),
+            "sentinel|replicas": partial(self._listing, self._replicas),
+            "sentinel|slaves": partial(self._listing, self._replicas),
+            "sentinel|sentinels": partial(self._listing, self._sentinels),
             "sentinel|ckquorum": partial(self._about, self._check_quorum),
             "sentinel|myid": lambda client, args: self._locator.own_id,
         }
+
+    def role(self, of_data: Callable[[Client, list[bytes]], object], client: Client, args: list[bytes]) -> object:
+        """The reply to ROLE. `of_data` gives it on the other ports."""
+        return ["sentinel", [*self._homes()]] if client.sentinel else of_data(client, args)
 
     def _homes(self) -> dict[str, str]:
         """The region whose clients use each master name."""
@@ -72,23 +82,32 @@ class Sentinel:
         """The region that serves a master name now."""
         return self._locator.serving_region(self._homes().get(name, self._config.region))
 
-    def _group(self, name: str, host: str) -> Group:
-        return self._locator.group(self._region(name), host)
+    def _group(self, name: str, client: Client) -> Group:
+        return self._locator.group(self._region(name), local_host(client))
 
-    def _answer(self, client: Client, name: str, reply: Callable[[str, str], object]) -> object:
-        host = local_host(client)
+    def _answer(self, client: Client, name: str, reply: Callable[[str, Client], object]) -> object:
+        self._in_use = True
         # Events go to all subscribers, so a local probe must not replace an address that remote ones can reach.
-        self._local_host = max(host, self._local_host, key=_reach)
-        return self._locator.answer(client, partial(self._region, name), partial(reply, name, host))
+        self._local_host = max(local_host(client), self._local_host, key=_reach)
+        return self._locator.answer(client, partial(self._region, name), partial(reply, name, client))
 
-    def _about(self, reply: Callable[[str, str], object], client: Client, args: list[bytes]) -> object:
+    def _about(self, reply: Callable[[str, Client], object], client: Client, args: list[bytes]) -> object:
         if (name := shown(args[2])) not in self._homes():
             raise CommandError("ERR No such master with that name")
         return self._answer(client, name, reply)
 
+    def _listing(self, reply: Callable[[str, Client], object], client: Client, args: list[bytes]) -> object:
+        def listing(name: str, client: Client) -> object:
+            # node-redis, and redis-py for replicas, ask the next sentinel only after an error.
+            if self._locator.is_blind(self._region(name)) and self._locator.needs_quorum(client):
+                return Error("NOQUORUM this node cannot reach a majority of its replicas; ask another sentinel")
+            return reply(name, client)
+
+        return self._about(listing, client, args)
+
     def _master_address(self, client: Client, args: list[bytes]) -> object:
-        def address(name: str, host: str) -> object:
-            primary = self._group(name, host).primary
+        def address(name: str, client: Client) -> object:
+            primary = self._group(name, client).primary
             # On null, clients ask the next sentinel, which may be on the majority's side of a partition.
             return [primary.host, str(primary.port)] if primary.alive else NULL_ARRAY
 
@@ -96,24 +115,26 @@ class Sentinel:
         return self._answer(client, name, address) if name in self._homes() else NULL_ARRAY
 
     def _masters(self, client: Client, args: list[bytes]) -> object:
-        def masters(_name: str, host: str) -> object:
-            return [self._master(name, host) for name in self._homes()]
+        def masters(_name: str, client: Client) -> object:
+            return [self._master(name, client) for name in self._homes()]
 
         return self._answer(client, self._config.sentinel_master_name, masters)
 
-    def _master(self, name: str, host: str) -> dict[str, str]:
-        group = self._group(name, host)
+    def _master(self, name: str, client: Client) -> dict[str, str]:
+        group = self._group(name, client)
         return {
             **_instance(name, group.primary, "master"),
             "role-reported": "master",
             "config-epoch": str(group.epoch),
-            "num-slaves": str(len(group.replicas)),
-            "num-other-sentinels": str(len(self._sentinels(name, host))),
+            "num-slaves": str(len(self._replicas(name, client))),
+            "num-other-sentinels": str(len(self._sentinels(name, client))),
             "quorum": str(self._quorum(name)),
         }
 
-    def _replicas(self, name: str, host: str) -> list[dict[str, str]]:
-        group = self._group(name, host)
+    def _replicas(self, name: str, client: Client) -> list[dict[str, str]]:
+        group = self._group(name, client)
+        if client.sentinel and self._config.follower_role != "replica":
+            return []  # Predis fails on a listed replica that reports the role of a master
         return [
             {
                 **_instance(replica.address, replica, "slave"),
@@ -125,32 +146,37 @@ class Sentinel:
             for replica in group.replicas
         ]
 
-    def _sentinels(self, name: str, host: str) -> list[dict[str, str]]:
+    def _sentinels(self, name: str, client: Client) -> list[dict[str, str]]:
         # Clients add these to their list. In another region the plain name stands for that region's leader.
         regions = [self._config.region] if name == self._config.sentinel_master_name else self._locator.regions()
-        own = self._locator.myself().at(host).address
-        members = {each.at(host).address: each for region in regions for each in self._locator.members(region)}
+        locator, host = self._locator, local_host(client)
+        if client.sentinel:
+            found = [each for region in regions for each in locator.members_on("sentinel", region).values()]
+        else:
+            found = [each for region in regions for each in locator.members(region)]
+        own = next((each for each in found if each.id == locator.own_id), locator.myself()).at(host).address
+        members = {each.at(host).address: each for each in found}
         return [_instance(each.id, each, "sentinel") for address, each in members.items() if address != own]
 
     def _quorum(self, name: str) -> int:
         return self._locator.data_node_count(self._region(name)) // 2 + 1
 
-    def _check_quorum(self, name: str, _host: str) -> object:
+    def _check_quorum(self, name: str, _client: Client) -> object:
         region = self._region(name)
         usable = sum(member.alive for member in self._locator.members(region))
         if usable < self._quorum(name):
             return Error(f"NOQUORUM {usable} usable Sentinels. A majority of the data nodes of {region} is down")
         return Simple(f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached")
 
-    def _announce_switches(self) -> None:
+    def _publish_events(self) -> None:
         for name, home in self._homes().items():
-            new = self._locator.primary(self._locator.serving_region(home))
-            if new is None or not new.alive:
+            region = self._locator.serving_region(home)
+            if (primary := self._locator.primary(region)) is None:
                 continue
-            old, self._announced[name] = self._announced.get(name, new), new
-            old, new = old.at(self._local_host), new.at(self._local_host)
-            if old.address != new.address and old.host and new.host:
-                self._announce(SWITCH_MASTER, f"{name} {old.host} {old.port} {new.host} {new.port}".encode())
+            group = Group.of(primary, self._locator.members(region))
+            for channel, payload in self._watches[name].events(name, group, self._local_host, trio.current_time()):
+                if self._in_use or channel == SWITCH_MASTER:
+                    self._announce(channel, payload.encode())
 
 
 def _reach(host: str) -> int:

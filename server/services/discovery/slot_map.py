@@ -76,12 +76,12 @@ class SlotMap:
         ring, shown = self._membership.ring, self._leadership.shown
         several = ring is not None and len(ring.data_nodes()) > 1
         by_slot = several and shown.leased and self._membership.placement.slots
-        members = self._locator.cluster_members() if by_slot else {}
+        members = self._locator.members_on("cluster", self._membership.identity.region) if by_slot else {}
         addresses = Counter(member.address for member in members.values())
         members = {node: member for node, member in members.items() if addresses[member.address] == 1}
         # A node that forwards to a leader that this one cannot reach stands in for it.
         leaders = (*shown.relays, *shown.leaders, (self._node, shown.valid))
-        if (seen := (ring and ring.epoch, members, leaders)) == self._seen:
+        if (seen := (ring and ring.epoch, members, leaders, self._locator.stranded)) == self._seen:
             return
         self._seen, self._members = seen, members
         if ring is None or not members:
@@ -99,4 +99,9 @@ class SlotMap:
             next(node for node in (leader, last, *sorted(ring.read_set(partition)), *members) if node in members)
             for partition, (leader, last) in enumerate(zip(led, self._owners or led, strict=True))
         ]
-        self._redirects.assign([members[node].address if node not in ("", self._node) else "" for node in led])
+        if self._locator.stranded:
+            # Any leader is on the other side, where each replica can name it.
+            absent = {node for node, member in members.items() if not member.alive}
+            led = [node or min(absent.intersection(ring.read_set(at)), default="") for at, node in enumerate(led)]
+        addressed = [members[node].address if node not in ("", self._node) else "" for node in led]
+        self._redirects.assign(addressed, self._locator.stranded)

@@ -47,6 +47,9 @@ def test_it_reaches_no_region_feed_backup_or_subscriber_and_a_later_write_at_one
         eventually(lambda: client.set("k", "committed") and "committed" in tail.output())
         subscribers = [stack.enter_context(each.pubsub()) for each in (client, far)]
         for subscriber in subscribers:
+            # Above ONE, the isolated leader would disconnect it.
+            subscriber.execute_command("EW.CONSISTENCY", "ONE")
+            assert subscriber.parse_response() == b"OK"
             subscriber.subscribe("news")
             assert subscriber.get_message(timeout=30)["type"] == "subscribe"
 

@@ -1,6 +1,7 @@
 """SENTINEL and CLUSTER at a node without peers. tests/cluster/clients/test_discovery.py has whole regions."""
 
 import random
+import socket
 
 import pytest
 import redis
@@ -12,6 +13,8 @@ from everwrite.server.commands.handlers.command_table import SUBCOMMANDS
 from everwrite.server.common.settings.config import load
 from tests.server.commands.auth.conftest import running
 from tests.server.commands.auth.test_matrix import sample
+from tests.support.ports import free_base
+from tests.support.serving import Peer
 
 HOST = "127.0.0.1"
 
@@ -106,6 +109,42 @@ def test_every_subcommand_is_answered_or_refused_with_a_reason(announced):
         assert b"'everwrite cluster add-node'" in peer.ask("CLUSTER", "MEET", HOST, 1)
         assert peer.ask("CLUSTER", "nosuch") == b"-ERR unknown subcommand 'nosuch'. Try CLUSTER HELP.\r\n"
         assert peer.ask("CLUSTER", "REPLICAS", "nosuch") == b"-ERR Unknown node nosuch\r\n"
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_each_port_has_its_role(tmp_path, shared):
+    with running(tmp_path, redis_cluster=True, sentinel_port=free_base([1]) + 1, redis_port_discovery=shared) as server:
+        ports = server.node.ports
+        modes = {"redis": b"cluster" if shared else b"standalone", "cluster": b"cluster", "sentinel": b"sentinel"}
+        for name, mode in modes.items():
+            with Peer(ports[name]) as peer:
+                assert mode in peer.ask("HELLO", 2)
+                assert {b"redis_mode:" + mode, b"cluster_enabled:%d" % (mode == b"cluster")} < {
+                    *peer.ask("INFO").split()
+                }
+                assert (b"%d" % ports["redis"] in peer.ask("SENTINEL", "MASTERS")) == (shared or name == "sentinel")
+                primary = b":%d\r\n" % ports["redis" if shared else "cluster"]
+                assert (primary in peer.ask("CLUSTER", "SLOTS")) == (mode == b"cluster")
+                assert (peer.ask("SET", "key", 1) == b"+OK\r\n") == (name != "sentinel")
+        with Peer(ports["sentinel"]) as peer:
+            assert peer.ask("ROLE") == b"*2\r\n$8\r\nsentinel\r\n*1\r\n$8\r\nmymaster\r\n"
+            assert peer.ask("SENTINEL", "SENTINELS", "mymaster") == b"*0\r\n"
+            assert peer.ask("MULTI").startswith(b"-ERR unknown command 'multi' on the sentinel port")
+
+
+def test_the_sentinel_port_must_be_free():
+    with pytest.raises(ConfigError, match="7379 is also redis_port"):
+        load(flags={"sentinel_port": "7379"})
+
+
+def test_a_dismissed_client_gets_a_reply_to_each_command_that_ran(plain):
+    frontend = plain.node.redis.frontend
+    with socket.create_connection((HOST, plain.node.ports["redis"]), 60) as sock, sock.makefile("rb") as replies:
+        sock.sendall(b"CLIENT ID\r\n" + b"INCR dismissed\r\nTIME\r\n" * 2000)
+        own = int(replies.readline()[1:])
+        plain.call(lambda: frontend.dismiss(next(each for each in frontend.clients() if each.id == own)))
+        with client_of(plain) as client:
+            assert replies.read().count(b":") == client.incrby("dismissed", 0)
 
 
 def test_slots_equal_those_that_clients_compute():

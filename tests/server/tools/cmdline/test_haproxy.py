@@ -183,7 +183,7 @@ def test_reports_of_other_versions_are_read() -> None:
     read = msgspec.msgpack.decode(msgspec.msgpack.encode(earlier), type=Report)
     assert read.listeners is None
     later = msgspec.msgpack.encode(
-        [*earlier, ["h:1", "h:2", "", "h:3", "", "of a later version"], {}, [], {}, [], [], [], False, False, 1]
+        [*earlier, ["h:1", "h:2", "", "h:3", "", "", "of a later version"], {}, [], {}, [], [], [], False, False, 1]
     )
     assert msgspec.msgpack.decode(later, type=Report).listeners == Listeners("h:1", "h:2", clients="h:3")
 
