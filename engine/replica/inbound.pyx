@@ -391,7 +391,7 @@ cdef class Receiver:
                 raise TooLargeError(
                     f"a group of changes and the states that it needs have {size} bytes; the limit is {STATE_BYTES_MAX}"
                 )
-            self.keys.errors.check(self._apply_with_states(body, kept, size > FRAME_STATES_BYTES))
+            self.keys.errors.check(self._apply_with_states(body, kept, len(kept) > 0 and size > FRAME_STATES_BYTES))
             for key in keys:
                 self.staging.drop_kept(key)
 

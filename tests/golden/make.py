@@ -48,7 +48,7 @@ def stream_entries(db: everwrite.Database, key: bytes) -> dict[str, list[str]]:
         for change in feed.poll():
             if change.op == "snapshot_end":
                 return entries
-            if change.key == name:
+            if change.key == name and not change.op.startswith("snapshot_"):
                 entries |= {text(entry): [*map(text, fields)] for entry, fields in change.elements.items()}
 
 
