@@ -11,6 +11,7 @@ import os
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -91,11 +92,19 @@ def decode_marker(data: bytes, path: str) -> BackupInfo:
             f"{path}: a backup's marker of format version {version}, this release knows {_VERSION}; "
             "use the release that wrote it, or a newer one"
         )
-    moment_ms, origin, names = msgpack.unpackb(payload)
-    for name, _, _ in names:
+    try:
+        moment_ms, origin, names = msgpack.unpackb(payload)
+        files = {name: (size, crc) for name, size, crc in names}
+        numbers = [moment_ms, origin, *chain.from_iterable(files.values())]
+        valid = all(type(each) is int and each >= 0 for each in numbers) and all(type(each) is str for each in files)
+    except (ValueError, TypeError):
+        valid = False
+    if not valid:
+        raise CorruptionError(f"{path}: cannot be decoded: use another backup", path=path, offset=_HEADER.size)
+    for name in files:
         if {"", ".."} & set(name.split("/")):
             raise CorruptionError(f"{path}: lists the file {name!r}, which is outside the backup", path=path)
-    return BackupInfo(moment_ms, origin, {name: (size, crc) for name, size, crc in names})
+    return BackupInfo(moment_ms, origin, files)
 
 
 class _Meter:

@@ -23,7 +23,7 @@ from everwrite.storage.table_format cimport (
 from everwrite.storage.table_reader cimport table_close, table_open, table_separator
 from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_compare, slice_equal,
+    Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, put_bytes, slice_compare, slice_equal,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.pins cimport counted_release
@@ -108,7 +108,8 @@ cdef class _Reading:
     cdef int note(self, size_t number, const BlockView* block, size_t i, const TableEntry* e) except -1:
         cdef uint64_t begin = entry_offset(block.content + block.entries_size, i)
         self.last.size = 0
-        if put_bytes(&self.last, e.key.data, e.key.size) < 0:
+        # Allocated also for the empty key: memcmp takes no NULL.
+        if buffer_reserve(&self.last, 1) < 0 or put_bytes(&self.last, e.key.data, e.key.size) < 0:
             raise MemoryError
         check(self.index.add(hash64(e.key, KEY_HASH_SEED), (<uint64_t>number << OFFSET_BITS) | begin))
         self.entries += 1

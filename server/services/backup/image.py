@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
+from zstandard import ZstdError
+
 from everwrite.api.database import Database
 from everwrite.bindings import access
 from everwrite.crdt.database_keys import (
@@ -156,10 +158,16 @@ def _download(repository: Repository, source: Source, path: Path) -> Iterator[in
 
 
 def _open(source: Source, path: Path) -> Database:
-    identity = decode_identity(source.identity, f"the identity of node {source.node}")
-    assemble_store(PosixFiles(), str(path), identity, source.tables())
-    # Background work would remove the keys that have expired since.
-    return Database(path, "os", background=False, block_cache_bytes=CACHE_BYTES, mapped_reads=False)
+    try:
+        identity = decode_identity(source.identity, f"the identity of node {source.node}")
+        assemble_store(PosixFiles(), str(path), identity, source.tables())
+        # Background work would remove the keys that have expired since.
+        return Database(path, "os", background=False, block_cache_bytes=CACHE_BYTES, mapped_reads=False)
+    except (ValueError, TypeError, LookupError, OverflowError, AttributeError, ZstdError) as error:
+        # A store trusts the structure of its own checksummed files, but these come from elsewhere.
+        raise CorruptionError(
+            f"the identity or checkpoint of node {source.node} is malformed ({error!r}); use another backup", path=""
+        ) from error
 
 
 def _replay(repository: Repository, source: Source, store: Database, bits: int, end: int, at_ms: int) -> Iterator[int]:

@@ -9,13 +9,14 @@ import re
 import struct
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from typing import Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
 import zstandard
 
 from everwrite.errors import BackupError, CorruptionError, FormatError
 from everwrite.server.commands.handlers.flush_history import Flush
+from everwrite.server.common.placement.ring import PARTITIONS_MAX
 from everwrite.server.services.backup.destinations import Destination
 from everwrite.storage import manifest as manifests
 from everwrite.util.checksum import checksum
@@ -45,6 +46,9 @@ _COMPLETE: Final = struct.Struct("<Q")
 _BACKUP_NAME: Final = re.compile(r"backups/(\d{8}T\d{6}\.\d{3}Z)")
 _LOG_NAME: Final = re.compile(r"log/([0-9a-f-]+)/([0-9a-f]{16})-([0-9a-f]{16})")
 
+_Position = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+_UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=1 << 47)]
+
 
 class Part(NamedTuple):
     """The object that holds a piece of a table file."""
@@ -65,15 +69,15 @@ class Source(msgspec.Struct, frozen=True):
     node: str
     store_id: int
     run: str
-    series: str
+    series: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f-]+\Z")]
     partitions: list[int]
     identity: bytes
     manifest: bytes
     fingerprints: dict[int, int]
-    part_bytes: int
-    log_start: int
-    snapshot_end: int
-    log_end: int
+    part_bytes: Annotated[int, msgspec.Meta(gt=0)]
+    log_start: _Position
+    snapshot_end: _Position
+    log_end: _Position
     gap: str = ""
 
     def tables(self) -> manifests.Manifest:
@@ -98,8 +102,8 @@ class Backup(msgspec.Struct, frozen=True):
     cluster: str
     region: str
     regions: list[str]
-    bits: int
-    cut_ms: int
+    bits: Annotated[int, msgspec.Meta(ge=0, lt=PARTITIONS_MAX.bit_length())]
+    cut_ms: _UnixMs
     missing: list[str]
     sources: list[Source]
     keys: int | None = None
@@ -114,8 +118,8 @@ class Backup(msgspec.Struct, frozen=True):
 class Archive(msgspec.Struct, frozen=True):
     """How far the log after a backup is archived: complete up to `until_ms` at `log_ends`, one for each source."""
 
-    until_ms: int
-    log_ends: list[int]
+    until_ms: _UnixMs
+    log_ends: list[_Position]
     gaps: list[str]
     missing: list[str]
     keys: int | None = None
@@ -216,14 +220,31 @@ class Repository:
         for found in names[-newest:]:
             backup = archive = None
             try:
-                backup = self.read_record(found[0], Backup)
-                if f"archive/{found[1]}" in archived:
-                    archive = self.read_record(f"archive/{found[1]}", Archive)
+                backup = self._read_backup(found[0])
+                if backup is not None and f"archive/{found[1]}" in archived:
+                    archive = self._read_archive(f"archive/{found[1]}", backup)
             except CorruptionError as error:
                 catalog.damaged[found[1]] = str(error)
             if backup is not None:
                 catalog.entries.append(Entry(backup, archive or Archive.of(backup)))
         return catalog
+
+    def _read_backup(self, name: str) -> Backup | None:
+        if (backup := self.read_record(name, Backup)) is None:
+            return None
+        if {each for source in backup.sources for each in source.partitions} != set(range(1 << backup.bits)):
+            raise self._damaged(name, "has sources that do not match its partitions")
+        if any(
+            table.number not in source.fingerprints for source in backup.sources for table in source.tables().tables
+        ):
+            raise self._damaged(name, "lacks the fingerprint of a table")
+        return backup
+
+    def _read_archive(self, name: str, backup: Backup) -> Archive | None:
+        archive = self.read_record(name, Archive)
+        if archive is not None and not len(archive.log_ends) == len(archive.gaps) == len(backup.sources):
+            raise self._damaged(name, "does not match the sources of its backup")
+        return archive
 
     def write(self, name: str, payload: bytes) -> int:
         """Store an object, and return its stored size."""
@@ -246,7 +267,7 @@ class Repository:
         data = self.destination.get(name)
         try:
             return None if data is None else msgspec.msgpack.decode(self._payload(name, data), type=kind)
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise self._damaged(name, f"cannot be decoded: {error}") from None
 
     def log_ranges(self, series: str) -> list[LogRange]:
