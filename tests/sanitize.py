@@ -1,9 +1,9 @@
 """Run tests on extensions built with address and undefined-behaviour sanitizers: `python -m tests.sanitize`.
 
 Builds a copy of the repository under `build/sanitized`, with bounds checks, and passes its arguments to pytest; by
-default it runs the engine's tests. `--sample` instruments and tests only the WAL, reusing the C files
-of the in-place build. The exit status is pytest's, or 1 after undefined behaviour, whose locations are listed at the
-end. An address error aborts the run with its report.
+default it runs those of the engine and the server. `--sample` instruments and tests only the WAL and the RESP codec,
+reusing the C files of the in-place build. The exit status is pytest's, or 1 after undefined behaviour, whose locations
+are listed at the end. An address error aborts the run with its report.
 """
 
 from __future__ import annotations
@@ -18,14 +18,23 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
+
 from tests.support import ROOT
 
 COPY = ROOT / "build" / "sanitized"
 COPIED = ("engine", "server", "tests", "docs", "wheels", "setup.py", "pyproject.toml", "README.md", "LICENSE")
 LIBRARIES = ("libasan.so", "libubsan.so")
-ENGINE_TESTS = ("tests/engine", "tests/crash", "tests/faults", "tests/simulation", "tests/compat/test_golden.py")
+TESTS = (
+    "tests/engine",
+    "tests/server",
+    "tests/crash",
+    "tests/faults",
+    "tests/simulation",
+    "tests/compat/test_golden.py",
+)
 SAMPLE = ROOT / "build" / "sanitized-sample"
-SAMPLE_PACKAGE = "wal"
+SAMPLE_TESTS = {"wal": "tests/engine/wal", "server/commands/resp": "tests/server/commands/resp/test_resp.py"}
 FLAGS = "-O1 -g1 -fno-omit-frame-pointer -fsanitize=address,undefined -Wno-misleading-indentation"
 
 
@@ -62,9 +71,11 @@ def library(name: str) -> str:
     return str(Path(found.stdout.strip()).resolve())
 
 
-def build_instrumented(copy: Path, pattern: str, compiler: str = "cc", flags: Sequence[str] = ()) -> None:
-    """Copy the in-place build, and recompile the extensions whose C file matches `pattern` with sanitizers."""
+def build_instrumented(copy: Path, patterns: Sequence[str], compiler: str = "cc", flags: Sequence[str] = ()) -> None:
+    """Copy the in-place build, and recompile the extensions whose C file matches a pattern with sanitizers."""
     units, objects = ROOT / "build" / "units", copy.with_name(f"{copy.name}-objects")
+    for pattern in patterns:
+        assert any(units.glob(pattern)), f"the in-place build has no {pattern}: run `pip install -e .` first"
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(ROOT / "build" / "links", copy)
     objects.mkdir(exist_ok=True)
@@ -80,7 +91,7 @@ def build_instrumented(copy: Path, pattern: str, compiler: str = "cc", flags: Se
         shutil.copyfile(built, copy / code.relative_to(units).with_suffix(suffix))
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        assert list(pool.map(instrument, units.glob(pattern))), "no in-place build: run `pip install -e .` first"
+        list(pool.map(instrument, [code for pattern in patterns for code in units.glob(pattern)]))
 
 
 def runtime_environment(libraries: Sequence[str | Path], packages: Path, root: Path) -> dict[str, str]:
@@ -97,23 +108,31 @@ def runtime_environment(libraries: Sequence[str | Path], packages: Path, root: P
     }
 
 
+def pytest_configure() -> None:
+    """In the tested process: ASan's shadow memory counts towards the resolver worker's RLIMIT_DATA."""
+    from everwrite.server.requests.conflicts import resolvers
+
+    resolvers.MEMORY_BYTES += psutil.Process().memory_info().data
+
+
 def main() -> int:
     arguments = sys.argv[1:]
     if "--sample" in arguments:
         arguments.remove("--sample")
-        build_instrumented(SAMPLE, f"everwrite/{SAMPLE_PACKAGE}/*.c")
-        root, packages, tests = ROOT, SAMPLE, [f"tests/engine/{SAMPLE_PACKAGE}"]
+        build_instrumented(SAMPLE, [f"everwrite/{package}/*.c" for package in SAMPLE_TESTS])
+        root, packages, tests = ROOT, SAMPLE, list(SAMPLE_TESTS.values())
     else:
         copy_sources()
         build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
         subprocess.run(build, cwd=COPY, env=environment(), check=True)
-        root, packages, tests = COPY, COPY / "build" / "links", list(ENGINE_TESTS)
+        root, packages, tests = COPY, COPY / "build" / "links", list(TESTS)
     if not any(argument.startswith("tests") for argument in arguments):
         arguments = [*tests, *arguments]
     tested = runtime_environment([library(name) for name in LIBRARIES], packages, root)
     # Without capture: pytest would hold back the report of a process that a sanitizer ends.
     processes = str(len(os.sched_getaffinity(0)))
-    command = [sys.executable, "-m", "pytest", "-q", "-s", "-n", processes, "-p", "no:cacheprovider", *arguments]
+    command = [sys.executable, "-m", "pytest", "-q", "-s", "-n", processes, "-p", "no:cacheprovider"]
+    command += ["-p", "tests.sanitize", *arguments]
     findings = set()
     with subprocess.Popen(command, cwd=root, env=tested, stderr=subprocess.PIPE, text=True, errors="replace") as run:
         assert run.stderr is not None

@@ -31,6 +31,7 @@ OPTIONS = [
     "-max_len=4096",
     "-len_control=0",
     "-detect_leaks=0",
+    "-print_funcs=0",
 ]
 
 
@@ -42,8 +43,11 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.targets) - set(TARGETS):
         parser.error(f"unknown targets: {', '.join(sorted(unknown))}")
-    sanitize.build_instrumented(WORK / "packages", "**/*.c", "clang", FLAGS)
-    environment = sanitize.runtime_environment([Path(atheris.path()) / "asan_with_fuzzer.so"], WORK / "packages", ROOT)
+    sanitize.build_instrumented(WORK / "packages", ["**/*.c"], "clang", FLAGS)
+    # libFuzzer binds the custom mutator when it is loaded, which is before atheris would load that.
+    [mutator] = Path(atheris.__file__).parent.glob("custom_mutator*.so")
+    libraries = [Path(atheris.path()) / "asan_with_fuzzer.so", mutator]
+    environment = sanitize.runtime_environment(libraries, WORK / "packages", ROOT)
     # Python allocates so often that recording the stacks would halve the speed.
     environment["ASAN_OPTIONS"] += ":malloc_context_size=0:quarantine_size_mb=64"
     failed = []

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgpack
+import msgspec
+
+Position = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 NUMBERS = [0, 1, 2, 7, 255, 4096, 65535, 65536, (1 << 31) - 1, 1 << 32, 1 << 48, (1 << 63) - 1, (1 << 64) - 1, -1]
 OTHERS = [None, True, 0, 1.5, float("nan"), b"", "", [], {}]
@@ -13,6 +18,14 @@ def unpack(data):
     try:
         return msgpack.unpackb(data, strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException):
+        return None
+
+
+def unpack_as(data, shape):
+    """The msgpack value in `data`, if it has the type `shape`; otherwise None."""
+    try:
+        return msgspec.msgpack.decode(data, type=shape)
+    except ValueError:
         return None
 
 

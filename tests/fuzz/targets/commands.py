@@ -1,14 +1,12 @@
 """Command arguments: an input is a pipeline of inline commands for a new node that has a key of each type.
 
 Replies must be well-formed, nothing may be logged as an error, and the store must pass verification afterwards. The
-seeds are the scripts of the differential tests.
+seeds are the commands of the server's tests.
 """
 
 import ast
 import functools
-import logging
-import tempfile
-from pathlib import Path
+import shlex
 
 import hiredis
 import trio
@@ -17,6 +15,7 @@ import trio.testing
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.handlers.command_table import TABLE, row_of
 from everwrite.server.commands.resp.resp import RespParser
+from tests.fuzz.harness import no_logged_errors, scratch_directory
 from tests.support import ROOT
 from tests.support.serving import request, serving
 
@@ -34,8 +33,9 @@ pfadd p a b
 xadd x 1-1 a b
 xgroup create x g 0
 xreadgroup group g c streams x >
+json.set j $ '{"a":[1,"b"]}'
 """
-KEYS = b"k n h s z l p x".split()
+KEYS = b"k n h s z l p x j".split()
 SEED_COMMANDS = 40
 REPLY_BYTES_MAX = 1 << 20
 WORDS = [
@@ -45,14 +45,23 @@ WORDS = [
 
 
 @functools.cache
+def tested_commands():
+    """The commands that the server's tests spell out, as lines of a script or as constant arguments."""
+    commands = []
+    for path in sorted((ROOT / "tests" / "server").rglob("test_*.py")):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            match node:
+                case ast.Constant(value=str(text)):
+                    commands += _commands_in(text)
+                case ast.Call(func=ast.Attribute(attr="ask"), args=words):
+                    if all(isinstance(word, ast.Constant) and type(word.value) in (str, int) for word in words):
+                        commands += _commands_in(shlex.join(str(word.value) for word in words))
+    return [command.encode() for command in dict.fromkeys(commands) if len(command) < 1000]
+
+
+@functools.cache
 def _known_commands():
-    commands = [f"{row.name.replace('|', ' ')} k 1 2" for row in TABLE]
-    for package in ("redis", "scripting", "pubsub", "admin"):
-        for path in sorted((ROOT / "tests" / "server" / package).glob("test_*.py")):
-            for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-                if isinstance(node, ast.Constant) and isinstance(node.value, str) and len(node.value) < 4000:
-                    commands += _commands_in(node.value)
-    return [command.encode() for command in dict.fromkeys(commands)]
+    return [f"{row.name.replace('|', ' ')} k 1 2".encode() for row in TABLE] + tested_commands()
 
 
 def seeds():
@@ -83,7 +92,7 @@ def _commands_in(text):
     lines = [line.strip() for line in text.replace(" / ", "\n").splitlines()]
     if text.startswith("return ") and len(lines) == 1:
         return ['eval "{}" 1 k 1'.format(text.replace("\\", "\\\\").replace('"', '\\"'))]
-    return [line for line in lines if " " in line and row_of(line.encode().split())]
+    return [line for line in lines if " " in line and line.isprintable() and row_of(line.encode().split())]
 
 
 def _requests(data):
@@ -93,15 +102,6 @@ def _requests(data):
         except ProtocolError:
             continue
         yield from (request(*words) for words in commands if words[0].lower().decode("latin-1") not in SKIPPED)
-
-
-class _Errors(logging.Handler):
-    def __init__(self):
-        super().__init__(logging.ERROR)
-        self.seen = []
-
-    def emit(self, record):
-        self.seen.append(self.format(record))
 
 
 async def _read(stream):
@@ -131,11 +131,5 @@ async def _run(directory, data):
 
 
 def check(data):
-    errors, logger = _Errors(), logging.getLogger("everwrite")
-    logger.addHandler(errors)
-    try:
-        with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as directory:
-            trio.run(_run, Path(directory), data)
-    finally:
-        logger.removeHandler(errors)
-    assert not errors.seen, errors.seen[0]
+    with no_logged_errors(), scratch_directory() as directory:
+        trio.run(_run, directory, data)
