@@ -88,7 +88,7 @@ def main() -> None:
         check_contents(raw)
         run(tools / "auditwheel", "repair", "--wheel-dir", folder / "repaired", raw, cwd=folder, path=tools)
         wheel = only(folder / "repaired", "*.whl")
-        clean = make_environment(folder / "clean", wheel)
+        clean = make_environment(folder / "clean", "--only-binary=:all:", wheel)
         run(clean / "python", ROOT / "wheels" / "smoke.py", cwd=folder)
         output.mkdir(parents=True, exist_ok=True)
         for built in (wheel, only(folder / "raw", "*.tar.gz")):

@@ -43,6 +43,7 @@ from tests.compat.ownership_checks import OwnershipChecks
 from tests.golden.make import SHOW, stream_entries
 from tests.golden.transcripts import EXPIRES_AT_MS
 from tests.support import eventually
+from tests.support.sampling import FIRST_SEED
 
 FIRST_RELEASE = "0.1"
 RELEASES = {"0.1": "f15238b", "0.2": "81c85918", "0.3": "f52622d2"}
@@ -383,7 +384,7 @@ def main() -> None:
     parser.add_argument("--release", choices=RELEASES, help="the release to upgrade from; default: each in turn")
     parser.add_argument("--release-python", type=Path, help="an interpreter with --release installed; default: build")
     parser.add_argument("--writes", type=int, default=100, help="minimum number of session writes per stage")
-    parser.add_argument("--seed", type=int, default=0, help="seed of the workloads")
+    parser.add_argument("--seed", type=int, default=FIRST_SEED, help="seed of the workloads")
     arguments = parser.parse_args()
     if arguments.release_python and not arguments.release:
         parser.error("--release-python needs --release")

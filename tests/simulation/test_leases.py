@@ -17,7 +17,7 @@ from tests.reference.vocabulary import covers
 from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
-from tests.support.sampling import seeds
+from tests.support.sampling import seed_range, seeds
 
 
 @pytest.mark.parametrize("seed", [1, 2])
@@ -34,7 +34,7 @@ def test_leaders_catch_up_after_a_removed_node_has_connected_once_more() -> None
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(0, 600, 100))
 def test_histories_are_linearizable_in_many_runs(first: int) -> None:
-    counts = run_seeds("leases", "engine", range(first, first + 100))
+    counts = run_seeds("leases", "engine", seed_range(first, first + 100))
     for what in (
         "crashes", "void writes", "log rollback", "log handover", "one-way cuts", "pauses within a step",
         "relayed commands", "ring changes", "upgrades", "write-backs",

@@ -11,7 +11,7 @@ import hiredis
 import pytest
 
 from tests.support.differential import redis_server
-from tests.support.sampling import sized
+from tests.support.sampling import FIRST_SEED, sized
 from tests.support.serializability import Call, Transaction, violations
 from tests.support.serving import Peer, served
 from tests.support.workloads import WORKLOADS, Request, Workload, plain
@@ -84,7 +84,7 @@ def test_a_late_write_fails_even_at_the_end_of_the_journal() -> None:
 
 
 def interleaved_history(port: int, workload: Workload) -> tuple[list[Call], Call]:
-    rng, clock, reader, calls = random.Random(1), itertools.count(), hiredis.Reader(), []
+    rng, clock, reader, calls = random.Random(FIRST_SEED + 1), itertools.count(), hiredis.Reader(), []
 
     def send(peer: Peer, request: Request) -> list:
         reader.feed(b"".join(peer.ask(*command) for command in request.pipeline))
