@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -109,9 +110,12 @@ def runtime_environment(libraries: Sequence[str | Path], packages: Path, root: P
 
 
 def pytest_configure() -> None:
-    """In the tested process: ASan's shadow memory counts towards the resolver worker's RLIMIT_DATA."""
+    """Make room for the instrumentation, in the tested process."""
     from everwrite.server.requests.conflicts import resolvers
 
+    # Red zones enlarge the frames of the Lua libraries' bounded recursion.
+    threading.stack_size(64 << 20)
+    # Shadow memory counts towards the resolver worker's RLIMIT_DATA.
     resolvers.MEMORY_BYTES += psutil.Process().memory_info().data
 
 

@@ -52,7 +52,7 @@ def check(data):
         batch = encode_batch(kind, spans, count, body, resync=resync, index=index, compress=False)
         decode_batch(batch)
     except (TypeError, ValueError, OverflowError):
-        return False
+        return
     files = MemoryFiles()
     with open_store(3, now_ms=NOW_MS + 2, files=files) as store:
         for known in _history()[0]:
@@ -60,10 +60,10 @@ def check(data):
         before = store.digest()
         try:
             if store.apply_batch(batch) is not None:
-                return True
+                return
         except REFUSALS:
             assert store.digest() == before
-            return False
+            return
         use_keys(store)
         with suppress(EverwriteError):
             list(store.changes({}))
@@ -71,4 +71,3 @@ def check(data):
         after = store.digest()
     with open_store(3, now_ms=NOW_MS + 2, files=files) as store:
         assert store.digest() == after
-    return True
