@@ -120,7 +120,8 @@ cdef int op_sibling_write(
                 return fault_key(Status.ERR_GUARD, key)
     status = delta_begin(keys)
     if status == Status.OK and (seen == NULL or keys.absent or _covers_string(keys, seen)):
-        status = put_removals(keys, Kind.KIND_MULTI)
+        # With a kind, this would clear a former TTL under the same dot as the new one, and prevail over it.
+        status = put_removals(keys, Kind.KIND_NONE if keys.absent and deadline_ms else Kind.KIND_MULTI)
     if status == Status.OK:
         status = keys.load_element(Kind.KIND_MULTI, empty_slice())
     if status < 0:

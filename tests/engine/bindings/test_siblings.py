@@ -275,6 +275,21 @@ def test_a_write_without_a_deadline_takes_an_older_one_away() -> None:
     assert (one.ttl(KEY), two.ttl(KEY)) == (None, None)
 
 
+@pytest.mark.parametrize("ending", ["deleted", "expired"])
+@pytest.mark.parametrize("ttl", [None, 50])
+def test_a_key_that_had_a_ttl_is_written_anew_with_its_own(ending: str, ttl: int | None) -> None:
+    one, two = stores()
+    one.set_time(1000)
+    one.put(KEY, b"old", ttl=0.1 if ending == "expired" else 10)
+    if ending == "deleted":
+        del one[KEY]
+    for store in (one, two):
+        store.set_time(2000)
+    one.put(KEY, b"new", ttl=ttl)
+    exchange(one, two)
+    assert [(values(store), store.ttl(KEY)) for store in (one, two)] == [([b"new"], ttl)] * 2
+
+
 def test_a_context_has_to_cover_increments_too() -> None:
     [one] = stores(1)
     one.counter(KEY).increment(5)
