@@ -191,7 +191,24 @@ def expel(name: str, address: str, output: str, force: bool, dry_run: bool) -> N
                 echo_line(f"would refuse writes in {each['region']}, which is drained to {name}")
             if each["region"] == name and each["homes"]:
                 echo_line(f"would refuse writes to the buckets whose home it is: {', '.join(each['homes'])}")
+    for line in _unserved_instances(address, name):
+        echo_line(line, err=output == "json")
+    if dry_run and output != "json":
         click.echo(DRY_RUN_NOTE)
+
+
+def _unserved_instances(address: str, gone: str) -> list[str]:
+    """The instances of regional databases that no client can select without the region `gone`, with the remedy."""
+    try:
+        instances = call_node(address, "GET", "/v1/databases")
+    except (ServerError, UnreachableError) as error:  # older releases lack the route
+        return [f"regional databases were not checked: {error}"]
+    return [
+        f"without {gone}, no region serves database {each['database']} of {each['region']}: "
+        f"`everwrite database take-over {each['database']} {each['region']} --as NUMBER`"
+        for each in instances
+        if each["region"] and each["served_by"] == gone
+    ]
 
 
 @region.command()

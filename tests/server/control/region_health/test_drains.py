@@ -421,6 +421,24 @@ def test_the_command_says_how_far_it_is_and_what_fails(
     assert said in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("options", [[], ["--dry-run"], ["--output=json"]])
+def test_expel_names_the_instances_that_the_region_served(monkeypatch, capsys, options) -> None:
+    served = [(1, "apac", "apac"), (1, "eu", "eu"), (2, "eu", "apac"), (3, "apac", "eu"), (4, None, "apac")]
+    instances = [{"database": number, "region": region, "served_by": by} for number, region, by in served]
+
+    def answer(_address, method, path, *body):
+        return instances if path == "/v1/databases" else call(FakeNode(), method, path, *body)[1]
+
+    monkeypatch.setattr(region_command, "call_node", answer)
+    region_command.expel.main(["apac", *options], standalone_mode=False)
+    printed = capsys.readouterr()
+    said = printed.err if "--output=json" in options else printed.out
+    assert [line.partition("take-over ")[2] for line in said.splitlines() if "take-over" in line] == [
+        "1 apac --as NUMBER`",
+        "2 eu --as NUMBER`",
+    ]
+
+
 def test_the_command_says_what_an_expelled_region_leaves_unwritten(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
