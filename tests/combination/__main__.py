@@ -78,7 +78,8 @@ def new_plans(options):
         plans = (plan for plan in plans if (has_kafka or not plan.needs_kafka) and is_wanted(plan))
         if not (candidates := list(islice(plans, 1 if options.wanted else CANDIDATES))):
             sys.exit("no seed has these rows")
-        plan = max(candidates, key=lambda plan: len(pairs.pairs_of(plan) - covered))
+        # A run costs about as much for its clients and tools as for four nodes.
+        plan = max(candidates, key=lambda plan: len(pairs.pairs_of(plan) - covered) / (4 + sum(plan.sizes)))
         chosen.add(plan.seed)
         yield plan
 

@@ -148,7 +148,7 @@ def next_failure(run, rng):
     survivor = cluster.first_up()
     try:
         _await_writes(writers, FAILOVER_SECONDS)
-        cluster.must("config", "lead", survivor.region, at=survivor)
+        cluster.must("config", "lead", survivor.region, at=survivor, seconds=FAILOVER_SECONDS)
         cluster.must("config", "set", "features.alerts=off", at=survivor)
     except Stuck as error:
         run.report("a clean status survives a failure", f"without {[node.name for node in victims]}", str(error))

@@ -223,7 +223,7 @@ class Cluster:
             raise Stuck(f"`{' '.join(words)}` crashed: {done.stdout[-900:]}")
         return done.returncode, done.stdout
 
-    def must(self, *arguments, at=None, done=lambda: False):
+    def must(self, *arguments, at=None, done=lambda: False, seconds=HANG_SECONDS):
         """Repeat a tool until it succeeds, or a failed attempt has `done` the job. Returns its last output."""
 
         def attempt():
@@ -234,4 +234,4 @@ class Cluster:
             time.sleep(0.5)  # each attempt starts an interpreter
             raise Refused(output[-700:])
 
-        return until(attempt, f"`{' '.join(map(str, arguments))}` succeeds")[0]
+        return until(attempt, f"`{' '.join(map(str, arguments))}` succeeds", seconds)[0]

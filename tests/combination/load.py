@@ -5,7 +5,7 @@ from tests.combination.findings import until
 
 # Of all writers together. More would only starve the nodes of a small machine.
 ACTIONS_PER_SECOND = 60
-READ_PAUSE_SECONDS = 0.15
+READ_PAUSE_SECONDS = 0.25
 
 
 class Load:

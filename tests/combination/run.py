@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from itertools import chain
 
 from tests.combination import checks
 from tests.combination.cluster import FIRST_REGION, Cluster
@@ -23,7 +24,7 @@ from tests.combination.tables.faults import FAULTS, TARGETS
 from tests.combination.tables.operations import OPERATIONS
 from tests.support.kafka import running_broker
 
-# Incompressible data in each global database, so that copying one takes time.
+# Incompressible data in each lane's database, so that copying one takes time.
 BALLAST_KEYS, BALLAST_BYTES = 50, 8000
 
 
@@ -146,9 +147,9 @@ class Run:
         for bucket, failover in sorted({(lane.bucket, lane.failover) for lane in lanes if lane.bucket}):
             cluster.move_home(bucket, home, f"--failover={failover}")
         for place, lane in {lane.place(home): lane for lane in lanes if not lane.is_cache}.items():
-            for number in range(BALLAST_KEYS):
-                key, value = b"ballast:%d" % number, rng.randbytes(BALLAST_BYTES)
-                cluster.command(home, place.database, "SET", key, value)
+            ballast = {b"ballast:%d" % number: rng.randbytes(BALLAST_BYTES) for number in range(BALLAST_KEYS)}
+            cluster.command(home, place.database, "MSET", *chain(*ballast.items()))
+            for key, value in ballast.items():
                 self.ledger.expect(place, key, OneOf(string(value)), lane)
         self.follow_regions()
         self._begin("no fault")
@@ -162,7 +163,7 @@ class Run:
             for gone in workers.keys() - set(wanted):
                 workers.pop(gone).stop()
             for new in set(wanted) - workers.keys():
-                workers[new] = kind(self, new).start(0.4)
+                workers[new] = kind(self, new).start(0.8)
 
     def _perform(self, step):
         self._steps_begun += 1
