@@ -87,7 +87,8 @@ def new_plans(options):
 def execute(plan, options, *, final):
     """Run a plan. Returns the run and its directory, which is kept only after a failure."""
     folder, started = Path(tempfile.mkdtemp(prefix=f"{plan.seed}-", dir=options.results)).resolve(), time.monotonic()
-    old_python = options.old_python or (str(build_release(RELEASES[-1])) if plan.release == "mixed" else None)
+    *_, last_release = RELEASES.values()
+    old_python = options.old_python or (str(build_release(last_release)) if plan.release == "mixed" else None)
 
     def progress(phase):
         print(f"  {time.monotonic() - started:4.0f} s  {phase}", flush=True)

@@ -64,6 +64,7 @@ class Writer(Client):
         self.undecided = set()  # keys whose write at SERIAL has an unknown outcome
         self._index = run.plan.lanes.index(lane)
         self._numbers = count(1)
+        self._last_read = None, set()  # the connection, and the members of the shared set
         cases = cases_of(lane)
         self._cases = cycle(self.rng.sample(cases, len(cases)))
         actions = [self.run_case, self.write_register, self.run_case, self.write_shared]
@@ -197,8 +198,24 @@ class Writer(Client):
             return
         key = lane.key(f"set.{self._index}")
         self._update(GrowingSet, "SADD", key, name)
-        if lane.level != "ONE" and not self.connection.call("SISMEMBER", key, name):
-            self.suspect("clients read their writes", f"{self.connection.node.name}: {key!r} lacks {name!r}")
+        if lane.level != "ONE":
+            self._read_set(key)
+
+    def _read_set(self, key):
+        """The set has what this region has added, and nothing that no client has sent."""
+        connection, updates = self.connection, self.run.ledger.updates(self.place, key, GrowingSet, self.lane)
+        seen, base = set(connection.call("SMEMBERS", key)), set(updates.base.content if updates.base else ())
+        required = base | {each for each in updates.acknowledged if f".{self.region}.".encode() in each}
+        # A new leader may be behind its predecessor in the writes of other regions.
+        if (
+            self._last_read[0] is connection
+            and [each.region for each in self.run.cluster.nodes].count(self.region) == 1
+        ):
+            required |= self._last_read[1]
+        self._last_read = connection, seen
+        missing, invented = required - seen, seen.difference(base, updates.unknown, updates.acknowledged)
+        if missing or invented:
+            self.suspect("reads are fresh", f"{connection.node.name}: {key!r} lacks {missing}, and invents {invented}")
 
     def publish(self):
         """Create a key and publish its name in one transaction."""

@@ -156,7 +156,7 @@ def fail_region(run, rng, fault):
 
 @operation(
     "add region",
-    needs=lambda shape: shape.regions < 4 and shape.direct,
+    needs=lambda shape: shape.regions < 5 and shape.direct,
     leaves=lambda shape: replace(shape, regions=shape.regions + 1),
 )
 def add_region(run, rng, fault):
