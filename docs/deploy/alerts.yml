@@ -130,6 +130,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The configuration of {{ $labels.job }} cannot be changed: see everwrite status."
+      - alert: EverwriteWritesLost
+        expr: everwrite_lost_keys > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Committed writes to {{ $value }} keys were lost: run everwrite conflicts list --rule lost on {{ $labels.instance }}."
       - alert: EverwriteUnsafeSharing
         expr: max by (job, database, prefix, kind, setting) (everwrite_unsafe_sharing) == 1
         labels: {severity: warning}

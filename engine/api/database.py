@@ -755,6 +755,7 @@ def open_database(
     now_ms: int = 0,
     policies: Mapping[bytes, str] | None = None,
     note_conflicts: bool = False,
+    boot_id: bytes | None = None,
 ) -> Database:
     """Open the store in directory `path`, made when missing (unless `create` is False).
 
@@ -765,7 +766,8 @@ def open_database(
     table files, in memory that the operating system takes back as it likes, and a device's read error ends the process;
     `log_keep_bytes`: how much log is kept for other stores to catch up from, and `log_keep_seconds` how long (0: as
     long as there is room). `policies`: see `Database.set_policies`; `note_conflicts`: see
-    `everwrite.bindings.discarded`. `files`, `background`, `store_id` and `now_ms` serve simulations.
+    `everwrite.bindings.discarded`. `boot_id`: 16 bytes from `everwrite.wal.watermark.current_boot_id`, with which an
+    open detects and logs a lost log tail. `files`, `background`, `store_id` and `now_ms` serve simulations.
     Under a cgroup memory limit, `memtable_bytes` defaults to at most 1/16 of it and `block_cache_bytes` to 1/8.
     Sizes and durations may be written with units: "256MB", "2s", or a timedelta.
 
@@ -788,6 +790,7 @@ def open_database(
         store_id=store_id,
         now_ms=now_ms,
         note_conflicts=note_conflicts,
+        boot_id=boot_id,
     )
     if policies is not None:
         store.set_policies(policies)

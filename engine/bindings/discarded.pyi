@@ -2,6 +2,9 @@ from typing import NamedTuple
 
 from everwrite.replica.store import Store
 
+LOST: str
+ROLLBACK: str
+VOID_RULES: tuple[str, str]
 RULE_NAMES: dict[int, str]
 
 class Discarded(NamedTuple):

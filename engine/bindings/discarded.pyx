@@ -11,12 +11,16 @@ from everwrite.bindings.contents import decoded_content
 from everwrite.crdt.kinds import KIND_NAMES
 
 RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace"}
+# Rules of writes that a seal has voided: those known to be committed, and the others.
+LOST, ROLLBACK = "lost", "rollback"
+VOID_RULES = (LOST, ROLLBACK)
 
 
 class Discarded(NamedTuple):
     """What a join has discarded of a key, or hidden.
 
-    `rule`: "lww", "type", "expiry" or "replace"; `kind`: of what lost; `winner` and `loser`: origin and timestamp of
+    `rule`: "lww", "type", "expiry", "replace", `LOST` or `ROLLBACK`.
+    `kind`: of what lost; `winner` and `loser`: origin and timestamp of
     the writes, with the `value` and the `loser_value` that they wrote: None for a delete, or another kind than strings.
     `at_ms`: when this store joined them, in Unix time. `content`: what the key held of another kind than strings, for
     `Database.reinstate`; None for a string, and for more than 1 MiB. For a path of a JSON document, the values are JSON

@@ -2,6 +2,8 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
+import errno
+import logging
 import time
 from functools import partial
 
@@ -16,6 +18,7 @@ from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log_reader cimport log_has
 from everwrite.util.status cimport Status
 
+from everwrite.errors import CorruptionError, LogCutError
 from everwrite.keys.error_state import RETRY_SECONDS
 from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
@@ -153,6 +156,27 @@ cdef class Maintenance:
             if self.compaction_wake is not None:
                 self.compaction_wake.set()
             self._cut_log(self.log_keep_bytes)
+
+    def bypass_log_damage(self, uint64_t position, error):
+        """If `error` shows damage of the retained log at `position`, checkpoint past it and raise LogCutError.
+
+        A reader can then resync and go on from the checkpoint. Once that is flushed, recovery starts there too.
+        """
+        unreadable = isinstance(error, (CorruptionError, LogCutError)) or error.errno == errno.EIO
+        with nogil:
+            self.keys.lock()    # a segment that is being cut is gone before `start` moves
+        segments = self.keys.log.wal.segments()
+        self.keys.unlock()
+        if not unreadable or position < segments[0][0]:
+            return
+        logging.getLogger("everwrite.wal").error(
+            "the log is unreadable at position %d, so a peer gets a resync: %s [event=log_damaged]", position, error
+        )
+        # The rest of the segment may be unreadable too.
+        if self.frozen_at <= next((end for _, end in segments if position < end), position):
+            self._begin_segment()
+            self.freeze()
+        raise LogCutError(f"the sender's log is damaged at position {position}") from error
 
     def _cut_log(self, uint64_t keep_bytes):
         """Delete the segments that neither recovery nor the retention needs."""

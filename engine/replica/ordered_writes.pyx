@@ -5,16 +5,30 @@ Invariant: no table file has an uncommitted write, so a replay of the log from t
 
 from libc.stdint cimport uint64_t
 
+from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.write_ranges cimport WriteRanges
+from everwrite.keys.change_log cimport FRAME_PURGE
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport flushed_position
-from everwrite.replica.log_reader cimport log_has
+from everwrite.replica.holdings cimport forget_key, put_purged_key
+from everwrite.replica.log_reader cimport LogReader, changes_in, log_has, read_log
 from everwrite.replica.recent_batches cimport RecentBatches
 from everwrite.replica.recovery cimport ledger_name, rebuild_memory
 from everwrite.replica.store cimport Store
-from everwrite.util.coding cimport Reader, buffer_free, buffer_slice, get_u64, reader_left, reader_of
+from everwrite.util.arguments cimport bytes_slice
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u64, put_u8, reader_left, reader_of,
+)
+from everwrite.util.status cimport check
 
-__all__ = ["OrderedWrites"]
+from everwrite.errors import LogCutError
+
+__all__ = ["OrderedWrites", "has_ledger"]
+
+
+def has_ledger(Store store not None):
+    """Whether a store has the entry `OrderedWrites.ledger_name`."""
+    return store.system_get(ledger_name(store.store_id)) is not None
 
 
 cdef class OrderedWrites:
@@ -89,6 +103,61 @@ cdef class OrderedWrites:
             self.keys.unlock()
         return found
 
+    def keys_written(self, item, int bits, *, bint flushed):
+        """The timestamp of each key's last write in a range, among those in table files or among the others.
+
+        Keep the range from being flushed first. Raises StorageError, and LogCutError if the log of `flushed` writes
+        is gone.
+        """
+        cdef Keyspace keys = self.keys
+        cdef WriteRanges writes = WriteRanges([item], bits)
+        cdef LogReader reader
+        cdef Slice frame
+        cdef Reader group
+        cdef Change change
+        cdef uint64_t end
+        origin, after, _, _ = item
+        found = {}
+        start = max([at for at, applied in list(keys.log.index) if applied.get(origin, 0) <= after], default=None)
+        with keys.lsm.flush_lock:
+            end = flushed_position(keys)
+        if not flushed:
+            keys.errors.check(keys.write_log(False))
+            start, end = max(start or 0, end), keys.log.wal.written
+        elif start is None:
+            raise LogCutError(f"{keys.errors.path}: the log was cut past timestamp {after} of origin {origin:016x}")
+        if start >= end:
+            return found
+        reader = read_log(keys, start)
+        while check(reader.next(end, &frame)):
+            group = reader_of(changes_in(frame))
+            while reader_left(&group) and change_parse(get_slice(&group), &change) >= 0:
+                if change.parts.size and writes.has(keys.placement, change.dot, change.key):
+                    found[change.key.data[1 : change.key.size]] = change.dot.timestamp
+        return found
+
+    def roll_back(self, ranges, int bits, purged=()):
+        """Blank these writes in the log, and remove them from the memtables. Raises StorageError.
+
+        `purged`: keys that have such writes in table files, and are dropped whole. Their partitions must be unfilled.
+        """
+        cdef Keyspace keys = self.keys
+        cdef Buffer frame
+        buffer_init(&frame)
+        self._lock()
+        try:
+            for key in purged:
+                frame.size = 0
+                check(put_u8(&frame, FRAME_PURGE) | put_purged_key(&frame, bytes_slice(key)))
+                keys.errors.check(keys.log.reserve(frame.size))
+                keys.errors.check(keys.log.logged(keys.log.wal.append(buffer_slice(&frame))))
+                keys.errors.check(forget_key(keys, bytes_slice(key)))
+        finally:
+            keys.unlock()
+            buffer_free(&frame)
+        self.store.commit_log()
+        self._roll_back(list(ranges), bits)
+
     def set_void(self, ranges, int bits):
         """Blank these writes when they arrive, and roll back those that have. Returns whether there were any.
 
@@ -103,8 +172,7 @@ cdef class OrderedWrites:
             keys.errors.check(keys.write_log(False))
         held = fresh and log_has(keys, WriteRanges(fresh, bits), flushed_position(keys), keys.log.wal.written)
         if held:
-            self.store.commit_log()
-            self._roll_back(fresh, bits)
+            self.roll_back(fresh, bits)
         keys.void_writes = writes
         return held
 

@@ -7,7 +7,8 @@ from everwrite.replica.identity_file cimport IdentityFile
 # Fill an empty keyspace from the locked directory `path`. `tables`: options of `Lsm`. `store_id` is that of a new or
 # copied store. Returns how many bytes of a torn write were cut off the log.
 cdef object recover(
-    Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always
+    Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always,
+    boot_id,
 )
 # Replace all that no table holds by a replay of the log. Needs the flush lock and the lock. An error fails the store.
 cdef int rebuild_memory(Keyspace keys) except -1

@@ -27,10 +27,12 @@ from everwrite.errors import CorruptionError
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.identity import Identity, decode_identity, next_identity, place_of
 from everwrite.wal.recovery import open_log
+from everwrite.wal.watermark import Watermark
 
 
 cdef object recover(
-    Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always
+    Keyspace keys, IdentityFile identity_file, files, path, store_id, dict tables, segment_bytes, bint sync_always,
+    boot_id,
 ):
     old = None
     name = os.path.join(path, "IDENTITY")
@@ -59,6 +61,7 @@ cdef object recover(
         replay_from=0 if checkpoint is None else checkpoint["position"],
         durable_to=old.log_end if old.clean else 0,
         segment_bytes=segment_bytes,
+        watermark=None if boot_id is None else Watermark(files, log_folder, boot_id, old.origin - old.clean),
     )
     keys.log.wal = opened.writer
     keys.log.wal.buffered = sync_always

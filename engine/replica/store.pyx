@@ -109,6 +109,7 @@ cdef class Store:
         store_id=None,
         now_ms=0,
         note_conflicts=False,
+        boot_id=None,
     ):
         cdef Maintenance maintenance = self.maintenance
         if self.keyspace.lsm is not None:
@@ -141,7 +142,7 @@ cdef class Store:
         try:
             self.torn_bytes = recover(
                 self.keyspace, self.identity_file, self.files, self.path, store_id, tables, segment_bytes,
-                self.committer.sync_always,
+                self.committer.sync_always, boot_id,
             )
             self.store_id = self.identity.store_id
             self.log.transactions.assume(vector_dict(&self.keyspace.applied))
@@ -170,6 +171,12 @@ cdef class Store:
     def identity(self):
         """The `Identity` that the store has persisted."""
         return self.identity_file.identity
+
+    @property
+    def damaged_origin(self):
+        """The newest origin of this store whose synced log may have lost its end; 0 if none, or without `boot_id`."""
+        origin = 0 if self.log.wal.watermark is None else self.log.wal.watermark.damaged_origin
+        return origin if origin >> 16 == self.store_id else 0
 
     @property
     def _keyspace(self):
@@ -630,7 +637,11 @@ cdef class Store:
             raise LogCutError(
                 f"{self.errors.path}: the log was cut past what the receiver holds; a full resync is needed"
             )
-        return Stream(self, read_log(self.keyspace, best), since, store_ids, partitions, bits)
+        try:
+            return Stream(self, read_log(self.keyspace, best), since, store_ids, partitions, bits)
+        except LogCutError as error:
+            self.maintenance.bypass_log_damage(best, error)
+            raise
 
     def resync_batches(self, since, store_ids=None, partitions=None, int bits=0, progress=None):
         """Yield batches of the full states of all keys that `since` doesn't cover, and a claim at the end.

@@ -41,7 +41,7 @@ from everwrite.util.coding cimport (
 from everwrite.util.status cimport Status, check, fault_corrupt
 
 from everwrite.crdt.parts import as_body, split_state
-from everwrite.errors import ClosedError, LogCutError
+from everwrite.errors import ClosedError, LogCutError, StorageError
 
 
 # Keys whose states went ahead of a change, remembered per stream: beyond, one may be sent once more.
@@ -405,7 +405,13 @@ cdef class Stream:
             )
         if self.failure is not None:
             raise self.failure
-        check(status)
+        try:
+            check(status)
+        except (LogCutError, StorageError) as error:
+            # A peer repeats its request, and would meet the damage every time.
+            if not self.everything:
+                self.store.maintenance.bypass_log_damage(self.reader.position, error)
+            raise
         self.reusing &= self.reader.position >= end
         if count == 0 and (self.skipped == 0 or (not empty and self.skipped < SKIPPED_MAX)):
             return None

@@ -44,8 +44,10 @@ cdef class WalAppender:
     cdef readonly bint failed
     cdef public bint buffered         # small frames go by `write`, though the file may be mapped; set before appending
     cdef public bint evicts           # `tend` drops the older part of a `buffered` log from the page cache
+    cdef readonly object watermark    # a `Watermark`, or None
 
     cdef Files _files
+    cdef int _watermark_handle
     cdef bytes _folder
     cdef const char* _folder_path     # the bytes of _folder, for use without the GIL
     cdef uint64_t _store_id
@@ -94,6 +96,8 @@ cdef class WalAppender:
         return self.evicts and self.buffered and self.durable >= self._evicted + CACHED_BYTES + EVICTION_STEP_BYTES
 
     cdef int _begin(self, list starts, uint64_t end, int handle) except -1
+    cdef int _keep_watermark(self, watermark) except -1
+    cdef void _raise_watermark(self, uint64_t synced) noexcept nogil
     cdef int _fail(self, int status) noexcept nogil
     cdef int _judge(self, int status) noexcept nogil
     cdef int _refuse(self) noexcept nogil

@@ -1,7 +1,11 @@
 from typing_extensions import disjoint_base
 
+from everwrite.wal.watermark import Watermark
+
 @disjoint_base
 class WalAppender:
+    @property
+    def watermark(self) -> Watermark | None: ...
     buffered: bool
     evicts: bool
     @property

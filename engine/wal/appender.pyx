@@ -7,8 +7,10 @@ from libc.string cimport memcpy, memset
 
 cimport cython
 
-from everwrite.fs.files cimport out_of_space, set_errno
-from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_reserve
+import os
+
+from everwrite.fs.files cimport OpenMode, out_of_space, set_errno
+from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_reserve, store_u64
 from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, check, fault_io, last_fault
 from everwrite.util.threads cimport (
@@ -67,6 +69,7 @@ cdef class WalAppender:
     def __cinit__(self):
         self._current.handle = -1
         self._spare.handle = -1
+        self._watermark_handle = -1
         buffer_init(&self._pending)
         pthread_mutex_init(&self._state, NULL)
         ew_cond_init(&self._work)
@@ -97,6 +100,22 @@ cdef class WalAppender:
         self.start = starts[0]
         self.durable = self.written = self.end = end
         return 0
+
+    cdef int _keep_watermark(self, watermark) except -1:
+        cdef bytes path = os.fsencode(watermark.path)
+        self._watermark_handle = check(self._files.open(path, OpenMode.OPEN_WRITE))
+        self.watermark = watermark
+        self._raise_watermark(self.durable)
+        return 0
+
+    cdef void _raise_watermark(self, uint64_t synced) noexcept nogil:
+        """This precedes raising `durable`, on which acknowledgements wait."""
+        cdef uint8_t position[16]
+        if self._watermark_handle >= 0:
+            store_u64(position, synced)
+            store_u64(position + 8, ~synced)
+            # The log is durable even if this fails, and the next sync writes it again.
+            self._files.write(self._watermark_handle, 0, position, sizeof(position))
 
     # ---- failures ----
 
@@ -411,6 +430,8 @@ cdef class WalAppender:
             status = self._files.sync(handle)
             if status < 0:
                 self._fail(status)
+            else:
+                self._raise_watermark(target)
         pthread_mutex_lock(&self._state)
         self.sync_nanoseconds += ew_monotonic_ns() - began
         if status == Status.OK:
@@ -456,6 +477,7 @@ cdef class WalAppender:
             self._fail(status)
         else:
             self._files.close(segment.handle)
+            self._raise_watermark(end)
         pthread_mutex_lock(&self._state)
         if status == Status.OK:
             self._older[self._sealed].handle = -1
@@ -472,3 +494,6 @@ cdef class WalAppender:
             segment_release(self._files, &self._older[i])
         segment_release(self._files, &self._current)
         segment_release(self._files, &self._spare)
+        if self._watermark_handle >= 0:
+            self._files.close(self._watermark_handle)
+            self._watermark_handle = -1

@@ -2,6 +2,7 @@ from typing import NamedTuple
 
 from everwrite.fs.files import Files, _Path
 from everwrite.wal.reader import WalReader
+from everwrite.wal.watermark import Watermark
 from everwrite.wal.writer import WalWriter
 
 SEGMENT_BYTES: int
@@ -22,4 +23,5 @@ def open_log(
     durable_to: int = 0,
     segment_bytes: int = ...,
     fresh: bool = False,
+    watermark: Watermark | None = None,
 ) -> OpenedLog: ...

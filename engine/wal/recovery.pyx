@@ -69,6 +69,7 @@ def open_log(
     uint64_t durable_to=0,
     uint64_t segment_bytes=SEGMENT_BYTES,
     bint fresh=False,
+    watermark=None,
 ):
     """Open the log in `folder`, or make one, and return an `OpenedLog`.
 
@@ -76,35 +77,42 @@ def open_log(
     up to there before it relied on that. `durable_to`: it was durable up to there, too, as the caller remembers from
     a clean stop. `segment_bytes`: a segment is closed before it grows beyond this, unless a single frame does.
     `fresh`: with an empty folder, begin a log at `replay_from`; otherwise that is accepted only for position 0,
-    where every log begins.
+    where every log begins. `watermark`: a `Watermark`, which judges the log's end and records later syncs.
 
     Raises `CorruptionError` (path, offset) when anything but a torn tail is damaged or missing, and
     `FormatError` for a newer format; the files are then untouched.
     """
     cdef bytes name = os.fsencode(folder)
     cdef WalWriter writer = new_writer(files, name, store_id, segment_bytes)
-    cdef _Found found
+    cdef _Found found = None
     if segment_bytes < SEGMENT_BYTES_MIN:
         raise ValueError(f"segment_bytes is {segment_bytes}; it must be at least {SEGMENT_BYTES_MIN}")
     files.mkdir(name)
     starts = segment_starts(files, name)
     if not starts:
-        if replay_from and not fresh:
+        if (replay_from or durable_to) and not fresh:
             raise CorruptionError(
                 f"{os.fsdecode(name)}: the log is missing, but the tables rely on it from position {replay_from} on; "
                 "restore it from a backup or a replica",
                 path=os.fsdecode(name),
             )
-        _remove_spares(files, name)
-        writer._begin([replay_from], replay_from + WAL_HEADER_BYTES, _make_segment(files, name, store_id, replay_from))
-        return OpenedLog(writer, WalReader(files, name, replay_from), 0, replay_from)
-    found = _Found(files, name, sorted(starts))
-    found.check_segments(store_id, replay_from, max(replay_from, durable_to))
-    found.find_end(replay_from, max(replay_from, durable_to))
+        dropped, valid_end = 0, replay_from
+    else:
+        found = _Found(files, name, sorted(starts))
+        found.check_segments(store_id, replay_from, max(replay_from, durable_to))
+        found.find_end(replay_from, max(replay_from, durable_to))
+        dropped, valid_end = found.dropped, found.end
     _remove_spares(files, name)
-    starts, end, handle = found.settle(store_id)
-    writer._begin(starts, end, handle)
-    return OpenedLog(writer, WalReader(files, name, replay_from), found.dropped, found.end)
+    if watermark is not None:
+        watermark.review(valid_end, dropped)
+    if found is None:
+        writer._begin([replay_from], replay_from + WAL_HEADER_BYTES, _make_segment(files, name, store_id, replay_from))
+    else:
+        starts, end, handle = found.settle(store_id)
+        writer._begin(starts, end, handle)
+    if watermark is not None:
+        writer._keep_watermark(watermark)
+    return OpenedLog(writer, WalReader(files, name, replay_from), dropped, valid_end)
 
 
 cdef _remove_spares(files, bytes folder):

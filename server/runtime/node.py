@@ -55,6 +55,7 @@ from everwrite.server.runtime.subsystems.routing import Routing
 from everwrite.server.runtime.subsystems.sessions import assemble_sessions
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
 from everwrite.server.services.web.lab_routes import LabHost
+from everwrite.wal.watermark import current_boot_id
 
 __all__ = ["Node", "run_node"]
 
@@ -270,7 +271,7 @@ class Node:
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
-            self.web.sharing, self.web.pinning, self.locator, self.eviction,
+            self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 
@@ -419,4 +420,5 @@ def _open(config: NodeConfig) -> everwrite.Database:
         log_keep_bytes=config.log_keep_bytes,
         log_keep_seconds=config.log_keep_seconds,
         note_conflicts=config.conflicts_keep_bytes > 0,
+        boot_id=current_boot_id(),
     )

@@ -87,6 +87,8 @@ tests:
       - {series: 'everwrite_configuration_changeable{job="good"}', values: 1+0x400}
       - {series: 'everwrite_unsafe_sharing{job="shared"}', values: 1+0x400}
       - {series: 'everwrite_unsafe_sharing{job="good"}', values: 0+0x400}
+      - {series: 'everwrite_lost_keys{job="lost"}', values: 3+0x400}
+      - {series: 'everwrite_lost_keys{job="good"}', values: 0+0x400}
     promql_expr_test:
       - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
         eval_time: 390m
@@ -95,3 +97,4 @@ tests:
           - {labels: '{job="never",alertname="EverwriteBackupMissing"}', value: 1}
           - {labels: '{job="stuck",alertname="EverwriteConfigurationStuck"}', value: 1}
           - {labels: '{job="shared",alertname="EverwriteUnsafeSharing"}', value: 1}
+          - {labels: '{job="lost",alertname="EverwriteWritesLost"}', value: 1}

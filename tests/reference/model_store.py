@@ -87,6 +87,7 @@ class ModelStore(OrderedOperations):
     keys: dict[bytes, KeyState] = field(default_factory=dict)
     applied: Vector = field(default_factory=dict)
     durable_applied: Vector = field(default_factory=dict)
+    damaged_origin = 0
     log: list[Record] = field(default_factory=list)
     synced: int = 0
     clock: int = 0  # the newest timestamp issued or seen

@@ -10,6 +10,8 @@ from everwrite.fs.memory_files import MemoryFiles
 from tests.reference.model_store import ModelStore
 from tests.simulation.engine_store import EngineStore
 
+DATA = "/data"
+
 
 class Disk(Protocol):
     """Where a node's store lives. `number` is its region; everything random comes from the run's seed."""
@@ -59,7 +61,9 @@ class EngineDisk:
         self.number = number
         self._random = random
         self._durability = durability
-        self._files = MemoryFiles()
+        self.files = MemoryFiles()
+        self.boots = 0  # of the machine; 0: the store keeps no watermark
+        self.next_crash: str | None = None  # "kill" or "power cut"; otherwise either
         self._memtable_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
         self._segment_bytes = random.choice((4 << 10, 16 << 10, 1 << 20))
         self._log_keep_bytes = random.choice((512, 4 << 10, 1 << 20))
@@ -67,15 +71,16 @@ class EngineDisk:
     def open(self, now_ms: int) -> EngineStore:
         return EngineStore(
             everwrite.open(
-                "/data",
+                DATA,
                 self._durability,
-                files=self._files,
+                files=self.files,
                 background=False,
                 store_id=self.number,
                 now_ms=now_ms,
                 memtable_bytes=self._memtable_bytes,
                 segment_bytes=self._segment_bytes,
                 log_keep_bytes=self._log_keep_bytes,
+                boot_id=self.boots.to_bytes(16) if self.boots else None,
             )
         )
 
@@ -83,18 +88,22 @@ class EngineDisk:
         store.close()
 
     def crash(self, store: EngineStore) -> None:
-        self._files.heal()
+        self.files.heal()
         # Power loss at its worst, a killed process on a machine that lives on, or something in between.
-        self._files.crash(self._random.choice((None, "all", self._random)))
+        keep: Random | Literal["all"] | None = self._random.choice((None, "all", self._random))
+        if self.next_crash is not None:
+            keep = "all" if self.next_crash == "kill" else self._random
+        self.files.crash(keep)
+        self.boots += self.boots and keep != "all"
 
     def fail(self) -> None:
         """Let one of the next few calls that make the log durable or longer fail."""
         operation: Literal["sync", "write"] = self._random.choice(("sync", "write"))
-        self._files.fail(operation, path=b"wal", skip=self._random.randrange(4), partial=self._random.randrange(20))
+        self.files.fail(operation, path=b"wal", skip=self._random.randrange(4), partial=self._random.randrange(20))
 
     def heal(self) -> None:
         """Nothing fails from now on."""
-        self._files.heal()
+        self.files.heal()
 
     def sync(self, store: EngineStore) -> None:
         store.maintain()

@@ -164,7 +164,8 @@ class LeaseJudge:
 
     def _wrong_replies(self, key: bytes, runs: list[Run]) -> Iterator[str]:
         yield from _acknowledged_writes_overwritten(runs)
-        if explained(_calls(runs)):
+        # The search takes exponential time in the commands that overlap, as dozens do during an outage.
+        if _is_linearization(calls := _calls(runs)) or explained(calls):
             self._world.count("linearizable keys")
         else:
             yield f"the history of {key!r} is not linearizable"
@@ -190,6 +191,17 @@ def _calls(runs: list[Run]) -> list[Call]:
         elif run.wrote is not None:
             calls.append(Call(command.words, None, command.start, math.inf))
     return calls
+
+
+def _is_linearization(calls: list[Call]) -> bool:
+    """Whether this order respects real time, and gives every reply."""
+    value, started = None, -math.inf
+    for call in calls:
+        reply, value = outcome_of(call.words, value)
+        started = max(started, call.start)
+        if call.end < math.inf and (call.end < started or reply != call.reply):
+            return False
+    return True
 
 
 def _acknowledged_writes_missed(runs: list[Run]) -> Iterator[str]:

@@ -17,12 +17,21 @@ SPREAD_SECONDS = 5.5
 class Region:
     """A healthy region without random faults, and with `spares` idle nodes. `old` nodes have no leases."""
 
-    def __init__(self, members: int, factor: int = 3, *, seed: int = 0, spares: int = 0, old: int = 0) -> None:
+    def __init__(
+        self,
+        members: int,
+        factor: int = 3,
+        *,
+        seed: int = 0,
+        spares: int = 0,
+        old: int = 0,
+        scenario_type: type[LeaseScenario] = LeaseScenario,
+    ) -> None:
         nodes = members + spares
         plan = LeasePlan(
             nodes, ("always",) * nodes, WARM_SECONDS, 0, 0, (0,) * nodes, 0.0, 0, (0.001,), members, factor
         )
-        self.scenario = scenario = LeaseScenario(seed, EngineDisk, plan=plan)
+        self.scenario = scenario = scenario_type(seed, EngineDisk, plan=plan)
         self.world, self.network, self.judge = scenario.world, scenario.network, scenario.judge
         self.nodes = scenario.members
         for node in self.nodes[:old]:

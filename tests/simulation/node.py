@@ -109,8 +109,7 @@ class Node:
         try:
             self.store = self.disk.open(self.wall_ms)
         except StorageError as error:
-            self.world.tell(f"{self.name} doesn't start: {error}")
-            self.world.after(0.1, self.start_again, self.life)
+            self.refused_start(error)
             return
         self.up = True
         self.replica = self.make_replica()
@@ -139,6 +138,11 @@ class Node:
             self.fail(error)
         else:
             self.perform(effects)
+
+    def refused_start(self, error: StorageError) -> None:
+        """Try again soon."""
+        self.world.tell(f"{self.name} doesn't start: {error}")
+        self.world.after(0.1, self.start_again, self.life)
 
     def make_replica(self) -> Any:
         """The oracle's view of the store that was opened."""

@@ -18,13 +18,14 @@ from tests.simulation.regions import RegionsScenario
 from tests.simulation.relayed import RelayScenario
 from tests.simulation.scenario import MakeDisk, Scenario
 from tests.simulation.sharded import ShardScenario
+from tests.simulation.storage import StorageScenario, StorageTransactionScenario
 from tests.simulation.transactions import TransactionScenario
 
 MODES: Final = {
     "sessions": Scenario, "direct": DirectScenario, "quorum": QuorumScenario, "sharded": ShardScenario,
     "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario, "clocks": ClockScenario,
     "bandwidth": BandwidthScenario, "expiry": ExpiryScenario, "leases": LeaseScenario,
-    "transactions": TransactionScenario,
+    "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -79,6 +79,7 @@ class FakeStore:
         self.large: set[bytes] = set()
         self.applied: dict[int, int] = {}
         self.durable_applied: dict[int, int] = {}
+        self.damaged_origin = 0
         self.hlc = 0
         self.user_changes = 0
         self.commits = 0

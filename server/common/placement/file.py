@@ -74,6 +74,11 @@ class RingFile:
         start = _HEADER.pack(_MAGIC, _VERSION, 0)[:12]
         self._files.replace_file(self.path, start + struct.pack("<I", checksum(data, checksum(start))) + data)
 
+    def remove(self) -> None:
+        """Delete the file if it exists. Raises StorageError."""
+        if self._files.exists(self.path):
+            self._files.remove(self.path)
+
     def _damaged(self, what: str, offset: int) -> NoReturn:
         raise CorruptionError(
             f"{self.path}: {what} (damaged at byte offset {offset}): replace this node by one with an empty data "

@@ -13,7 +13,7 @@ from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
 from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews
 
-__all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position"]
+__all__ = ["ENDLESS", "Ledger", "Writes", "cut_bounds", "majority_position", "write_ranges"]
 
 ENDLESS: Final = (1 << 64) - 1
 
@@ -77,10 +77,16 @@ class Ledger:
 
         Returns whether anything has changed, and whether a proposal was accepted.
         """
-        adopted = [tenure for tenure, bitmap in news.tenures if self.accept(tenure, decode_mask(bitmap))]
+        tenures = [(tenure, decode_mask(bitmap)) for tenure, bitmap in news.tenures]
+        seals = [(seal, new) for seal, bitmap in news.seals if (new := decode_mask(bitmap) & ~self.seals.get(seal, 0))]
+        skipped = [
+            *_seal_skipped(self.tenures.items(), self.seals.items(), seals),
+            *_seal_skipped(tenures, seals, self.seals.items()),
+        ]
+        adopted = [tenure for tenure, mask in tenures if self.accept(tenure, mask)]
         changed = bool(adopted)
-        for seal, bitmap in news.seals:
-            if seal.end >= forgotten and (new := decode_mask(bitmap) & ~self.seals.get(seal, 0)):
+        for seal, mask in (*seals, *skipped):
+            if seal.end >= forgotten and (new := mask & ~self.seals.get(seal, 0)):
                 self.seals[seal], changed = self.seals.get(seal, 0) | new, True
         return changed, any(not tenure.chosen for tenure in adopted)
 
@@ -141,6 +147,45 @@ class Ledger:
     def void(self) -> list[Writes]:
         """The writes that never take effect."""
         return [Writes(seal.origin, seal.cut, seal.end, mask) for seal, mask in self.seals.items()]
+
+    def void_beyond(self, known: Iterable[Writes]) -> list[Writes]:
+        """The part of `void` that is not in `known`, an earlier result of it or that of another ledger."""
+        masks: defaultdict[tuple[int, int, int], int] = defaultdict(int)
+        for writes in self.void():
+            masks[writes[:3]] |= writes.partitions
+        for writes in known:
+            masks[writes[:3]] &= ~writes.partitions
+        return [Writes(*span, mask) for span, mask in masks.items() if mask]
+
+    def committed_within(self, writes: Writes) -> list[tuple[Writes, int]]:
+        """Divide newly voided `writes` by the position up to which they were committed, as a rule `writes.after`."""
+        origin, positions = writes.origin, {writes.after: writes.partitions}
+        cuts = [(seal.cut, mask) for seal, mask in self.seals.items() if seal.origin == origin]
+        for at, mask in (*self.commits.get(origin, {}).items(), *cuts):
+            if writes.after < at < writes.upto:
+                _raise_to(positions, at, mask & writes.partitions)
+        return [(writes._replace(partitions=mask), at) for at, mask in positions.items()]
+
+
+def write_ranges(writes: Iterable[Writes], bits: int) -> list[tuple[int, int, int, bytes]]:
+    """`writes` as the ranges of `OrderedWrites`, with bitmaps of 2 ** `bits` partitions."""
+    every, size = (1 << (1 << bits)) - 1, ((1 << bits) + 7) // 8
+    return [(origin, after, upto, (mask & every).to_bytes(size, "little")) for origin, after, upto, mask in writes]
+
+
+def _seal_skipped(
+    tenures: Iterable[tuple[Tenure, int]], sealed: Iterable[tuple[Seal, int]], seals: Iterable[tuple[Seal, int]]
+) -> Iterator[tuple[Seal, int]]:
+    """Seals that void those of the chosen `tenures` and of the `sealed` ones that began inside one of `seals`.
+
+    Chosen tenures form a chain, so a seal skips one only if a voter has forgotten it.
+    """
+    chosen = [(each.origin, each.start, mask) for each, mask in tenures if each.chosen and each.origin]
+    chosen += [(each.origin, each.start, mask) for each, mask in sealed if each.cut > each.start]
+    for seal, partitions in seals:
+        for origin, start, mask in chosen:
+            if seal.start < start < seal.end and origin != seal.origin and mask & partitions:
+                yield Seal(origin, start, start, seal.end), mask & partitions
 
 
 def majority_position(positions: Iterable[int]) -> int:

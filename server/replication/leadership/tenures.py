@@ -19,11 +19,12 @@ from everwrite.replica.ordered_writes import OrderedWrites
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.leadership.commit_gate import POLL_SECONDS, CommitGate
-from everwrite.server.replication.leadership.ledger import Ledger, Writes, majority_position
+from everwrite.server.replication.leadership.ledger import Ledger, majority_position, write_ranges
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.tails import Tail, minority_tails
 from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.leadership.void_writes import VoidWrites
 from everwrite.server.replication.protocol.committed_states import REBALANCE_REPLAY_BYTES, CommittedStates
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.features import Feature, Features
@@ -50,6 +51,7 @@ BACKFILL_WAIT: Final = 0.25
 # In lease durations: how long a candidate waits for the end of a sealed log before it yields to a replica that has it.
 LAG_WAIT: Final = 0.25
 WARN_SECONDS: Final = 10.0
+SAVE_COMMITS_SECONDS: Final = 1.0
 _STORED: Final = msgspec.msgpack.Decoder(tuple[TenureNews, Commits])
 
 
@@ -105,11 +107,14 @@ class Tenures:
         self._overfull_at: dict[int, int] | None = None  # the applied vector when the memtables became full
         self._limited_by: Ring | None = None
         self._asked_at: dict[int, float] = {}
+        self._user_changes, self._save_at = database.user_changes, math.inf
+        self._greetings: dict[int, Ledger] = {}  # by connection: the sender's ledger, until its first `Commits`
         if (stored := database.system_get(self.writes.ledger_name)) is not None:
             news, commits = _STORED.decode(stored)
             if all(tenure.start < self._opened_at + AHEAD_MAX for tenure, _ in news.tenures):
                 self.ledger.merge(news)
                 self.ledger.merge_commits(commits.positions)
+        self.void_writes = VoidWrites(database, self.writes, self.ledger, emit)
         self._show_uncommitted()
 
     def start(self, now: float) -> None:
@@ -123,6 +128,18 @@ class Tenures:
         if self.ledger.commits:
             self._host.guarded(now, self._save, False)
 
+    def save_commits(self, now: float) -> bool:
+        """Store the commit positions soon after writes, so that the next process can tell if a seal contradicts them.
+
+        Returns whether the log has grown. Raises StorageError.
+        """
+        if self._save_at <= now:
+            self._save_at = math.inf
+            return self._save(False)
+        if self._save_at == math.inf and self.ledger.commits and self._user_changes != self._database.user_changes:
+            self._user_changes, self._save_at = self._database.user_changes, now + SAVE_COMMITS_SECONDS
+        return False
+
     def greeted(self, link: Link) -> None:
         """Tell a new peer the ledger, and choose what its stream may carry."""
         if isinstance(link, Sender):
@@ -131,6 +148,8 @@ class Tenures:
             link.committed_states = CommittedStates(self._database) if self._shares(link) else None
         else:
             link.takes_prerequisites = self._shares(link)
+            self._greetings = {number: each for number, each in self._greetings.items() if number in self._links}
+            self._greetings[link.session.connection] = Ledger()
         if self.ledger.tenures and self._shares(link):
             self._send(link, self.ledger.news(durable=self._durable))
             self._send(link, Commits(self.ledger.commit_news()))
@@ -139,6 +158,10 @@ class Tenures:
         """Take a peer's ledger or commit positions."""
         hello = link.session.hello
         if hello is None or not self._is_near(link):
+            return
+        if self._has_lost_writes(link, message):
+            # It takes them for committed until it has read this node's ledger, so its first states may have them.
+            self._close(now, link)
             return
         if isinstance(message, Commits):
             if self.ledger.merge_commits(message.positions):
@@ -190,6 +213,8 @@ class Tenures:
 
     def publish(self, now: float, *, accepted: bool) -> None:
         """Store, send and apply the ledger after a change. `accepted`: it is a vote, and has to be durable."""
+        self.void_writes.note_seals()
+        self._host.guarded(now, self._preserve_void_writes, now)
         self.ledger.forget(self._forgotten())
         self._durable = bool(self._host.guarded(now, self._save, accepted or not self._durable))
         news = self.ledger.take_changes(durable=self._durable)
@@ -329,7 +354,29 @@ class Tenures:
         applied = self._database.applied_dict()
         return cuts, {origin: cut for origin, cut in cuts.items() if applied.get(origin, 0) < cut}
 
+    def _has_lost_writes(self, link: Link, message: TenureNews | Commits) -> bool:
+        """Follow a sender's greeting. Returns True if it shows committed writes that are void here."""
+        if (theirs := self._greetings.get(link.session.connection)) is None:
+            return False
+        if isinstance(message, TenureNews):
+            theirs.merge(message)
+            return False
+        del self._greetings[link.session.connection]
+        theirs.merge_commits(message.positions)
+        unknown = self.ledger.void_beyond(theirs.void())
+        return any(at > writes.after for writes in unknown for _, at in theirs.committed_within(writes))
+
+    def _preserve_void_writes(self, now: float) -> None:
+        """Until this has succeeded, new seals are neither stored nor applied. Raises StorageError."""
+        if (pending := self.void_writes.pending) and (ring := self._membership.ring) is not None:
+            self.gate.collect(now)
+            unflushable = [*self.gate.uncommitted, *(writes for writes, _ in pending)]
+            self.writes.set_uncommitted(write_ranges(unflushable, ring.bits), ring.bits)
+            self.void_writes.preserve(now, ring.bits)
+
     def _save(self, wait: bool) -> bool:
+        if self.void_writes.pending:
+            return False
         stored = self.ledger.news(durable=True), Commits(self.ledger.commit_news())
         try:
             self._database.system_set(self.writes.ledger_name, msgspec.msgpack.encode(stored), wait=wait)
@@ -342,8 +389,11 @@ class Tenures:
         """Make the store follow the ledger. Raises StorageError."""
         if (ring := self._membership.ring) is None:
             return
+        if self.void_writes.pending:
+            self._show_uncommitted()
+            return
         self.gate.collect(now)
-        if self.writes.set_void(_ranges(self.ledger.void(), ring.bits), ring.bits):
+        if self.writes.set_void(write_ranges(self.ledger.void(), ring.bits), ring.bits):
             self._emit(Log(logging.WARNING, "rollback", "rolled back the uncommitted writes of a deposed leader"))
         before = {each.origin for each in self.gate.uncommitted}
         self.applied = True
@@ -372,7 +422,7 @@ class Tenures:
         pending = self.ledger.void() if not self.applied else []
         self.gate.uncommitted = [*self.ledger.uncommitted(), *pending] if self.active else pending
         if ring is not None:
-            self.writes.set_uncommitted(_ranges(self.gate.uncommitted, ring.bits), ring.bits)
+            self.writes.set_uncommitted(write_ranges(self.gate.uncommitted, ring.bits), ring.bits)
 
     def _stop_withholding(self) -> None:
         self._withheld_until = -math.inf
@@ -428,8 +478,3 @@ class Tenures:
 
     def _send(self, link: Link, message: Message) -> None:
         self._emit(SendFrame(link.session.connection, link.session.encode(message), urgent=True))
-
-
-def _ranges(writes: list[Writes], bits: int) -> list[tuple[int, int, int, bytes]]:
-    every, size = (1 << (1 << bits)) - 1, ((1 << bits) + 7) // 8
-    return [(origin, after, upto, (mask & every).to_bytes(size, "little")) for origin, after, upto, mask in writes]

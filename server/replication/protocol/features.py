@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from everwrite.replica.ordered_writes import has_ledger
 from everwrite.server.common.placement.file import RingStorage
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.membership import Link, Membership
@@ -74,6 +75,9 @@ class Features:
         saved = storage.load() if storage is not None else None
         self._saved = msgspec.msgpack.decode(saved, type=int) if saved is not None else 0
         self._active = self.own & self._saved
+        if saved is None and (database := membership.database) is not None and has_ledger(database):
+            # The file was lost. Without seals, the node would take its uncommitted writes for committed.
+            self._active = self.own & int(Feature.LEASES | Feature.SEALS)
         self._new_cluster = bool(self._saved & _NEW_CLUSTER) if saved is not None else new_node
         self._activated_at: dict[Feature, float] = {}
         self._advertised: dict[tuple[str, str], tuple[int, int]] = {}

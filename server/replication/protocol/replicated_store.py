@@ -11,7 +11,7 @@ from typing import Protocol
 from everwrite.crdt.need import Dependency, Need
 from everwrite.replica.read_repair import Conversation
 
-__all__ = ["ReplicatedStore", "Stream"]
+__all__ = ["ReplicatedStore", "Stream", "has_kept_log"]
 
 
 class Stream(Protocol):
@@ -51,6 +51,8 @@ class ReplicatedStore(Protocol):
     def origin(self) -> int: ...
     @property
     def store_id(self) -> int: ...
+    @property
+    def damaged_origin(self) -> int: ...
     @property
     def applied(self) -> Mapping[int, int]: ...
     @property
@@ -103,3 +105,8 @@ class ReplicatedStore(Protocol):
     def system_get(self, name: bytes) -> bytes | None: ...
     def system_set(self, name: bytes, value: bytes, *, wait: bool = ...) -> None: ...
     def system_items(self, prefix: bytes) -> Iterable[tuple[bytes, bytes]]: ...
+
+
+def has_kept_log(store: ReplicatedStore, origin: int) -> bool:
+    """Whether a store is known to have all that it has acknowledged since it wrote as `origin`."""
+    return origin == store.origin or (store.durability == "always" and origin > store.damaged_origin)

@@ -15,7 +15,7 @@ from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.reports import has_run
 from everwrite.server.replication.protocol.ring_recovery import RingTraces, ring_traces
 
-__all__ = ["announced_address", "own_ring_node", "ring_setup"]
+__all__ = ["announced_address", "check_ring_file", "own_ring_node", "ring_setup"]
 
 logger = logging.getLogger("everwrite.node")
 
@@ -31,7 +31,7 @@ def ring_setup(config: NodeConfig, store: Database | None) -> RingSetup:
     if store is not None and ring is not None:
         ring = ring_traces(store, config.region).layout_of(ring)
         _fit_stored_rings(config, store, ring, *kept)
-    lost = None if store is None else _check_ring_file(config.region, store, ring, *kept)
+    lost = None if store is None else check_ring_file(config.region, store, ring, *kept)
     features = RingFile(config.data, "features") if store is not None else None
     founding = None if store is None or ring is None or lost else _founding_ring(store, ring, kept[0])
     return RingSetup(
@@ -68,8 +68,8 @@ def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, fil
                 "this directory comes from another deployment (members: %s); its stored rings are replaced by the "
                 "configured one [event=ring_replaced]", ", ".join(sorted(own.nodes)),
             )  # fmt: skip
-            votes.path.unlink(missing_ok=True)
-            file.path.unlink()
+            votes.remove()
+            file.remove()
             return
         if stranded and set(own.nodes) == {config.node}:
             file.save(encode_rings([own]))
@@ -83,7 +83,7 @@ def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, fil
         )
 
 
-def _check_ring_file(
+def check_ring_file(
     region: str, store: Database, configured: Ring | None, file: RingFile, votes: RingFile
 ) -> RingTraces | None:
     """Prepare a directory that has no ring of `region`. Returns the traces of the ring that it has lost, if any."""
@@ -108,8 +108,8 @@ def _check_ring_file(
                 "this directory comes from a node of another region, and has only the partitions of that node; it now "
                 "starts region %s [event=region_renamed]", region,
             )  # fmt: skip
-        votes.path.unlink(missing_ok=True)
-        file.path.unlink()
+        votes.remove()
+        file.remove()
     return None
 
 

@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.messages import Message, Reconcile, R
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log
 from everwrite.server.replication.protocol.reports import Reporter, origin_names
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -156,8 +156,7 @@ class Filling:
             held, epoch = partitions_in(entry.held), entry.epoch
             self._restricted, self._survey.patched = entry.restricted, entry.patched
             self._membership.unverified = partitions_in(entry.unverified)
-            # An origin that goes on has lost nothing; with durability `always` none has.
-            if entry.origin == self._store.origin or self._store.durability == "always":
+            if has_kept_log(self._store, entry.origin):
                 self._filled.update(partitions_in(entry.filled))
             self._hand_off.start(partitions_in(entry.leaving), partitions_in(entry.purging))
         elif ring is not None and self._region.completeness.complete:
@@ -264,6 +263,14 @@ class Filling:
         """Begin a comparison that brings this node what others have, `catching_up`."""
         self._wake = True
         return self.catching_up.start()
+
+    def refill(self, now: float, partitions: Collection[int]) -> None:
+        """Fill these partitions again, so that the caller may drop keys of them. Raises StorageError."""
+        before = self._ring
+        self._restricted = True
+        self._filled.difference_update(partitions)
+        self._fills.remove(self._fills.partitions & {*partitions})
+        self._follow(now, before.holdings(self._own.node) if before else frozenset(), before.epoch if before else 0)
 
     def request_survey(self) -> None:
         """Have a survey fetch what streams have skipped, as after a fill."""

@@ -23,7 +23,7 @@ from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.position_waits import Awaited, PositionWaits
 from everwrite.server.replication.protocol.protocol import State
 from everwrite.server.replication.protocol.receiver import Receiver
-from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.replicated_store import ReplicatedStore, has_kept_log
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from everwrite.server.replication.replicator.replica_reads import RegionAsks, Step
@@ -49,9 +49,7 @@ class Completeness:
         self._told: dict[int, Mapping[int, int]] = {}
         self._name = b"replica/%012x" % store.store_id
         noted = store.system_get(self._name)
-        kept = noted is not None and (
-            store.durability == "always" or msgspec.msgpack.decode(noted, type=int) == store.origin
-        )
+        kept = noted is not None and has_kept_log(store, msgspec.msgpack.decode(noted, type=int))
         self.complete = others == 0 or kept
 
     @property

@@ -172,6 +172,7 @@ class Replicator:
             )
             path.replies, reconciliations.gate = self.tenures.replies, self.tenures.gate
             reconciliations.unsealable = self.tenures.unsealable
+            self.tenures.void_writes.refill = self.filling.refill
         self.leases = Leases(
             store, self.membership, self.features, self.settings, self._emit, rng,
             alive=self.region.is_alive, complete=lambda: self.region.complete, committed=lambda: path.committed,
@@ -332,7 +333,8 @@ class Replicator:
             self.leases.wake(now)
         self._guard(now, None, self.membership.tick, now)
         self._guard(now, None, self.filling.tick, now)
-        if self._guard(now, None, self._reporter.tick, now, self.path.committed):
+        saved = self.tenures is not None and self._guard(now, None, self.tenures.save_commits, now)
+        if self._guard(now, None, self._reporter.tick, now, self.path.committed) or saved:
             self.path.wake_senders(now)
         self._guard(now, None, self._collection.tick, now)
         self._relays.tick(now)

@@ -4,6 +4,8 @@ A join notes what it discards (everwrite.bindings.discarded), and this keeps it 
 Each node has what it has joined itself, as a rule the conflicts of all keys that it holds. Notes are taken before the
 store cuts the log from which it would find the same conflicts again after a crash: so none is missed, and one that is
 found twice has the same id.
+
+It also keeps the writes that a seal voids. Lost ones, which were committed, are exempt from the size limit.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -23,7 +25,7 @@ import msgspec
 import trio
 
 import everwrite
-from everwrite.bindings.discarded import Discarded, notes_bytes, take_notes
+from everwrite.bindings.discarded import LOST, VOID_RULES, Discarded, notes_bytes, take_notes
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.keys.json_view import ROOT_LOCATION
 from everwrite.replica.store import clock_of
@@ -40,6 +42,11 @@ TIDY_SECONDS: Final = 300.0
 MEMTABLE_BYTES: Final = 4 << 20
 # Of one value that is kept; a larger one is named, and gone.
 VALUE_BYTES_MAX: Final = 1 << 20
+LOST_BYTES_MAX: Final = 63 << 20
+# How long lost writes count as a problem.
+LOST_SECONDS: Final = 86_400
+VOID_NOTES_AT_ONCE: Final = 1000
+_PACKED_LOST: Final = msgspec.msgpack.encode(LOST)
 BATCH_BYTES: Final = 8 << 20
 # What is cut off at once when there is too much, as a part of the limit.
 CUT_PART: Final = 0.1
@@ -103,7 +110,8 @@ class Journal:
         self._names = names
         self._lock = threading.Lock()
         self._entries: Database | None = None
-        self._bytes = 0
+        self._bytes = self._lost_bytes = 0
+        self._lost: Counter[tuple[int, bool]] = Counter()  # by the minute of Unix time, and `left_out`
         if keep_bytes:
             try:
                 self._entries = self._open(folder)
@@ -124,11 +132,21 @@ class Journal:
             background=False, max_clock_drift_ms=1 << 48,  # never replicated, so its clock may be ahead
         )  # fmt: skip
         try:
-            self._bytes = sum(len(value) for _, value in entries.scan())
+            self._measure(entries)
         except StorageError:
             entries.close()
             raise
         return entries
+
+    def _measure(self, entries: Database) -> None:
+        self._bytes = self._lost_bytes = 0
+        lost: Counter[tuple[int, bool]] = Counter()
+        for _, entry in entries.scan():
+            self._bytes += len(entry)
+            if (conflict := _lost_write(entry)) is not None:
+                self._lost_bytes += len(entry)
+                lost[conflict.at_ms // 60_000, conflict.left_out] += 1
+        self._lost = lost
 
     async def run(self) -> None:
         """Take notes now and then, until cancelled."""
@@ -154,6 +172,27 @@ class Journal:
             except EverwriteError:
                 self.left_out += len(notes)
 
+    def keep_void(self, rule: str, notes: Iterable[Discarded]) -> None:
+        """Durably keep writes that are about to be rolled back. Raises StorageError if that fails for lost ones."""
+        rest = iter(notes)
+        with self._lock:
+            if self._entries is None:
+                self._lost.update((note.at_ms // 60_000, True) for note in (rest if rule == LOST else ()))
+                return
+            try:
+                while some := list(islice(rest, VOID_NOTES_AT_ONCE)):
+                    self._keep(some)
+            except EverwriteError:
+                if rule == LOST:
+                    raise
+                self.left_out += 1
+
+    def recently_lost(self) -> tuple[int, int]:
+        """The number of keys that have lost committed writes within `LOST_SECONDS`, and of those without a value."""
+        since = (self._store.now_ms() - 1000 * LOST_SECONDS) // 60_000
+        recent = [(count, left_out) for (minute, left_out), count in list(self._lost.items()) if minute >= since]
+        return sum(count for count, _ in recent), sum(count for count, left_out in recent if left_out)
+
     def tidy(self) -> None:
         """Give back the room of what has expired or was cut off."""
         with self._lock, suppress(StorageError):
@@ -178,17 +217,18 @@ class Journal:
             conflict = Conflict(*note[:-1], bucket, packed=packed)
             if len(note.value or b"") > VALUE_BYTES_MAX:
                 conflict = msgspec.structs.replace(conflict, value=None)
-            if len(note.loser_value or b"") > VALUE_BYTES_MAX:
+            bytes_max = LOST_BYTES_MAX if note.rule == LOST else VALUE_BYTES_MAX
+            if len(note.loser_value or b"") > bytes_max:
                 self.left_out += 1
                 conflict = msgspec.structs.replace(conflict, loser_value=None, left_out=True)
-            elif note.kind != "string" and note.content is None:
+            elif note.kind != "string" and (packed is None or (note.rule in VOID_RULES and len(packed) > bytes_max)):
                 self.left_out += 1
-                conflict = msgspec.structs.replace(conflict, left_out=True)
+                conflict = msgspec.structs.replace(conflict, packed=None, left_out=True)
             fresh.setdefault(bytes.fromhex(conflict.id), conflict)
         known = self._entries.get_many(list(fresh))
         added = [conflict for conflict, before in zip(fresh.values(), known, strict=True) if before is None]
         while added:
-            size = 0
+            size, lost = 0, []
             with self._entries.batch() as batch:
                 while added and size < BATCH_BYTES:
                     conflict = added.pop()
@@ -196,8 +236,12 @@ class Journal:
                     size += len(entry)
                     batch.put(bytes.fromhex(conflict.id), entry, ttl=self._keep_seconds or None)
                     self.kept[conflict.bucket.decode(errors="replace"), conflict.rule] += 1
+                    if conflict.rule == LOST:
+                        lost.append((conflict, len(entry)))
             self._bytes += size
-        if self._bytes > self._keep_bytes:
+            self._lost_bytes += sum(length for _, length in lost)
+            self._lost.update((each.at_ms // 60_000, each.left_out) for each, _ in lost)
+        if self._bytes - self._lost_bytes > self._keep_bytes:
             self._cut()
 
     def _cut(self) -> None:
@@ -205,13 +249,14 @@ class Journal:
         assert self._entries is not None
         goal = int(self._keep_bytes * (1 - CUT_PART))
         # What has expired meanwhile isn't there any more, and counts no longer.
-        self._bytes = sum(len(value) for _, value in self._entries.scan())
+        self._measure(self._entries)
         with self._entries.batch() as batch:
             for name, entry in self._entries.scan():
-                if self._bytes <= goal:
+                if self._bytes - self._lost_bytes <= goal:
                     break
-                self._bytes -= len(entry)
-                batch.delete(name)
+                if _lost_write(entry) is None:
+                    self._bytes -= len(entry)
+                    batch.delete(name)
 
     # -- what people ask --------------------------------------------------------------------------
 
@@ -285,7 +330,12 @@ class Journal:
     def statistics(self) -> dict[str, int]:
         """How much there is."""
         entries = 0 if self._entries is None else len(self._entries)
-        return {"journal_entries": entries, "journal_bytes": self._bytes, "journal_left_out_total": self.left_out}
+        return {
+            "journal_entries": entries,
+            "journal_bytes": self._bytes,
+            "journal_left_out_total": self.left_out,
+            "journal_lost_keys": self.recently_lost()[0],
+        }
 
     def close(self) -> None:
         """Keep the last notes, and close."""
@@ -296,3 +346,9 @@ class Journal:
             if entries is not None:
                 self._store.before_flush = None
                 entries.close()
+
+
+def _lost_write(entry: bytes) -> Conflict | None:
+    # Decoding every entry would slow down each start.
+    conflict = msgspec.msgpack.decode(entry, type=Conflict) if _PACKED_LOST in entry else None
+    return conflict if conflict is not None and conflict.rule == LOST else None

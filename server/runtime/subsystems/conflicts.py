@@ -44,6 +44,8 @@ class Conflicts:
             bucket_of=self.policies.bucket_of,
             names=core.origin_names,
         )
+        if core.replicator.tenures is not None:
+            core.replicator.tenures.void_writes.keep = self.journal.keep_void
 
     def follow_policies(self) -> None:
         """Apply the current policies, and every later change of them."""

@@ -11,6 +11,7 @@ from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.util.addresses import is_loopback
 from everwrite.server.control.rings.pinning import Pinning
 from everwrite.server.replication.protocol.request_kinds import BACKUP
+from everwrite.server.requests.conflicts.lost_writes import LostWrites
 from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
 from everwrite.server.requests.scatter.key_pages import KeyPages
 from everwrite.server.requests.sessions.causal_sessions import Sessions
@@ -87,6 +88,7 @@ class Web:
             has_home=lambda key: Buckets(dict.fromkeys(self.homes.homed_prefixes(), 1)).level_of(key) > 0,
             alert=self._alert,
         )
+        self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
         self.inspector: Inspector = Inspector(self)
         self.monitor: Monitor = Monitor(
             config, store, self.frontend, lambda: self.http.counters.data_responses(), messaging.transport.local_write

@@ -77,6 +77,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     configuration_problem: str = ""
     unsafe_sharing: list[str] = []
     takeovers: list[str] = []
+    lost_writes: list[str] = []
 
 
 def links_of(own_region: str, peers: Iterable[Mapping[str, Any]]) -> dict[str, Link]:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
     from everwrite.server.replication.replicator.replication import Replicator
+    from everwrite.server.requests.conflicts.lost_writes import LostWrites
     from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
@@ -94,6 +95,8 @@ class InspectedNode(Protocol):
     def standby(self) -> Standby: ...
     @property
     def sharing(self) -> UnsafeSharing: ...
+    @property
+    def lost_writes(self) -> LostWrites: ...
     @property
     def state(self) -> str: ...
     @property
@@ -335,6 +338,7 @@ class Inspector:
             configuration_problem=node.configuration.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
             takeovers=node.standby.problems(),
+            lost_writes=node.lost_writes.problems(),
             **self._placement(),
         )
 

@@ -116,4 +116,5 @@ OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "backup": _backup,
     "sharing": _reported("unsafe_sharing"),
     "takeover": _reported("takeovers"),
+    "lost": _reported("lost_writes"),
 }

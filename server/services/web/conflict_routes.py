@@ -14,7 +14,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.bindings.contents import RESTORABLE_KINDS
-from everwrite.bindings.discarded import RULE_NAMES
+from everwrite.bindings.discarded import RULE_NAMES, VOID_RULES
 from everwrite.server.common.settings.global_settings import NO_POLICY, taken
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.common.settings.policies import Policy
@@ -27,7 +27,7 @@ from everwrite.util.json_bytes import shown_bytes
 
 __all__ = ["JournalHost", "PoliciesHost", "conflict_routes", "content_of"]
 
-RULES = tuple(RULE_NAMES.values())
+RULES = (*RULE_NAMES.values(), *VOID_RULES)
 
 
 class PoliciesHost(Protocol):

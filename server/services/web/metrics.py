@@ -368,6 +368,7 @@ REPLICATION: Final[Mapping[str, Family]] = {
     ),
     "journal_entries": _gauge("conflicts_journal_entries", "Conflicts in this node's journal."),
     "journal_bytes": _gauge("conflicts_journal_bytes", "Size of the conflict journal."),
+    "journal_lost_keys": _gauge("lost_keys", "Keys whose committed writes this node rolled back in the last 24 hours."),
     "journal_left_out_total": _counter(
         "conflicts_left_out", "Conflicts whose value or entry was too large for the journal."
     ),

@@ -19,7 +19,9 @@ from everwrite.util.terminal import escape
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
-RULES = ("lww", "type", "expiry", "replace")
+RULES = ("lww", "type", "expiry", "replace", "lost", "rollback")
+# The rules whose losers are whole keys, with what has won.
+WHOLE_KEY_RULES = {"replace": "a replacement", "lost": "a new leader", "rollback": "a new leader"}
 
 
 # ---- buckets ----
@@ -130,7 +132,7 @@ def show_conflicts(address: str, output: str, **filters: Any) -> None:
         rows.append(
             (
                 each["id"], _shown(each["key"]), each["rule"], _lost(each), _place(loser), shown_time(loser["at_ms"]),
-                f"{'a replacement' if each['rule'] == 'replace' else _shown(winner['value'])} in {_place(winner)}",
+                f"{WHOLE_KEY_RULES.get(each['rule']) or _shown(winner['value'])} in {_place(winner)}",
             )
         )  # fmt: skip
     click.echo(columns(rows))
@@ -170,7 +172,7 @@ def restore(names: tuple[str, ...], address: str) -> None:
         key = _bytes(found["key"])
         value = found["loser"]["value"]
         path = f"/v1/keys/{quote(key, safe='')}"
-        replaces = found["rule"] == "replace"
+        replaces = found["rule"] in WHOLE_KEY_RULES
         if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
             raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
         if found["type"] != "string":

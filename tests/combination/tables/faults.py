@@ -3,14 +3,18 @@
 A fault is a generator of `(cluster, victims, rng)`: it injects the fault, yields while that lasts, and undoes it.
 """
 
+import shutil
 import signal
 from collections.abc import Callable
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from everwrite.fs.files import PosixFiles
 from tests.combination.connection import Connection, Failed
+from tests.combination.findings import Stuck
 from tests.combination.network import SLOW
 from tests.combination.tables.clusters import REPLICAS
+from tests.simulation.storage_faults import FILE_KINDS, REAL_FAULTS, damage, paths_of
 
 
 class Target(NamedTuple):
@@ -101,6 +105,44 @@ def slow_links(cluster, victims, rng):
     cluster.network.throttle(_inbound(cluster, victims) | _outbound(cluster, victims), SLOW)
     yield
     cluster.network.heal(reset=False)
+
+
+def is_one_replica(shape, target):
+    return target in ("leader", "follower")
+
+
+def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
+    """Damage a file of a crashed node. If that refuses to start, it is emptied, as the manual says."""
+    [node] = victims
+    data, files = node.folder / "data", PosixFiles()
+    # The drain gives its writes at ONE a second copy.
+    cluster.stop(victims)
+    node.start().end()
+    paths = rng.choice([found for pattern in patterns if (found := paths_of(files, str(data), pattern))])
+    path, kind = paths[-1] if tail else rng.choice(paths), rng.choice(REAL_FAULTS)
+    cluster.note(f"{kind} in {path}")
+    damage(files, path, kind, rng, tail=tail)
+    yield
+    try:
+        cluster.start(victims)
+    except Stuck:
+        named = "wal" if path.endswith(".log") else path.rpartition("/")[2]
+        if node.background.process.poll() is None or named not in node.background.output().splitlines()[-1]:
+            raise
+        shutil.rmtree(data)
+        cluster.start(victims)
+
+
+@fault("damaged log", is_one_replica)
+def damaged_log(cluster, victims, rng):
+    yield from _damaged_file(cluster, victims, rng, [FILE_KINDS["log"]], tail=rng.random() < 0.7)
+
+
+@fault("damaged metadata", is_one_replica)
+def damaged_metadata(cluster, victims, rng):
+    simulated = [pattern for kind, pattern in FILE_KINDS.items() if kind not in ("log", "table")]
+    others = ["bootstrap", "config-votes", "joined", "missed", "conflicts/IDENTITY", "conflicts/wal/*.log"]
+    yield from _damaged_file(cluster, victims, rng, simulated + others)
 
 
 @fault("long outage", lambda shape, target: target != "region" or shape.regions > 1)

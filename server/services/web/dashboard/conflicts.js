@@ -15,6 +15,9 @@ let prefix = "";
 let listed = null; // the newest conflicts, or an Error
 let selected = null; // {id, conflict, replicas, error}
 
+const isVoid = (rule) => rule === "lost" || rule === "rollback";
+const isWholeKey = (rule) => rule === "replace" || isVoid(rule);
+
 const lostValue = (conflict) =>
   conflict.type !== "string" ? `a ${typeName(conflict.type)}`
     : conflict.value_left_out ? "a large value"
@@ -42,6 +45,7 @@ function discarded({ type, content, loser, value_left_out: leftOut }) {
 
 function kept({ rule, winner }) {
   if (winner.value) return shownValue(winner.value);
+  if (isVoid(rule)) return absent("The new leader's history");
   const shown = { type: "A value of another type", expiry: "Expired", replace: "The newer replacement" };
   return absent(shown[rule] ?? "Deleted, or too large to keep");
 }
@@ -49,13 +53,15 @@ function kept({ rule, winner }) {
 function reason({ rule, winner, loser }) {
   if (rule === "lww") return `Last writer wins. ${margin(winner, loser)}`;
   if (rule === "replace") return "Two regions replaced the whole key concurrently, and the newer replacement won.";
+  if (rule === "lost") return "The write was committed, but a replica lost it, and a new leader went on without it.";
+  if (rule === "rollback") return "A deposed leader made the write, and it is not known to have been committed.";
   if (rule === "type") return "The key was written as two types concurrently, and the newer write decided its type.";
   return "A replica expired the key before it learned that the TTL had been extended.";
 }
 
 /** Why a conflict cannot be restored from here, or null. */
 function obstacle(conflict) {
-  const gone = conflict.type === "string" || conflict.rule === "replace";
+  const gone = conflict.type === "string" || isWholeKey(conflict.rule);
   if (gone && conflict.value_left_out) return "The discarded value was not kept.";
   // Browsers remove these path segments, even when they are percent-encoded.
   const dots = [".", ".."].includes(conflict.key.text);
@@ -95,7 +101,7 @@ async function restore() {
   try {
     if (conflict.type !== "string") {
       const body = JSON.stringify(conflict.content ?? []);
-      const query = `type=${encodeURIComponent(conflict.type)}${conflict.rule === "replace" ? "&replace=true" : ""}`;
+      const query = `type=${encodeURIComponent(conflict.type)}${isWholeKey(conflict.rule) ? "&replace=true" : ""}`;
       await request(`${path}?${query}`, { method: "PUT", body });
     } else {
       await request(path, value ? { method: "PUT", body: fromJson(value) } : { method: "DELETE" });

@@ -14,7 +14,7 @@ import trio
 
 import everwrite
 from everwrite import Database
-from everwrite.bindings.discarded import keep_notes
+from everwrite.bindings.discarded import LOST, ROLLBACK, Discarded, keep_notes
 from everwrite.errors import ServerError, SiblingsError
 from everwrite.replica.store import clock_of
 from everwrite.server.common.settings.policies import Policies, Policy
@@ -368,3 +368,18 @@ def test_what_an_earlier_release_has_set_holds_until_it_is_set_anew() -> None:
     told[b"cart:"] = Policy("")
     policies.refresh()
     assert policies.policy_of(b"cart:1").name == "lww"
+
+
+def test_lost_writes_are_exempt_from_the_size_limits_and_count_for_a_day_across_restarts(tmp_path: Path) -> None:
+    store, value = open_store(1), bytes(2 << 20)
+    now = store.now_ms()
+    first = journal(store, tmp_path, keep_bytes=1000)
+    first.keep_void(LOST, [Discarded(b"paid", LOST, "string", now, (2, 9), (1, 1), None, value)])
+    first.keep_void(ROLLBACK, [Discarded(b"open", ROLLBACK, "string", now, (2, 9), (1, 3), None, bytes(2000))])
+    first.close()
+    again = journal(store, tmp_path, keep_bytes=1000)
+    assert [(each.key, each.loser_value) for each in again.find()] == [(b"paid", value)]
+    assert again.recently_lost() == (1, 0)
+    store.set_time(now + 25 * 3600_000)
+    assert again.recently_lost() == (0, 0)
+    again.close()

@@ -1,0 +1,59 @@
+"""Reports committed writes that a seal has voided, as a problem and an alert."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+import trio
+
+from everwrite.server.common.util.cadence import next_beat
+from everwrite.server.requests.conflicts.journal import Journal
+from everwrite.util.quantities import plural
+
+__all__ = ["LostWrites"]
+
+POLL_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 120.0
+
+
+class LostWrites:
+    """Watches the journal of the node at `place`: cluster, region and node. `alert` returns whether it was sent."""
+
+    def __init__(
+        self, journal: Journal, place: tuple[str, str, str], alert: Callable[[Mapping[str, Any]], Awaitable[bool]]
+    ) -> None:
+        self._journal, self._alert = journal, alert
+        self._cluster, self._region, self._node = place
+
+    def problems(self) -> list[str]:
+        """One line while the journal has recent losses."""
+        keys, left_out = self._journal.recently_lost()
+        text = (
+            f"region {self._region} has lost committed writes to {plural(keys, 'key')}, because a replica had lost "
+            f"data: run `everwrite conflicts list --rule lost` on node {self._node}, and restore those that you need"
+        )
+        return [text + (f"; the journal lacks {plural(left_out, 'value')}" if left_out else "")] if keys else []
+
+    async def run(self) -> None:
+        """Alert on each loss, and resolve the alert when the problem ends, until cancelled."""
+        alerted: list[str] = []
+        while True:
+            await next_beat(POLL_SECONDS)
+            if (problems := self.problems()) == alerted:
+                continue
+            alert = {
+                "status": "firing" if problems else "resolved",
+                "key": f"everwrite/{self._cluster}/lost/{self._region}/{self._node}",
+                "cluster": self._cluster,
+                "at_ms": time.time_ns() // 1_000_000,
+                "region": self._region,
+                "node": self._node,
+                "signal": "lost writes",
+                "reasons": problems or alerted,
+            }
+            if await self._alert(alert):
+                alerted = problems
+            else:
+                await trio.sleep(RETRY_SECONDS)

@@ -1,0 +1,170 @@
+"""A region with leaders in which one node has a bad disk. All checks of `leases.py` and `transactions.py` hold.
+
+A node that refuses to start gets an empty directory, as the manual says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from everwrite.bindings.discarded import LOST, Discarded
+from everwrite.errors import StorageError
+from everwrite.server.common.placement.file import RingFile
+from everwrite.server.replication.protocol.membership import RingSetup
+from everwrite.server.replication.protocol.ring_setup import check_ring_file
+from tests.reference.vocabulary import Dot
+from tests.simulation.disks import DATA, Disk, EngineDisk
+from tests.simulation.leases import LeaseNode, LeaseScenario
+from tests.simulation.node import Node
+from tests.simulation.quorum import REGION
+from tests.simulation.scenario import Plan
+from tests.simulation.sharded import ShardNode
+from tests.simulation.storage_faults import FAULTS, FILE_KINDS, damage, paths_of
+from tests.simulation.transactions import TransactionNode, TransactionScenario
+
+# (nodes, replication factor)
+SHAPES: Final = ((3, 3), (3, 3), (3, 3), (4, 3), (5, 5))
+# Added to the store id of an emptied node.
+STORE_ID_STEP: Final = 100
+
+
+class StorageNode(LeaseNode):
+    """A node that keeps all its files on its disk. `journal` has the writes that it has rolled back."""
+
+    disk: EngineDisk
+
+    def __init__(self, scenario: LeaseScenario, disk: Disk) -> None:
+        super().__init__(scenario, disk)
+        self.disk.boots = 1
+        self.bad_disk = False
+        self.journal: list[Discarded] = []
+
+    def ring_setup(self) -> RingSetup:
+        setup = super().ring_setup()
+        ring, votes, features = (RingFile(Path(DATA), n, self.disk.files) for n in ("ring", "ring-votes", "features"))
+        lost = check_ring_file(REGION, self.store.database, setup.initial, ring, votes)
+        initial = None if lost else setup.initial
+        return replace(setup, initial=initial, storage=ring, votes=votes, features=features, lost=lost)
+
+    def begin(self) -> None:
+        super().begin()
+        self.tenures.void_writes.keep = self._keep
+        self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
+
+    def _keep(self, _rule: str, notes: Iterable[Discarded]) -> None:
+        self.journal += notes
+
+    def start(self) -> None:
+        if self.bad_disk:
+            self.durable = {}
+        try:
+            super().start()
+        except StorageError as error:
+            self.up = False
+            self.refused_start(error)
+
+    def refused_start(self, error: StorageError) -> None:
+        super().refused_start(error)
+        if self.bad_disk:
+            assert DATA in str(error), f"the error names no file: {error}"
+            self.world.count("emptied directories")
+            self.disk = EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
+            self.disk.boots = 1
+
+    def end(self, how: str) -> None:
+        """End the process by a "stop", a "kill" or a "power cut"."""
+        self.disk.next_crash = how
+        if how == "stop" and self.awake:
+            self.stop()
+        else:
+            self.crash()
+        self.disk.next_crash = None
+
+    def write_back(self) -> None:
+        """The kernel writes the log's watermark to the device."""
+        for path in paths_of(self.disk.files, DATA, FILE_KINDS["watermark"]):
+            with self.disk.files.open_file(path, "write") as file:
+                file.sync()
+
+    def damage(self, kind: str, fault: str, *, tail: bool) -> None:
+        """Damage a file of one of `FILE_KINDS`; with `tail`, the end of the newest one."""
+        if paths := paths_of(self.disk.files, DATA, FILE_KINDS[kind]):
+            path = paths[-1] if tail else self.world.random.choice(paths)
+            self.world.tell(f"{self}: {fault} in {path}")
+            self.world.count(f"{kind}: {fault}")
+            self.bad_disk = True
+            self.disk.heal()
+            damage(self.disk.files, path, fault, self.world.random, tail=tail)
+
+
+class StorageScenario(LeaseScenario):
+    """One run, made from a seed."""
+
+    nodes: list[StorageNode]  # type: ignore[assignment]
+
+    def make_plan(self) -> Plan:
+        return self._given or self.random_plan(SHAPES, ("always",), upgrades=False)
+
+    def make_node(self, disk: Disk) -> Node:
+        return StorageNode(self, disk)
+
+    def faults(self) -> tuple[Callable[[Any], None], ...]:
+        return *super().faults(), *(StorageScenario.damage_running, StorageScenario.damage_stopped) * 4
+
+    def may_lose(self, node: ShardNode) -> bool:
+        """No machine is lost beside the bad disk."""
+        return False
+
+    def _bad_node(self, candidates: list[Any]) -> StorageNode:
+        return next((node for node in self.nodes if node.bad_disk), None) or self.random.choice(candidates)
+
+    def damage_running(self) -> None:
+        node, kind = self._bad_node(self.members), self._some_kind()
+        node.disk.heal()
+        node.write_back()
+        # Truncating a mapped file kills the process, which `damage_stopped` covers.
+        node.damage(kind, self.random.choice([each for each in FAULTS if each != "truncation"]), tail=False)
+
+    def damage_stopped(self, candidates: list[Any] | None = None) -> None:
+        node, fault = self._bad_node(candidates or self.members), self.random.choice(FAULTS)
+        if not node.up:
+            return
+        node.disk.heal()
+        if fault != "bit flip":
+            # Frames that vanish whole along with the watermark are a rollback, which test_storage.py covers.
+            node.write_back()
+        node.end(self.random.choice(("stop", "kill", "kill", "power cut", "power cut")))
+        node.damage(self._some_kind(), fault, tail=self.random.random() < 0.7)
+        self.world.after(self.random.choice((0.0, 0.1)), self.start, node)
+
+    def _some_kind(self) -> str:
+        return "log" if self.random.random() < 0.5 else self.random.choice(list(FILE_KINDS))
+
+    def _strike(self, what: str, key: bytes, holders: list[LeaseNode], leader: LeaseNode) -> None:
+        """Also damage a disk of the bare majority that has the write."""
+        super()._strike(what, key, holders, leader)
+        self.damage_stopped([leader, *holders * 3])
+
+    def check(self) -> None:
+        super().check()
+        assert not [note for node in self.nodes for note in node.journal if note.rule == LOST]
+
+
+class StorageTransactionNode(StorageNode, TransactionNode):
+    """Runs transactions."""
+
+
+class StorageTransactionScenario(StorageScenario, TransactionScenario):
+    """The same with transactions and a second region."""
+
+    def make_node(self, disk: Disk) -> Node:
+        return StorageTransactionNode(self, disk)
+
+    def lost(self, node: ShardNode, key: bytes) -> set[Dot]:
+        """A write at ONE, whose timestamp is even, may have had its only copy on the bad disk."""
+        bad = {each.disk.number % STORE_ID_STEP for each in self.nodes if each.bad_disk}
+        lost = super().lost(node, key)
+        return {dot for dot in lost if dot.timestamp & 1 or (dot.origin >> 16) % STORE_ID_STEP not in bad}

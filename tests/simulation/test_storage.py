@@ -1,0 +1,239 @@
+"""Storage faults in the simulator: damaged files, torn logs, and disks that are put back to a snapshot."""
+
+import pytest
+
+from everwrite.bindings.discarded import LOST, ROLLBACK
+from everwrite.errors import ReadOnlyError
+from everwrite.server.common.placement.file import encode_rings
+from tests.simulation.disks import DATA
+from tests.simulation.lease_region import KEY, Region
+from tests.simulation.runner import run_seeds
+from tests.simulation.storage import StorageScenario
+from tests.simulation.storage_faults import FAULTS, FILE_KINDS, paths_of
+from tests.support.sampling import seed_range, seeds
+
+UNTOUCHED = b"tally-0"
+SHAPES = pytest.mark.parametrize("members", [3, pytest.param(4, marks=pytest.mark.soak)])
+
+
+def started(members=3, seed=0):
+    """A region whose counter is 1, with the counter's leader and its two followers."""
+    region = Region(members, seed=seed, scenario_type=StorageScenario)
+    assert region.incr(region.leader) == 1
+    region.wait(0.3)
+    return region, region.leader, *(node for node in region.scenario.holders(KEY) if node is not region.leader)
+
+
+def isolate(region, node):
+    for peer in node.peers:
+        region.network.cut(node, peer)
+
+
+def assert_intact(region, count):
+    region.scenario.settle()
+    assert region.incr(region.leader) == count + 1
+    region.scenario.check()
+
+
+def tear(node):
+    """Leave the beginning of a frame that was never synced."""
+    path = paths_of(node.disk.files, DATA, FILE_KINDS["log"])[-1]
+    with node.disk.files.open_file(path, "write") as file:
+        file.write(file.size() + 8, b"torn")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["storage", "storage-transactions"])
+def test_histories_are_correct_with_a_bad_disk(mode):
+    assert run_seeds(mode, "engine", [1])["answered"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("mode", ["storage", "storage-transactions"])
+def test_histories_are_correct_with_a_bad_disk_in_many_runs(mode):
+    counts = run_seeds(mode, "engine", seed_range(150))
+    for what in ("damaged tails", "emptied directories", *(f"log: {fault}" for fault in FAULTS)):
+        assert counts[what], f"no run had any {what}"
+
+
+def damage_the_second_copy(kind, fault, members=3, end="kill"):
+    region, leader, second, third = started(members)
+    second.store.compact(keep_log=True)
+    # These two files appear with the first ring change.
+    second.ring_setup().storage.save(encode_rings([second.ring]))
+    second.replicator.membership._register.keep()
+    third.crash()
+    region.wait(0.1)
+    assert region.incr(leader) == 2
+    second.end(end)
+    isolate(region, leader)
+    second.damage(kind, fault, tail=True)
+    assert second.bad_disk
+    second.start()
+    if second.up:
+        # The finding must outlive the truncation of the log.
+        second.end("power cut")
+        second.start()
+    third.start()
+    region.wait(2.0)
+    return region, region.incr(third)
+
+
+@SHAPES
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("kind", [k if k == "log" else pytest.param(k, marks=pytest.mark.soak) for k in FILE_KINDS])
+def test_damage_to_one_of_two_copies_loses_no_write(kind, fault, members):
+    region, reply = damage_the_second_copy(kind, fault, members)
+    assert reply in (None, 3)
+    assert_intact(region, reply or 2)
+
+
+def test_a_flipped_bit_is_noticed_after_a_power_cut_too():
+    region, reply = damage_the_second_copy("log", "bit flip", end="power cut")
+    assert reply is None
+    assert_intact(region, 2)
+
+
+def test_a_kill_that_tears_a_frame_does_not_delay_the_failover():
+    resumed_at = set()
+    for torn in (False, True):
+        region, leader, second, third = started()
+        leader.crash()
+        second.end("kill")
+        if torn:
+            tear(second)
+        second.start()
+        assert bool(second.store.statistics()["log_torn_bytes"]) == torn
+        assert second.replicator.region.complete
+        region.wait(0.01)
+        assert region.incr(third) == 2
+        resumed_at.add(region.world.now)
+    assert len(resumed_at) == 1
+
+
+@SHAPES
+@pytest.mark.parametrize("seed", seeds(10, 1))
+def test_a_power_cut_that_tears_every_log_needs_no_operator(members, seed):
+    region, *_ = started(members, seed)
+    for node in region.nodes:
+        node.end("power cut")
+        tear(node)
+    assert_intact(region, 1)
+    assert region.world.counts["damaged tails"] == members
+
+
+@pytest.mark.slow
+def test_a_torn_replica_waits_for_a_lost_one_until_that_starts_empty():
+    region, leader, second, third = started()
+    for node in region.nodes:
+        node.end("power cut")
+    tear(second)
+    leader.start()
+    second.start()
+    region.wait(2.0)
+    assert region.incr(leader) is None
+    third.damage("identity", "missing file", tail=True)
+    assert_intact(region, 1)
+    assert region.world.counts["emptied directories"] == 1
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_follower_catches_up_past_damage_in_the_retained_log(fault):
+    region, leader, second, third = started()
+    third.crash()
+    assert region.incr(leader) == 2
+    region.wait(0.3)
+    leader.store.compact(keep_log=True)
+    leader.damage("log", fault, tail=True)
+    second.crash()
+    third.start()
+    region.wait(3.0)
+    assert region.incr(third) == 3
+
+
+def test_a_leader_that_has_lost_its_features_file_flushes_no_uncommitted_write():
+    region, leader, second, _ = started()
+    isolate(region, leader)
+    assert region.incr(leader) is None
+    leader.end("kill")
+    leader.damage("features", "missing file", tail=True)
+    leader.start()
+    leader.store.compact(keep_log=True)
+    assert region.incr(second) == 2
+    assert_intact(region, 2)
+    assert [(note.rule, note.loser_value) for note in leader.journal] == [(ROLLBACK, b"2")]
+
+
+def count_to_three(region, leader):
+    """Also write a key that the new history leaves alone, so that nothing hides a merge."""
+    region.scenario.send(UNTOUCHED, leader, (b"INCR",))
+    assert [region.incr(leader) for _ in range(2)] == [2, 3]
+
+
+def restore_snapshot(region, restored, snapshot, lagging):
+    """The two nodes go on from the count of 1."""
+    restored.crash()
+    restored.disk.files, restored.durable = snapshot, {}
+    restored.start()
+    lagging.start()
+    region.wait(2.0)
+    assert region.incr(lagging) == 2
+
+
+def assert_journalled(region, intact, expected):
+    region.scenario.acknowledged.clear()
+    region.scenario.settle()
+    journal = sorted((note.key, note.rule, note.loser_value) for note in intact.journal)
+    assert journal == sorted([(UNTOUCHED, LOST, b"1"), *((KEY, *each) for each in expected)])
+    assert [node.store.get_many([KEY, UNTOUCHED]) for node in region.nodes] == [[b"2", None]] * 3
+    assert region.incr(intact) == 3
+
+
+@pytest.mark.parametrize("seed", seeds(10, 1))
+@pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("state", ["in memory", "restarted", "flushed", "log cut"])
+def test_writes_that_a_snapshot_forgets_are_journalled_and_not_merged(state, role, seed):
+    region, leader, second, third = started(seed=seed)
+    intact, restored = (leader, second) if role == "leader" else (second, leader)
+    third.crash()
+    snapshot = restored.disk.files.copy()
+    count_to_three(region, leader)
+    region.wait(1.5)
+    isolate(region, intact)
+    if state == "restarted":
+        intact.crash()
+        intact.start()
+    elif state != "in memory":
+        intact.store.compact(keep_log=state == "flushed")
+    restore_snapshot(region, restored, snapshot, third)
+    assert_journalled(region, intact, [(LOST, b"3")])
+
+
+def test_the_journal_gets_the_committed_value_and_a_node_that_cannot_keep_it_stops():
+    def full_disk(_rule, _notes):
+        raise ReadOnlyError("no space")
+
+    region, leader, second, third = started()
+    third.crash()
+    snapshot = second.disk.files.copy()
+    count_to_three(region, leader)
+    isolate(region, leader)
+    assert region.incr(leader) is None
+    restore_snapshot(region, second, snapshot, third)
+    leader.tenures.void_writes.keep = full_disk
+    assert_journalled(region, leader, [(ROLLBACK, b"4"), (LOST, b"3")])
+    assert region.world.counts["failures"] == 1
+
+
+@pytest.mark.parametrize("seed", seeds(10, 1))
+def test_a_snapshot_may_forget_a_whole_tenure(seed):
+    region, first, *others = started(seed=seed)
+    snapshots = {node: node.disk.files.copy() for node in others}
+    first.crash()
+    region.wait(2.0)
+    intact = region.leader
+    [restored] = (node for node in others if node is not intact)
+    count_to_three(region, intact)
+    isolate(region, intact)
+    restore_snapshot(region, restored, snapshots[restored], first)
+    assert_journalled(region, intact, [(LOST, b"3")])
