@@ -21,6 +21,7 @@ from tests.combination.shrink import shrink
 from tests.compat.rolling_upgrade import RELEASES, build_release
 from tests.support import ROOT
 from tests.support.kafka import JARS
+from tests.support.sampling import FIRST_SEED
 
 CANDIDATES, SEARCH_SEEDS = 100, 20_000
 
@@ -30,7 +31,7 @@ def parse():
     add = parser.add_argument
     add("plans", nargs="*", metavar="SEED|FILE", help="seeds or saved plans; by default, new seeds with many new pairs")
     add("--runs", type=int, default=1, help="how many new seeds to run")
-    add("--start", type=int, default=0, help="the lowest new seed")
+    add("--start", type=int, default=FIRST_SEED, help="the lowest new seed")
     add(
         "--with",
         dest="wanted",

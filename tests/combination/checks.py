@@ -6,7 +6,7 @@ from functools import cache, partial
 
 from tests.combination import copies
 from tests.combination.cluster import FIRST_REGION
-from tests.combination.connection import Connection
+from tests.combination.connection import Connection, Refused
 from tests.combination.contents import differences, read_database, shown
 from tests.combination.findings import HANG_SECONDS, Stuck, until
 from tests.combination.tables.clusters import REPLICAS
@@ -23,7 +23,7 @@ def checkpoint(run):
     run.load.pause()
     cluster.wait_ready()
     _await_writes(run.load.writers, HANG_SECONDS)
-    _await_replication(cluster)
+    await_replication(cluster)
     started = changed = time.monotonic()
     last = None
     while True:
@@ -48,7 +48,7 @@ def _await_writes(writers, seconds):
         until(partial(writer.attempt, writer.probe), f"{writer.region} writes ({writer.lane})", seconds)
 
 
-def _await_replication(cluster):
+def await_replication(cluster):
     """Wait until every node has a mark from every log. Unlike `region converged`, this repairs nothing."""
     keys = [f"mark:{node.name}:{time.monotonic_ns()}" for node in cluster.nodes]
 
@@ -129,11 +129,23 @@ def final_backup(run, rng):
     copies.check_backup(run, path, rng.choice(run.cluster.regions), run.ledger.settled)
 
 
+def _is_clean(cluster):
+    ignored = [f"--ignore={check}" for check in ("errors", "disk", "memory", "sharing")]
+    status, said = cluster.tool("status", "--strict", "--wait=4s", *ignored, at=FIRST_REGION)
+    if "--force`" in said:
+        raise Stuck(f"the status asks for a forced repair: {said[-400:]}")
+    for number in set(re.findall(r"`everwrite database discard (\d+)`", said)):
+        cluster.tool("database", "discard", number, at=FIRST_REGION)
+    if status:
+        raise Refused(said[-400:])
+    return True
+
+
 def next_failure(run, rng):
     """The status becomes clean, and then the cluster survives the loss of a region, or else of a leader."""
     cluster, writers = run.cluster, run.load.writers
     # Flap damping can multiply the waits for recovery by 16.
-    until(lambda: cluster.tool("status", "--wait=55s", at=FIRST_REGION)[0] == 0, "the status is clean", 160)
+    until(partial(_is_clean, cluster), "the status is clean", 200)
     if len(cluster.regions) > 2:
         automatic = any(lane.failover == "automatic" for lane in run.plan.lanes)
         region = cluster.automatic_home() if automatic else rng.choice(cluster.regions)

@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPException
 from itertools import count
@@ -22,6 +23,12 @@ BUCKETS = [
     for prefix in sorted({scope.prefix for scope in SCOPES.values()})
     for name, policy in POLICIES.items()
 ]
+
+
+def _end(nodes):
+    """Kill the nodes at the same moment, although each waits for its resolver's process."""
+    with ThreadPoolExecutor(len(nodes) or 1) as pool:
+        list(pool.map(Node.end, nodes))
 
 
 class Cluster:
@@ -44,8 +51,7 @@ class Cluster:
         self.reference.options = [*BUCKETS, "--durability=os"]
 
     def close(self):
-        for node in [self.reference, *self._options]:
-            node.end()
+        _end([self.reference, *self._options])
 
     def note(self, text):
         with (self.folder / "operator.log").open("a") as log:
@@ -94,6 +100,15 @@ class Cluster:
             self.nodes = [*self.nodes, node]
         return self.nodes[-nodes:]
 
+    def wait_voters(self):
+        """Wait until the status has no problem with voters, as an operator does before giving up another member."""
+
+        def are_current():
+            problems = self.get(self.first_up(), "/v1/cluster")["problems"]
+            return not any("voters" in problem or "voting" in problem for problem in problems)
+
+        until(are_current, "the voters follow the members")
+
     def remove(self, nodes):
         self.nodes = [node for node in self.nodes if node not in nodes]
         self.kill(nodes)
@@ -140,7 +155,7 @@ class Cluster:
                 self._require_running(node)
             self._up.discard(node)
             self.network.pids.pop(node, None)
-            node.end()
+        _end(nodes)
 
     def stop(self, nodes):
         self.signal(nodes, signal.SIGTERM)

@@ -188,11 +188,13 @@ class Run:
             # A tool needs about half a second to start, so the fault begins before its work or in the middle of it.
             time.sleep(rng.choice([0, rng.uniform(0.3, 1.2)]))
             cluster.note(f"{step.fault}: {[node.name for node in victims]}")
-            with fault.inject(cluster, victims, rng), ExitStack() as probes:
+            with ExitStack() as probes:
                 for node in local if masked and self._timed else []:
                     if node not in victims:
                         probes.callback(Probe(self, node).start(0.02).stop)
-                time.sleep(target.seconds)
+                with fault.inject(cluster, victims, rng):
+                    time.sleep(target.seconds)
+                    probes.close()
             cluster.note(f"{step.fault} has ended")
 
         with ThreadPoolExecutor(1) as pool:

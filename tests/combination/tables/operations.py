@@ -79,6 +79,7 @@ def grow(run, rng, fault):
 
 @operation("shrink", needs=lambda shape: shape.nodes > REPLICAS, leaves=lambda old: replace(old, nodes=old.nodes - 1))
 def shrink(run, rng, fault):
+    run.cluster.wait_voters()
     old = rng.choice(run.cluster.up(FIRST_REGION))
     _change_ring(run.cluster, fault, [f"--remove={old.name}"], [old])
     run.cluster.stop([old])
@@ -89,6 +90,7 @@ def shrink(run, rng, fault):
 def replace_node(run, rng, fault):
     cluster = run.cluster
     old = rng.choice(cluster.up(FIRST_REGION))
+    cluster.wait_voters()
     cluster.remove([old])
     run.load.resume()
     [new] = cluster.add(FIRST_REGION, 1, "--join=true")
@@ -178,6 +180,7 @@ def expel_region(run, rng, fault):
     cluster = run.cluster
     region = _vacate(run, rng)
     cluster.must("config", "lead", FIRST_REGION, at=FIRST_REGION)
+    cluster.wait_voters()
     cluster.remove(cluster.up(region))
     run.follow_regions()
     run.load.resume()
@@ -264,6 +267,7 @@ def _restore(run, *options, at):
             run.cluster.must("config", "set", f"databases.{lane.database}.maxmemory=0", at=FIRST_REGION)
     for region in at[:-1]:
         run.cluster.tool("restore", *options, at=region)
+        checks.await_replication(run.cluster)  # or the restores would merge as concurrent writes
     run.cluster.must("restore", *options, at=at[-1])
 
 
