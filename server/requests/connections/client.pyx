@@ -118,8 +118,13 @@ cdef class Client:
 
     @property
     def unserved(self):
-        """Whether it has been sent UNAVAILABLE, READTIMEOUT or WRITETIMEOUT."""
+        """Whether it has been sent UNAVAILABLE, READTIMEOUT or WRITETIMEOUT since this was last cleared."""
         return self.connection != NULL and self.connection.unserved
+
+    @unserved.setter
+    def unserved(self, bint unserved):
+        if self.connection != NULL:
+            self.connection.unserved = unserved
 
     @property
     def reads_replicas(self):

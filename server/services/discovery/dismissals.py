@@ -33,7 +33,7 @@ class Dismissals:
     def __init__(self, region: str, locator: Locator, frontend: Frontend) -> None:
         self._region, self._locator, self._frontend = region, locator, frontend
         self._diversion = Persisting(DIVERTED_SECONDS)
-        self._diverted = self._stranded = self._has_served = False
+        self._diverted = self._cut_off = self._stranded = self._has_served = False
         self._earlier: set[int] = set()
         self._sweep_at = 0.0
 
@@ -52,10 +52,13 @@ class Dismissals:
             for client in self._movable_clients():
                 if locator.needs_quorum(client) and not (client.sentinel or client.clustered):
                     self._frontend.dismiss(client)
+        if locator.cut_off and not self._cut_off:
+            for client in self._movable_clients():
+                client.unserved = False  # those errors had other causes
         if locator.stranded and not self._stranded and self._has_served:
             logger.warning("no majority of the replicas is reachable: sending clients away [event=stranded]")
             self._earlier = {client.id for client in self._movable_clients()}
-        self._diverted, self._stranded = diverted, locator.stranded
+        self._diverted, self._cut_off, self._stranded = diverted, locator.cut_off, locator.stranded
 
         if locator.stranded and now >= self._sweep_at:
             self._sweep_at = now + SWEEP_SECONDS

@@ -52,7 +52,8 @@ class Locator:
 
     Attributes:
         leaders: The primary's name for each tracked region that has one now.
-        stranded: Whether this node has been cut off from its replicas' majority for `STRANDED_SECONDS`.
+        cut_off: Whether this node has lost its leaders and the majority of its replicas.
+        stranded: Whether that has lasted for `STRANDED_SECONDS`.
         watchers: Functions that `update` calls, so that they see every primary that a client is told of.
     """
 
@@ -67,8 +68,8 @@ class Locator:
     ) -> None:
         self._config, self._membership, self._coordination, self._health = config, membership, coordination, health
         self._later, self._level_of = later, level_of
-        self.stranded = False
-        self._cut_off = Persisting(STRANDED_SECONDS)
+        self.cut_off = self.stranded = False
+        self._stranding = Persisting(STRANDED_SECONDS)
         self.leaders: dict[str, str] = {}
         self.watchers: list[Callable[[], object]] = []
         self.own_id = redis_id(config.cluster, config.region, config.node)
@@ -117,8 +118,8 @@ class Locator:
                 self._lost_at[region] = trio.current_time()
         self.leaders = leaders
         ring, node, shown = self._membership.ring, self._config.node, self._coordination.leadership.shown
-        cut_off = ring is not None and is_cut_off(ring, node, shown, self._coordination.living_neighbours())
-        self.stranded = self._cut_off.observe(cut_off, trio.current_time())
+        self.cut_off = ring is not None and is_cut_off(ring, node, shown, self._coordination.living_neighbours())
+        self.stranded = self._stranding.observe(self.cut_off, trio.current_time())
         for watcher in self.watchers:
             watcher()
 

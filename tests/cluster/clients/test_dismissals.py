@@ -58,6 +58,8 @@ def test_an_isolated_leader_sends_away_only_the_clients_that_it_cannot_serve(tmp
     assert at_one.ask("EW.CONSISTENCY", "ONE") == OK
     stuck = [waiting(stack, old.redis_port, command) for command in ("SUBSCRIBE news", "BLPOP other 0")]
     stuck.append(waiting(stack, sentinel[old], "SUBSCRIBE +switch-master"))
+    earlier_failure = "EVAL", "return redis.error_reply('UNAVAILABLE for another reason')", 1, "weak:key"
+    assert in_bucket.ask(*earlier_failure).startswith(b"-UNAVAILABLE")
     weak_worker = waiting(stack, old.redis_port, "BLPOP weak:jobs 0")
     worker, subscriber = (waiting(stack, others[0].redis_port, each) for each in ("BLPOP jobs 0", "SUBSCRIBE news"))
     events = waiting(stack, sentinel[others[0]], "SUBSCRIBE +slave")
