@@ -74,16 +74,18 @@ def urls_of(nodes: Sequence[Node], database: int = 0, login: str = "") -> list[s
 
 
 @contextmanager
-def running(command: Command, *urls: str, log: Path | None = None) -> Iterator[subprocess.Popen[bytes]]:
+def running(
+    command: Command, *urls: str, log: Path | None = None, variables: dict[str, str] | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run a program with `REDIS_URLS` set. Afterwards, kill it and its children, and print its output for pytest.
 
-    With `log`, the output is appended to that file.
+    With `log`, the output is appended to that file. `variables` are added to its environment.
     """
     with log.open("a+b") if log else tempfile.TemporaryFile() as output:
         process = subprocess.Popen(
             command,
             cwd=PROGRAMS,
-            env=environment() | {"REDIS_URLS": " ".join(urls)},
+            env=environment() | {"REDIS_URLS": " ".join(urls)} | (variables or {}),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

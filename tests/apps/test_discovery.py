@@ -1,116 +1,134 @@
-"""Sentinel and Cluster clients of other languages, with TLS and a password, through leader kills and a rebalance.
+"""Connected Sentinel and Cluster clients follow every failover. With `-s`, the lines `PAUSE` say how long they took."""
 
-In each round a client sets and reads back `NAME:ROUND`, then sets `NAME` to the round, until the key `stop` exists.
-After an error it prints FAILED and repeats the round. Its connections are called `NAME`.
-"""
-
-import shutil
-import subprocess
 from contextlib import ExitStack
 
 import pytest
 
-from tests.apps.running import HANG_SECONDS, PROGRAMS, installed, python_with, run, running
+from tests.apps.fleet import NAMES, running_fleet
+from tests.apps.running import HANG_SECONDS, python_with, run, running
+from tests.cluster.links import running_links
 from tests.cluster.processes import HOST, everwrite, program
-from tests.cluster.secured import PASSWORD, secured_region
+from tests.cluster.secured import PASSWORD, SecuredRegion, secured_region
 from tests.support import eventually
+from tests.support.ports import free_base
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
-LIBRARIES = {"node": ["ioredis"], "go": ["go"], "java": ["jedis", "lettuce", "redisson"]}
-ROUNDS_PER_PHASE = 10
+OPTIONS = "--redis-cluster=true", "--follower-role=replica"
 
 
 def urls_of(region):
     return [f"rediss://:{PASSWORD}@{HOST}:{node.redis_port}/0" for node in region.nodes]
 
 
-def command_of(language, names, authority):
-    folder = authority.parent
-    if language == "go":
-        return [installed("goredis-discovery"), authority]
-    if language == "node":
-        (folder / "node_modules").symlink_to(installed("node/node_modules"))
-        return [program("node", "nodejs"), shutil.copy(PROGRAMS / "discovery.mjs", folder), authority]
-    classes, store = installed("java/Discovery.class").parent, folder / "trusted.p12"
-    keytool, java = (program(name, "default-jdk-headless") for name in ("keytool", "java"))
-    trust = [keytool, "-importcert", "-noprompt", "-file", authority, "-keystore", store, "-storepass", PASSWORD]
-    subprocess.run(trust, check=True)
-    options = [f"-Djavax.net.ssl.trustStore={store}", f"-Djavax.net.ssl.trustStorePassword={PASSWORD}"]
-    return [java, "-XX:TieredStopAtLevel=1", *options, "-cp", f"{classes}:{classes}/*", "Discovery", *names]
+def without(node, nodes):
+    return [each for each in nodes if each is not node]
 
 
-@pytest.mark.parametrize("language", LIBRARIES)
-def test_clients_follow_the_leader(language, tmp_path):
-    names = [f"{library}-{mode}" for library in LIBRARIES[language] for mode in ("sentinel", "cluster")]
-    log = tmp_path / "clients.log"
+def operate(region, node, *arguments):
+    login = f"--tls-ca={region.authority}", f"--password-file={region.password_file}"
+    everwrite(*arguments, f"--node={HOST}:{node.http_port}", *login, cwd=node.folder, seconds=5 * HANG_SECONDS)
 
-    def rounds():
-        return [int(value or 0) for value in observer.mget(names)]
 
-    def wait_for_rounds():
-        before = rounds()
+def balancer(folder, port, preferred, backups):
+    """HAProxy at an address that leads to the `backups` only while all `preferred` ports are down."""
+    lines = ["listen seeds", f"bind {HOST}:{port}", "timeout connect 1s", "timeout client 1m", "timeout server 1m"]
+    lines += ["default-server check inter 500 fall 2", *(f"server s{each} {HOST}:{each}" for each in preferred)]
+    lines += [f"server s{each} {HOST}:{each} backup" for each in backups]
+    (folder / "haproxy.cfg").write_text("\n".join(lines) + "\n")
+    return running([program("haproxy", "haproxy"), "-db", "-n", "200", "-f", folder / "haproxy.cfg"])
 
-        def all_advance():
-            assert process.poll() is None, "the program has exited"
-            return all(now >= then + ROUNDS_PER_PHASE for now, then in zip(rounds(), before, strict=True))
 
-        eventually(all_advance, seconds=HANG_SECONDS)
+def kill_leader(region, fleet):
+    leader = region.wait_leader(region.nodes)
+    with fleet.through("kill"):
+        leader.end()
+    fleet.wait_for_writes_at(region.wait_leader(without(leader, region.nodes)))
+    leader.launch()
+    region.wait_leader(region.nodes)
+    fleet.wait_for_rounds()
 
-    def wait_for_writes_at(node, writers=names):
-        waiting = set(writers)
-        with region.client(node) as client:
 
-            def all_have_written():
-                waiting.difference_update(
-                    each["name"] for each in client.client_list() if each["cmd"] in ("set", "get", "exists")
-                )
-                return not waiting
+def test_clients_follow_an_isolation_a_kill_and_a_region_loss(tmp_path):
+    options = *OPTIONS, "--sentinel-region-failover=true", "--redis-port-discovery=false"
+    with running_links() as links, ExitStack() as stack:
+        far = SecuredRegion(tmp_path, 3, *options, name="far")
+        home = SecuredRegion(tmp_path, 3, *options, name="home", links=links, beside=[far])
+        nodes = [*home.nodes, *far.nodes]
+        sentinel, cluster = ({node: free_base([1]) + 1 for node in nodes} for _ in range(2))
+        for node in nodes:
+            node.options += [f"--sentinel-port={sentinel[node]}", f"--redis-cluster-port={cluster[node]}"]
+            stack.callback(node.end)
+            node.launch()
+        far.wait_leader(far.nodes)
+        leader = home.wait_leader(home.nodes)
+        seeds, fallback = [cluster[node] for node in home.nodes], free_base([1]) + 1
+        stack.enter_context(balancer(tmp_path, fallback, seeds, [cluster[node] for node in far.nodes]))
+        # The worst case: the node that will be isolated is every client's first sentinel.
+        sentinels = [sentinel[node] for node in (leader, *without(leader, nodes))]
+        names = [name for name in NAMES if not name.startswith("redisson")]
+        fleet = stack.enter_context(running_fleet(home, names, "mymaster.home", sentinels, [*seeds, fallback]))
+        fleet.wait_for_writes_at(leader)
+        assert not fleet.lines("FAILED")
 
-            eventually(all_have_written, seconds=HANG_SECONDS)
+        with fleet.through("isolation"):
+            for node in nodes:
+                links.cut(leader.name, node.name)
+        links.heal()
+        kill_leader(home, fleet)
+        assert not fleet.lines("STALE")
+        assert not fleet.missing_at(leader, fleet.acknowledged())
 
+        with fleet.through("region loss"):
+            for node in home.nodes:
+                node.background.process.kill()
+        fleet.wait_for_writes_at(far.wait_leader(far.nodes))
+        # Writes that had not replicated come back with their region.
+        acknowledged = fleet.acknowledged()
+        for node in home.nodes:
+            node.launch()
+        for node in (home.wait_leader(home.nodes), far.nodes[0]):
+            eventually(lambda node=node: not fleet.missing_at(node, acknowledged), seconds=HANG_SECONDS)
+        fleet.wait_for_rounds()
+        listening = [f"{library}-sentinel" for library in ("ioredis", "noderedis", "go", "jedis")]
+        fleet.wait_for_writes_at(home.wait_leader(home.nodes), listening)
+
+
+def test_clients_of_the_redis_port_follow_the_leaders_of_a_growing_region(tmp_path):
     def group_leaders():
-        primaries = {tuple(row[2][:2]) for row in observer.execute_command("CLUSTER", "SLOTS")}
+        with region.client(leader) as client:
+            primaries = {tuple(row[2][:2]) for row in client.execute_command("CLUSTER", "SLOTS")}
         return [node for node in region.nodes if region.cluster_address(node) in primaries]
 
-    with secured_region(tmp_path, "--redis-cluster=true", "--follower-role=replica") as region, ExitStack() as stack:
+    with running_links() as links, secured_region(tmp_path, *OPTIONS, links=links) as region, ExitStack() as stack:
         leader = region.wait_leader(region.nodes)
-        followers = [node for node in region.nodes if node is not leader]
-        observer = stack.enter_context(region.client(followers[0]))
-        process = stack.enter_context(running(command_of(language, names, region.authority), *urls_of(region), log=log))
-        wait_for_rounds()
-        wait_for_writes_at(leader)
-        assert "FAILED" not in log.read_text()
+        ports = [node.redis_port for node in (leader, *without(leader, region.nodes))]
+        fleet = stack.enter_context(running_fleet(region, [*NAMES, "lettuce-masterreplica"], "mymaster", ports, ports))
+        fleet.wait_for_writes_at(leader)
+        assert not fleet.lines("FAILED")
 
-        leader.end()
-        successor = region.wait_leader(followers)
-        wait_for_rounds()
-        wait_for_writes_at(successor)
-        leader.launch()
-        region.wait_leader(region.nodes)
-        wait_for_rounds()
+        with fleet.through("isolation"):
+            for node in region.nodes:
+                links.cut(leader.name, node.name)
+            # Lettuce leaves an isolated sentinel only on the sentinel port.
+            fleet.wait_for_rounds([name for name in NAMES if name != "lettuce-sentinel"])
+            links.heal()
+        kill_leader(region, fleet)
 
-        failures = log.read_text().count("FAILED")
+        failures = fleet.lines("FAILED")
         added = [region.launch_joining(f"local-{number}") for number in (3, 4, 5)]
-        target = [f"--node={HOST}:{successor.http_port}", f"--tls-ca={region.authority}"]
-        target.append(f"--password-file={region.password_file}")
         adds = [f"--add={node.name}={HOST}:{node.peer_port}" for node in added]
-        everwrite("ring", "apply", *target, *adds, "--wait", cwd=tmp_path, seconds=5 * HANG_SECONDS)
-        wait_for_rounds()
-        assert log.read_text().count("FAILED") == failures
+        with fleet.through("growth"):
+            operate(region, leader, "ring", "apply", *adds, "--wait")
+        assert fleet.lines("FAILED") == failures
 
         leaders = eventually(lambda: len(found := group_leaders()) == 2 and found, seconds=HANG_SECONDS)
         for node in leaders:
-            wait_for_writes_at(node, [name for name in names if name.endswith("cluster")])
-        observer = stack.enter_context(region.client(next(node for node in region.nodes if node not in leaders)))
-        leaders[-1].end()
-        wait_for_rounds()
-
-        observer.set("stop", 1)
-        assert process.wait(HANG_SECONDS) == 0
-        for name, last in zip(names, rounds(), strict=True):
-            numbers = range(1, last + 1)
-            assert observer.mget([f"{name}:{number}" for number in numbers]) == [*map(str, numbers)]
+            fleet.wait_for_writes_at(node, [name for name in NAMES if name.endswith("cluster")])
+        with fleet.through("kill in a group"):
+            leaders[-1].end()
+        assert not fleet.lines("STALE")
+        assert not fleet.missing_at(leaders[0], fleet.acknowledged())
 
 
 def test_a_celery_worker_follows_the_leader(tmp_path, monkeypatch):

@@ -5,13 +5,15 @@ import io.lettuce.core.cluster.ClusterTopologyRefreshOptions;
 import io.lettuce.core.cluster.models.partitions.RedisClusterNode.NodeFlag;
 import io.lettuce.core.codec.StringCodec;
 import io.lettuce.core.masterreplica.MasterReplica;
+import io.lettuce.core.resource.ClientResources;
+import io.lettuce.core.resource.Delay;
 import java.net.URI;
 import java.time.Duration;
 import java.util.Arrays;
-import java.util.List;
 import java.util.function.BiConsumer;
 import java.util.function.UnaryOperator;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 import org.redisson.Redisson;
 import org.redisson.config.Config;
 import redis.clients.jedis.DefaultJedisClientConfig;
@@ -20,16 +22,20 @@ import redis.clients.jedis.RedisClusterClient;
 import redis.clients.jedis.RedisSentinelClient;
 import redis.clients.jedis.UnifiedJedis;
 
-/** Jedis, Lettuce and Redisson through Sentinel and as cluster clients. test_discovery.py describes what a client does. */
+/** Jedis, Lettuce and Redisson through Sentinel and as cluster clients. fleet.py describes what a client does. */
 public class Discovery {
     record Client(BiConsumer<String, String> set, UnaryOperator<String> get) {}
 
-    static final List<URI> NODES = Arrays.stream(System.getenv("REDIS_URLS").split(" ")).map(URI::create).toList();
-    static final String PASSWORD = NODES.get(0).getUserInfo().substring(1);
-    static final String MASTER = "mymaster";
+    static final String PASSWORD = System.getenv("PASSWORD");
+    static final String MASTER = System.getenv("MASTER");
+
+    static Stream<URI> urls(boolean cluster) {
+        var addresses = System.getenv(cluster ? "SEEDS" : "SENTINELS").split(" ");
+        return Arrays.stream(addresses).map(address -> URI.create("rediss://:" + PASSWORD + "@" + address));
+    }
 
     static Client jedis(String name, boolean cluster) {
-        var nodes = NODES.stream().map(url -> new HostAndPort(url.getHost(), url.getPort())).collect(Collectors.toSet());
+        var nodes = urls(cluster).map(url -> new HostAndPort(url.getHost(), url.getPort())).collect(Collectors.toSet());
         var config = DefaultJedisClientConfig.builder().ssl(true).password(PASSWORD).clientName(name).build();
         UnifiedJedis client = cluster
             ? RedisClusterClient.builder().nodes(nodes).clientConfig(config).build()
@@ -39,12 +45,13 @@ public class Discovery {
     }
 
     static Client lettuce(String name, boolean cluster) {
-        var nodes = NODES.stream().map(RedisURI::create).toList();
+        var nodes = urls(cluster).map(RedisURI::create).toList();
+        var resources = ClientResources.builder().reconnectDelay(Delay.constant(Duration.ofMillis(500))).build();
         if (cluster) {
             nodes.forEach(node -> node.setClientName(name));
-            var client = io.lettuce.core.cluster.RedisClusterClient.create(nodes);
+            var client = io.lettuce.core.cluster.RedisClusterClient.create(resources, nodes);
             // As with Redis: by default, a refresh that comes too early blocks the next one for 30 s.
-            var refresh = ClusterTopologyRefreshOptions.builder().enablePeriodicRefresh(Duration.ofSeconds(2)).build();
+            var refresh = ClusterTopologyRefreshOptions.builder().enablePeriodicRefresh(Duration.ofSeconds(1)).build();
             client.setOptions(ClusterClientOptions.builder().topologyRefreshOptions(refresh)
                 .nodeFilter(node -> !node.is(NodeFlag.FAIL)).build());
             var commands = client.connect().sync();
@@ -52,12 +59,16 @@ public class Discovery {
         }
         var uri = RedisURI.builder().withSentinelMasterId(MASTER).withClientName(name).withPassword(PASSWORD.toCharArray());
         nodes.forEach(uri::withSentinel);
-        var commands = MasterReplica.connect(RedisClient.create(), StringCodec.UTF8, uri.withSsl(true).build()).sync();
+        var client = RedisClient.create(resources);
+        var master = uri.withSsl(true).build();
+        var commands = name.endsWith("-masterreplica")
+            ? MasterReplica.connect(client, StringCodec.UTF8, master).sync()
+            : client.connect(master).sync();
         return new Client(commands::set, commands::get);
     }
 
     static Client redisson(String name, boolean cluster) {
-        var nodes = NODES.stream().map(url -> "rediss://" + url.getHost() + ":" + url.getPort()).toArray(String[]::new);
+        var nodes = urls(cluster).map(url -> "rediss://" + url.getHost() + ":" + url.getPort()).toArray(String[]::new);
         var config = new Config().setPassword(PASSWORD).setCodec(org.redisson.client.codec.StringCodec.INSTANCE);
         // The default pools would open 72 TLS connections at the start.
         var servers = cluster
@@ -72,18 +83,14 @@ public class Discovery {
     }
 
     static void work(String name, Client client) {
-        for (int round = 1; ; java.util.concurrent.locks.LockSupport.parkNanos(50_000_000)) {
-            String key = name + ":" + round, value = Integer.toString(round);
+        for (int round = 1; ; round++, java.util.concurrent.locks.LockSupport.parkNanos(100_000_000)) {
+            String key = name + ":" + round, value = String.format(round % 50 == 0 ? "%-262144d" : "%d", round);
             try {
                 client.set().accept(key, value);
+                System.out.println("ACK " + name + " " + round + " " + System.currentTimeMillis());
                 if (!value.equals(client.get().apply(key))) {
-                    throw new AssertionError(key + " has another value");
+                    System.out.println("STALE " + key);
                 }
-                client.set().accept(name, value);
-                if (client.get().apply("stop") != null) {
-                    return;
-                }
-                round++;
             } catch (RuntimeException error) {
                 System.out.println("FAILED " + name + " " + error);
             }
@@ -110,6 +117,5 @@ public class Discovery {
         for (Thread thread : Arrays.stream(names).map(Discovery::start).toList()) {
             thread.join();
         }
-        System.exit(0);
     }
 }

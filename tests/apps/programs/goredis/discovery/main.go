@@ -1,4 +1,4 @@
-// go-redis through Sentinel and as a cluster client. test_discovery.py describes what a client does.
+// go-redis through Sentinel and as a cluster client. fleet.py describes what a client does.
 package main
 
 import (
@@ -25,57 +25,52 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func step(name string, client redis.UniversalClient, round int) (stop bool, err error) {
-	key := fmt.Sprintf("%s:%d", name, round)
-	if err := client.Set(ctx, key, round, 0).Err(); err != nil {
-		return false, err
+func step(name string, client redis.UniversalClient, round int) error {
+	key, value := fmt.Sprintf("%s:%d", name, round), fmt.Sprint(round)
+	if round%50 == 0 {
+		value += strings.Repeat(" ", 1<<18-len(value))
 	}
-	value, err := client.Get(ctx, key).Int()
+	if err := client.Set(ctx, key, value, 0).Err(); err != nil {
+		return err
+	}
+	fmt.Println("ACK", name, round, time.Now().UnixMilli())
+	stored, err := client.Get(ctx, key).Result()
 	if err != nil && !errors.Is(err, redis.Nil) {
-		return false, err
+		return err
 	}
-	if value != round {
-		log.Panicf("%s is %d", key, value)
+	if stored != value {
+		fmt.Println("STALE", key)
 	}
-	if err := client.Set(ctx, name, round, 0).Err(); err != nil {
-		return false, err
-	}
-	found, err := client.Exists(ctx, "stop").Result()
-	return found == 1, err
+	return nil
 }
 
-func work(name string, client redis.UniversalClient) {
-	for round := 1; ; time.Sleep(50 * time.Millisecond) {
-		if stop, err := step(name, client, round); err != nil {
-			fmt.Println("FAILED", name, err)
-		} else if stop {
-			return
-		} else {
-			round++
-		}
+func connect(name string) redis.UniversalClient {
+	password := os.Getenv("PASSWORD")
+	secure := &tls.Config{RootCAs: x509.NewCertPool()}
+	secure.RootCAs.AppendCertsFromPEM(must(os.ReadFile(os.Getenv("AUTHORITY"))))
+	if strings.HasSuffix(name, "cluster") {
+		return redis.NewClusterClient(&redis.ClusterOptions{
+			Addrs: strings.Fields(os.Getenv("SEEDS")), ClientName: name, Password: password, TLSConfig: secure,
+			ClusterStateReloadInterval: time.Second,
+		})
 	}
+	return redis.NewFailoverClient(&redis.FailoverOptions{
+		MasterName: os.Getenv("MASTER"), SentinelAddrs: strings.Fields(os.Getenv("SENTINELS")), ClientName: name,
+		Password: password, SentinelPassword: password, TLSConfig: secure,
+	})
 }
 
 func main() {
-	var nodes []string
-	var password string
-	for _, url := range strings.Fields(os.Getenv("REDIS_URLS")) {
-		options := must(redis.ParseURL(url))
-		nodes, password = append(nodes, options.Addr), options.Password
-	}
-	secure := &tls.Config{RootCAs: x509.NewCertPool()}
-	secure.RootCAs.AppendCertsFromPEM(must(os.ReadFile(os.Args[1])))
 	var group sync.WaitGroup
-	group.Go(func() {
-		work("go-sentinel", redis.NewFailoverClient(&redis.FailoverOptions{
-			MasterName: "mymaster", SentinelAddrs: nodes, ClientName: "go-sentinel",
-			Password: password, SentinelPassword: password, TLSConfig: secure,
-		}))
-	})
-	group.Go(func() {
-		work("go-cluster", redis.NewClusterClient(&redis.ClusterOptions{
-			Addrs: nodes, ClientName: "go-cluster", Password: password, TLSConfig: secure,
-		}))
-	})
+	for _, name := range os.Args[1:] {
+		group.Go(func() {
+			for client, round := connect(name), 1; ; round++ {
+				if err := step(name, client, round); err != nil {
+					fmt.Println("FAILED", name, err)
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+		})
+	}
 	group.Wait()
 }
