@@ -77,7 +77,10 @@ cdef class Keyspace:
         if self.log.wal is None:
             return Status.ERR_CLOSED
         if self.log.wal.end != self.log.wal.written:
-            self.lock()
+            if not self.trylock():
+                # Some callers have the GIL, for which the lock's holder may be waiting.
+                with nogil:
+                    self.lock()
             status = self.log.wal.flush()
             self.unlock()
         if status >= 0 and sync and self.log.wal.durable < self.log.wal.written:
