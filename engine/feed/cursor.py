@@ -31,6 +31,8 @@ CURSOR_BYTES_MAX: Final = 1 << 20
 # Of all shards together. They bound the work that a crafted cursor causes.
 ORIGINS_MAX: Final = 8192
 VECTOR_ENTRIES_MAX: Final = 65_536
+PREVIEWED_MAX: Final = 32
+ALL_KEYS: Final = -1
 REMAINDERS_MAX: Final = 4096
 
 SnapshotMode = Literal["never", "initial", "when_needed"]
@@ -86,6 +88,8 @@ class Shard(msgspec.Struct, array_like=True, frozen=True):
         remainders: What is left of large keys.
         node: The node that was read last, as "region/node".
         bookmark: Saves that node the search for `position`.
+        previewed: By the CRC-32 of a key, the timestamp up to which a whole state has shown its changes ahead of
+            `position`. The entry -1 applies to all keys.
     """
 
     partitions: Bitmap = b""
@@ -96,6 +100,7 @@ class Shard(msgspec.Struct, array_like=True, frozen=True):
     remainders: tuple[Remainder, ...] = ()
     node: str = ""
     bookmark: Bookmark | None = None
+    previewed: Annotated[dict[int, Unsigned], msgspec.Meta(max_length=PREVIEWED_MAX)] = {}
 
 
 _decoder: Final = msgspec.msgpack.Decoder(Annotated[list[Shard], msgspec.Meta(min_length=1, max_length=4096)])
@@ -131,6 +136,7 @@ def join_shards(shards: Sequence[Shard], partitions: bytes) -> Shard:
     seen: dict[int, int] = {}
     for shard in shards:
         seen.update({origin: at for origin, at in shard.seen.items() if at > seen.get(origin, 0)})
+    previewed = [at for shard in shards for at in shard.previewed.values()]
     return Shard(
         partitions,
         dict(sorted(least.items())) if positions else None,
@@ -138,6 +144,7 @@ def join_shards(shards: Sequence[Shard], partitions: bytes) -> Shard:
         max(shard.floor for shard in shards),
         min(scans, default=None),
         tuple(dict.fromkeys(each for shard in shards for each in shard.remainders)),
+        previewed={ALL_KEYS: max(previewed)} if previewed else {},
     )
 
 

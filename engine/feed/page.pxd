@@ -4,6 +4,9 @@ The log says which keys and elements have changed, and the current state says wh
 with its own value instead only if a later event is certain to restate the same key or element. So the last event of
 each always carries the merged result. The clock is ignored: a key counts until it is removed.
 
+A whole state can show changes that are still ahead in the log. Their own values would then take the key back in time,
+so they are shown with the current value, or left to the later event that restates it.
+
 Thread safety: every method needs the store's lock and the GIL.
 """
 
@@ -45,6 +48,7 @@ cdef class Page:
     cdef Vector position
     cdef Vector included                # the changes that this page's values include
     cdef uint64_t floor
+    cdef dict previewed                 # see `Shard`
     cdef size_t size
     cdef size_t size_max
     cdef readonly list events
@@ -54,6 +58,7 @@ cdef class Page:
     cdef bytes key
     cdef str part
     cdef bint snapshot
+    cdef uint64_t previewed_upto        # of its key, if that covers its change; else 0
 
     cdef bint selects(self, Slice key) noexcept nogil       # a stored key
     cdef bint is_full(self) noexcept
@@ -62,6 +67,7 @@ cdef class Page:
     cdef int add_remainder(self, remainder) except -1
 
     cdef int _load(self, Slice key) except -1
+    cdef int _note_preview(self) except -1
     cdef bint _is_later(self, Dot dot) noexcept
     cdef bint _key_changes_later(self) noexcept
     cdef bint _string_changes_later(self) noexcept

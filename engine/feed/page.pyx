@@ -10,7 +10,9 @@ from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT,
     PART_EXPIRY, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, is_eviction, part_next,
 )
-from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise
+from everwrite.crdt.clock cimport (
+    Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
+)
 from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.partitions cimport partition_set
@@ -73,6 +75,7 @@ cdef class Page:
         self.regions = regions
         vector_load(&self.position, shard.position)
         self.floor = shard.floor
+        self.previewed = dict(shard.previewed)
         self.size_max = size_max
         self.events = []
         self.remainders = []
@@ -103,12 +106,21 @@ cdef class Page:
         cdef bint is_edit, gone = kind == KIND_NONE
         self.dot, self.part, self.snapshot = change.dot, "", False
         check(vector_raise(&self.included, change.dot.origin, change.dot.timestamp))
+        self.previewed_upto = 0
+        if self.previewed:
+            checksum = crc32(self.key)
+            upto = max(self.previewed.get(checksum, 0), self.previewed.get(cursor.ALL_KEYS, 0))
+            if change.dot.timestamp <= upto:
+                self.previewed_upto = upto
+            if checksum in self.previewed and not _newest_ahead(head, &self.position):
+                del self.previewed[checksum]
         if change.flags & CHANGE_FULL_STATE:
+            self._note_preview()
             return self._emit_whole(kind)
         _read_effects(change, &does)
         named = _first_kind(does.written_kinds or does.named_kinds)
         if does.resets and not (does.writes or does.counts or does.written_kinds):
-            if gone or (not _is_mixed(head) and self._is_rebuilt_later(kind)):
+            if gone or (not self.previewed_upto and not _is_mixed(head) and self._is_rebuilt_later(kind)):
                 return self._emit(
                     "expire" if does.expires else "delete", _first_kind(does.removed_kinds), None, None, 0, None
                 )
@@ -116,6 +128,8 @@ cdef class Page:
             return self._emit("expire" if does.expires else "delete", named, None, None, 0, None)
         elif does.writes:
             if gone or self._string_changes_later():
+                if self.previewed_upto:
+                    return 0
                 return self._emit("set", KIND_STRING, slice_bytes(does.value), None, does.deadline, None)
         elif does.counts or (self.full_state and (does.named_kinds or does.sets_ttl)):
             pass
@@ -131,12 +145,18 @@ cdef class Page:
         elif kind != KIND_HYPERLOGLOG and kind != KIND_BOUNDED:  # these read as 0 while they are expired
             if not (gone or self._is_later(head.expiry_dot) or self._string_changes_later()):
                 does.deadline = head_deadline(head)
+            elif self.previewed_upto:
+                return 0
             return self._emit("ttl", kind, None, None, does.deadline, None)
+        if change.dot.timestamp <= max(self.floor, self.previewed_upto) and not does.counts:
+            self._note_preview()
         return self._emit_whole(kind)
 
     cdef int add_state(self, Slice key, bint snapshot) except -1:
         cdef int kind = self._load(key)
         self.dot, self.part, self.snapshot = _newest_dot(&self.keys.head), "-state", snapshot
+        if not snapshot:
+            self._note_preview()
         return 0 if snapshot and kind == KIND_NONE else self._emit_whole(kind)
 
     cdef int add_remainder(self, remainder) except -1:
@@ -146,6 +166,7 @@ cdef class Page:
             return 0
         self.dot.origin, self.dot.timestamp, self.snapshot = remainder.origin, remainder.timestamp, remainder.snapshot
         self.part = f"-{crc32(remainder.start):08x}"
+        self._note_preview()
         return self._emit_collection("update", kind, bytes_slice(remainder.start))
 
     cdef int _load(self, Slice key) except -1:
@@ -160,11 +181,26 @@ cdef class Page:
             check(vector_raise(&self.included, head.rows[i].origin, head.rows[i].context))
         return head_kind(head)
 
+    cdef int _note_preview(self) except -1:
+        """The loaded key is about to be shown as it is now."""
+        cdef uint64_t newest = _newest_ahead(&self.keys.head, &self.position)
+        if newest <= self.previewed.get(cursor.ALL_KEYS, 0):
+            return 0
+        self.previewed[crc32(self.key)] = newest
+        if len(self.previewed) >= cursor.PREVIEWED_MAX:
+            # The older half goes into the entry for all keys.
+            upto = max(sorted(self.previewed.values())[len(self.previewed) // 2], self.previewed.get(cursor.ALL_KEYS, 0))
+            self.previewed = {checksum: at for checksum, at in self.previewed.items() if at > upto}
+            self.previewed[cursor.ALL_KEYS] = upto
+        return 0
+
     # ---- what later events will restate ----
 
     cdef bint _is_later(self, Dot dot) noexcept:
         """Whether a change that the state includes is still ahead in the log."""
-        return dot.timestamp > self.floor and not vector_covers(&self.position, dot.origin, dot.timestamp)
+        if dot.timestamp <= max(self.floor, self.previewed_upto):
+            return False
+        return not vector_covers(&self.position, dot.origin, dot.timestamp)
 
     cdef bint _key_changes_later(self) noexcept:
         cdef Head* head = &self.keys.head
@@ -305,10 +341,14 @@ cdef class Page:
                 continue
             check(self.keys.load_element(kind, part.name))
             self.size += ELEMENT_BYTES + part.name.size
-            if part.kind == kind and part.flags == 0 and self._element_changes_later():
+            if self.previewed_upto:
+                if part.kind != kind or not self._element_changes_later():
+                    self._put_current(kind, part.name, elements, ttls)
+            elif part.kind == kind and part.flags == 0 and self._element_changes_later():
                 elements[_shown_name(kind, part.name)] = None
             elif (
-                part.kind == kind and part.flags == ELEMENT_WRITE and change.dot.timestamp > self.floor
+                part.kind == kind and part.flags == ELEMENT_WRITE
+                and (change.dot.timestamp > self.floor or self._element_changes_later())
                 and not _has_dot(&self.keys.element, change.dot)
             ):
                 # Whatever removed this write had seen it, and so follows it in the log.
@@ -384,6 +424,18 @@ cdef bint _is_mixed(const Head* head) noexcept:
     """Whether the key was written as several types concurrently, of which any change may reveal another one."""
     cdef int alive = head_live_kinds(head) & TYPE_KINDS | head_string_live(head) << KIND_STRING
     return alive & (alive - 1) != 0
+
+
+cdef uint64_t _newest_ahead(const Head* head, const Vector* position) noexcept:
+    """The newest timestamp among a key's changes that `position` does not cover; 0 if there is none."""
+    cdef uint64_t newest = 0
+    cdef size_t i
+    if head.has_register and not vector_covers(position, head.dot.origin, head.dot.timestamp):
+        newest = head.dot.timestamp
+    for i in range(head.size):
+        if not vector_covers(position, head.rows[i].origin, head.rows[i].context):
+            newest = max(newest, head.rows[i].context)
+    return newest
 
 
 cdef Dot _newest_dot(const Head* head) noexcept:

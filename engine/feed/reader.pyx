@@ -30,7 +30,7 @@ from everwrite.wal.reader cimport WalReader
 
 from everwrite.crdt.clock import covers, merge
 from everwrite.errors import ClosedError, CursorExpiredError, LogCutError
-from everwrite.feed.cursor import Bookmark
+from everwrite.feed.cursor import ALL_KEYS, Bookmark
 
 PAGE_BYTES = 256 << 10
 
@@ -156,6 +156,7 @@ cdef class FeedReader:
                     page.add_remainder(shard.remainders[0])
             else:
                 scan = _scan(page, scan)
+                page.previewed = {ALL_KEYS: max(self.store.clock.last, max(page.previewed.values(), default=0))}
             if frames is None:
                 # Replaying the values of older changes would take the consumer back in time.
                 page.floor = max(page.floor, self.store.clock.last)
@@ -168,6 +169,7 @@ cdef class FeedReader:
             position=vector_dict(&page.position),
             seen=merge(shard.seen, included),
             floor=page.floor,
+            previewed=page.previewed,
             scan=scan,
             remainders=(*page.remainders, *shard.remainders[1:]),
             bookmark=bookmark,

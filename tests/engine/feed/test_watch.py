@@ -1,5 +1,6 @@
 """`Database.watch`: the events of each kind of change, and cursors."""
 
+import random
 import re
 from contextlib import closing
 
@@ -11,6 +12,7 @@ from everwrite.feed.cursor import Remainder, Shard, decode_cursor, encode_cursor
 from tests.support import ROOT
 from tests.support.compiled import patch_compiled
 from tests.support.mirror import Mirror
+from tests.support.sampling import seeds
 from tests.support.stores import exchange, join_state, open_store, send_changes
 
 NOW_MS = 1_800_000_000_000
@@ -53,6 +55,46 @@ def test_a_late_reader_sees_each_write_with_its_own_value(db):
         ("update", b"z", "zset", {b"m": 1.5}),
         ("set", b"n", "string", b"5"),
     ]
+
+
+def test_a_repair_does_not_cost_other_keys_their_own_values(pair):
+    one, other = pair
+    feed = other.watch()
+    one[b"repaired"] = b"0"
+    other.join_states(one.answer(other.question([b"repaired"])))
+    for value in (b"1", b"2"):
+        other[b"plain"] = other[b"repaired"] = value
+    changes = drain(feed)
+    assert [each.value for each in changes if each.key == b"repaired"] == [b"2"] * 3
+    assert [each.value for each in changes if each.key == b"plain"] == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("keys", [2, 60])
+@pytest.mark.parametrize("kind", ["string", "hash"])
+@pytest.mark.parametrize("seed", seeds(200, 4))
+def test_a_key_never_goes_back_after_a_repair_or_snapshot(pair, monkeypatch, kind, keys, seed):
+    rng, (one, other) = random.Random(seed), pair
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", rng.choice([1, 300, 1 << 18]))
+    feed, written, delivered = other.watch(snapshot=seed % 2 == 1), {}, {}
+
+    def take(changes):
+        for each in changes:
+            if value := each.value or (each.elements or {}).get(b"f"):
+                assert int(value) >= delivered.get(each.key, 0), each
+                delivered[each.key] = int(value)
+
+    for number in range(1, 300):
+        written[key := b"%d" % rng.randrange(keys)] = number
+        one.put(key, b"%d" % number) if kind == "string" else one.map(key).set({b"f": b"%d" % number})
+        if rng.random() < 0.3:
+            other.join_states(one.answer(other.question([key])))
+        if rng.random() < 0.2:
+            send_changes(one, other)
+        if rng.random() < 0.15:
+            take(feed.poll(0))
+    send_changes(one, other)
+    take(drain(feed))
+    assert delivered == written
 
 
 def test_ttls_and_expiry():
