@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -22,22 +23,25 @@ class Flush(msgspec.Struct, frozen=True):
     """A FLUSHDB, or without `database` a FLUSHALL. None of its deletes is older than the Unix time `at_ms`.
 
     A cluster client flushes each shard separately; `shard` is then the lowest partition of that shard.
+    `databases`: the ids that a FLUSHALL has emptied, which depend on its region. Earlier releases do not record them.
     """
 
     at_ms: int
     database: int | None = None
     shard: int | None = None
+    databases: tuple[int, ...] = ()
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(list[Flush])
 
 
-def record_flush(store: Store, database: int | None, shard: int | None = None) -> None:
-    """Record that a flush is about to delete keys."""
+def record_flush(store: Store, databases: Sequence[int], shard: int | None = None) -> None:
+    """Record that a flush is about to delete the keys with these database ids; several make it a FLUSHALL."""
+    database, emptied = (databases[0], ()) if len(databases) == 1 else (None, tuple(databases))
     name = _PREFIX + f"{store.store_id:012x}/{'all' if database is None else database}".encode()
     with suppress(EverwriteError):  # the deletes report a store that refuses writes
         flushes = _DECODER.decode(record) if (record := system_get(store, name)) else []
-        flushes.append(Flush(take_timestamp(store) >> 16, database, shard))
+        flushes.append(Flush(take_timestamp(store) >> 16, database, shard, emptied))
         system_set(store, name, msgspec.msgpack.encode(flushes[-_KEPT:]))
 
 

@@ -527,8 +527,8 @@ cdef int _delete_listed(Store store, Call* call, int database, bint expired) noe
     return status
 
 
-cdef void _record_flush(Store store, int database) noexcept with gil:
-    record_flush(store, None if database == ALL_DATABASES else database)
+cdef void _record_flush(Store store, const int* databases, int count) noexcept with gil:
+    record_flush(store, [database for database in databases[:count]])
 
 
 cdef bint _refuses_home(Call* call, int database) noexcept with gil:
@@ -556,7 +556,7 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
             return
     database = databases[0] if count == 1 else <int>ALL_DATABASES
     if keys_in(store.keyspace, database):
-        _record_flush(store, database)
+        _record_flush(store, databases, count)
     for i in range(count):
         database = databases[i]
         if status >= 0:

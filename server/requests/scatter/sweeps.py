@@ -50,8 +50,8 @@ class Sweeps:
         self._frontend = frontend
         self._remote = remote
         self._timeout_seconds = timeout_seconds
-        # Awaited before a flush deletes its first key, with its database and shard; None stands for all.
-        self.before_flush: list[Callable[[int | None, int | None], Awaitable[None]]] = []
+        # Awaited before a flush deletes its first key, with its database ids and its shard (None: all).
+        self.before_flush: list[Callable[[list[int], int | None], Awaitable[None]]] = []
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
         self.partition_of: Callable[[bytes], int] = lambda _key: 0
@@ -117,7 +117,7 @@ class Sweeps:
 
         async def delete(scope: _Scope, keys: list[bytes]) -> None:
             for hook in hooks:
-                await hook(scope.database if len(scopes) == 1 else None, min(scope.partitions or (), default=None))
+                await hook([each.database for each in scopes], min(scope.partitions or (), default=None))
             await self._delete(scope, keys)
 
         try:

@@ -27,14 +27,14 @@ async def announce_flush(
     coordination: Coordination,
     replicate: Callable[[], object],
     drift_ms: int,
-    database: int | None,
+    databases: list[int],
     shard: int | None,
 ) -> None:
     """Record a flush whose deletes other nodes will run, and wait until their clocks have passed its time.
 
     That is so once they have the record, and at the latest after the maximum clock drift.
     """
-    record_flush(store, database, shard)
+    record_flush(store, databases, shard)
     recorded = store.newest_timestamp
     replicate()
     with trio.move_on_after(drift_ms / 1000):
@@ -48,7 +48,9 @@ async def announce_flush(
 def merge_flushes(*lists: Iterable[Flush]) -> list[Flush]:
     """The union, oldest first, with at most the newest 100 of each database."""
     by_database: dict[int | None, list[Flush]] = {}
-    for flush in sorted(set(chain(*lists)), key=lambda each: each.at_ms):
+    # A node of an earlier release passes a record on without its `databases`.
+    known = sorted(chain(*lists), key=lambda each: (each.at_ms, each.databases))
+    for flush in {(each.at_ms, each.database, each.shard): each for each in known}.values():
         by_database.setdefault(flush.database, []).append(flush)
     return sorted((flush for each in by_database.values() for flush in each[-_KEPT:]), key=lambda each: each.at_ms)
 
@@ -56,14 +58,14 @@ def merge_flushes(*lists: Iterable[Flush]) -> list[Flush]:
 def join_shards(flushes: Iterable[Flush]) -> list[Flush]:
     """Of `flushes`, oldest first, keep only the first of each series in which a cluster client flushed the shards."""
     joined = []
-    series: dict[int | None, list[Flush]] = {}
+    series: dict[tuple[int | None, tuple[int, ...]], list[Flush]] = {}
     for flush in flushes:
-        earlier = series.get(flush.database, [])
+        earlier = series.get((flush.database, flush.databases), [])
         shards = [each.shard for each in (*earlier, flush)]
         distinct = None not in shards and len(set(shards)) == len(shards)
         if earlier and distinct and flush.at_ms - earlier[-1].at_ms <= _SHARD_GAP_MS:
             earlier.append(flush)
         else:
-            series[flush.database] = [flush]
+            series[flush.database, flush.databases] = [flush]
             joined.append(flush)
     return joined

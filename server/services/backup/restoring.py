@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, without_generation
+from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, is_regional_id, without_generation
 from everwrite.errors import BackupError, shown_key
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.settings.global_settings import regional_in
@@ -30,8 +30,10 @@ __all__ = [
     "Result",
     "choose",
     "describe_flush",
+    "flushed_instances",
     "flushes_of",
     "flushes_within",
+    "is_source",
     "iso_time",
     "last_time_before",
 ]
@@ -73,15 +75,43 @@ def choose(catalog: Catalog, backup_id: str | None, at_ms: int | None) -> tuple[
     )
 
 
-def flushes_within(flushes: Sequence[Flush], scope: Scope) -> list[Flush]:
-    """The flushes that concern a scope, with database numbers in place of ids."""
+def flushes_within(
+    flushes: Sequence[Flush], scope: Scope, regional: Collection[int] = ()
+) -> dict[Flush, tuple[int, ...]]:
+    """The flushes that concern a scope, each with the numbers of the scope's databases that it has emptied.
+
+    A FLUSHALL counts for one of the `regional` databases only if its record names the instance of the scope's region.
+    """
     numbers = {number: number for number in scope.databases}
     numbers |= {instance_id(number, scope.region): number for number in scope.databases if number}
+    found = {}
+    for flush in flushes:
+        emptied = {numbers[each] for each in _first_ids(flush) if each in numbers}
+        if flush.database is None:
+            emptied |= {*scope.databases} - {*regional}
+        if emptied:
+            found[flush] = tuple(sorted(emptied))
+    return found
+
+
+def flushed_instances(flush: Flush, regions: Sequence[str]) -> list[tuple[int, str]]:
+    """The number and region of each instance of a regional database that a flush is known to have emptied."""
+    ids = [each for each in _first_ids(flush) if is_regional_id(each)]
     return [
-        each if each.database is None else Flush(each.at_ms, numbers[without_generation(each.database)], each.shard)
-        for each in flushes
-        if each.database is None or without_generation(each.database) in numbers
+        (database_number(each), region)
+        for each in ids
+        for region in regions
+        if instance_id(database_number(each), region) == each
     ]
+
+
+def _first_ids(flush: Flush) -> list[int]:
+    return [without_generation(each) for each in (flush.databases if flush.database is None else [flush.database])]
+
+
+def is_source(cluster: Layout, entries: Sequence[Entry]) -> bool:
+    """Whether one of these backups was taken of `cluster`."""
+    return any(source.store_id in cluster.stores for entry in entries for source in entry.backup.sources)
 
 
 def describe_flush(flush: Flush) -> str:
@@ -93,7 +123,7 @@ def describe_flush(flush: Flush) -> str:
 def flushes_of(entries: Sequence[Entry], cluster: Layout | None = None) -> list[Flush]:
     """The flushes since the oldest backup, oldest first. If the backups are of `cluster`, it adds the latest ones."""
     known = [entry.archive.flushes for entry in entries]
-    if cluster and any(source.store_id in cluster.stores for entry in entries for source in entry.backup.sources):
+    if cluster and is_source(cluster, entries):
         known.append(cluster.flushes)
     return [flush for flush in join_shards(merge_flushes(*known)) if flush.at_ms > entries[0].backup.cut_ms]
 
@@ -162,7 +192,7 @@ class Restore:
         config = self.config
         if config is None:
             whole = not self.scope.prefix and len(self.scope.databases) == DATABASES
-            config = whole and not any(source.store_id in target.stores for source in self.entry.backup.sources)
+            config = whole and not is_source(target, [self.entry])
         result = Result(writer.counts)
         with rebuilt(repository, self.entry, self.at_ms, self.scratch, progress) as image:
             if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):

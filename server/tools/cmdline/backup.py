@@ -353,9 +353,11 @@ def restore(
             raise click.UsageError(f"{path} holds backups of a running cluster: restore them into one with --node")
         _tell_offline(everwrite.restore(path, ctx.params["to"]), to, output)
         return
+    from everwrite.server.common.settings.global_settings import regional_in
+    from everwrite.server.services.backup.config_writer import settings_of
     from everwrite.server.services.backup.key_writer import Scope
     from everwrite.server.services.backup.nodes import Nodes
-    from everwrite.server.services.backup.restoring import Restore, choose, flushes_of, flushes_within
+    from everwrite.server.services.backup.restoring import Restore, choose, flushes_of, flushes_within, is_source
 
     if before_flush and (at_ms is not None or backup_id is not None):
         raise click.UsageError("--before-flush excludes --at and --backup")
@@ -374,9 +376,16 @@ def restore(
         nodes = Nodes(fetch)
         target = nodes.layout()
         scope = Scope(sorted({*databases}) or range(16), os.fsencode(prefix), from_region or target.region)
-        flushes = flushes_within(flushes_of(catalog.entries, target), scope)
+        in_place = is_source(target, catalog.entries) and len(target.regions) > 1
+        regional = regional_in(settings_of(nodes)) if in_place else []
+        flushes = flushes_within(flushes_of(catalog.entries, target), scope, regional)
         if before_flush:
             at_ms, databases = _before_last_flush(catalog, flushes, databases, reporter)
+            if regional:
+                spared = [number for number in regional if number in scope.databases and number not in databases]
+                _warn_of_instances(
+                    [*flushes][-1], spared if databases else [], scope.region, target.regions, at_ms, reporter
+                )
             scope = Scope(sorted({*databases}) or scope.databases, scope.prefix, scope.region)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
@@ -402,7 +411,7 @@ def restore(
                 options += f" --from-region {from_region}" if from_region else ""
                 reporter.warning(f"the restore is incomplete; to finish, repeat it with {options}")
             raise
-    for number, regions in result.other_regions.items():
+    for number, regions in () if before_flush and in_place else result.other_regions.items():
         reporter.warning(
             f"database {number} is regional, and the backup also has the keys of {', '.join(regions)}: restore "
             f"them with --database {number} at a node of each region, or choose one with --from-region"
@@ -417,8 +426,31 @@ def _database_options(databases: tuple[int, ...]) -> str:
     return "".join(f" --database {each}" for each in databases)
 
 
+def _unless_all(databases: tuple[int, ...]) -> tuple[int, ...]:
+    return databases if len(databases) < 16 else ()
+
+
+def _warn_of_instances(
+    flush: Flush, spared: list[int], region: str, regions: list[str], at_ms: int, reporter: _Reporter
+) -> None:
+    """Name the regional databases that undoing `flush` in `region` leaves out. `spared`: those of that region."""
+    from everwrite.server.services.backup.restoring import flushed_instances, iso_time
+
+    for number, other in flushed_instances(flush, regions):
+        if other != region:
+            reporter.warning(
+                f"the flush also emptied database {number} of {other}: restore it with --at {iso_time(at_ms)} "
+                f"--database {number} at a node of {other}"
+            )
+    for number in spared if flush.database is None and not flush.databases else ():
+        reporter.warning(
+            f"regional database {number} is left out, because an earlier release did not record the region of the "
+            f"flush: restore it with --at {iso_time(at_ms)} --database {number} at a node of that region"
+        )
+
+
 def _before_last_flush(
-    catalog: Catalog, flushes: list[Flush], databases: tuple[int, ...], reporter: _Reporter
+    catalog: Catalog, flushes: dict[Flush, tuple[int, ...]], databases: tuple[int, ...], reporter: _Reporter
 ) -> tuple[int, tuple[int, ...]]:
     """The time and the databases (none: all) that undo the last flush.
 
@@ -427,8 +459,7 @@ def _before_last_flush(
     from everwrite.server.services.backup.restoring import choose, describe_flush, iso_time, last_time_before
 
     def undo(flush: Flush) -> tuple[int, tuple[int, ...]]:
-        flushed = () if flush.database is None else (flush.database,)
-        return last_time_before(catalog.entries, flush), databases or flushed
+        return last_time_before(catalog.entries, flush), databases or _unless_all(flushes[flush])
 
     def advice(flush: Flush) -> str:
         time_ms, numbers = undo(flush)
@@ -444,27 +475,30 @@ def _before_last_flush(
     at_ms, chosen = undo(last)
     # Of each database and shard, the newest flush that this restore would not undo.
     left = {
-        (flush.database, flush.shard): flush
+        (flushes[flush], flush.shard): flush
         for flush in earlier
-        if flush.at_ms <= at_ms or (chosen != databases and flush.database != last.database)
+        if flush.at_ms <= at_ms or (chosen and not {*flushes[flush]} <= {*chosen})
     }
-    if any(not chosen or database in (None, *chosen) for database, _ in left):
+    if any(not chosen or {*emptied} & {*chosen} for emptied, _ in left):
         choices = "; ".join(map(advice, [*left.values(), last]))
         raise BackupError(
             f"the last flush follows another, so nothing was changed. Instead of --before-flush: {choices}"
         )
     for flush in left.values():
-        reporter.warning(f"only database {last.database} is restored; {advice(flush)}")
+        reporter.warning(f"only database {', '.join(map(str, chosen))} is restored; {advice(flush)}")
     return at_ms, chosen
 
 
-def _latest_time(catalog: Catalog, flushes: list[Flush], existing: Existing, reporter: _Reporter) -> int:
+def _latest_time(
+    catalog: Catalog, flushes: dict[Flush, tuple[int, ...]], existing: Existing, reporter: _Reporter
+) -> int:
     """The time to restore when the operator has named none. Warns of a flush before it, or raises `BackupError`."""
     from everwrite.server.services.backup.restoring import choose, describe_flush, iso_time, last_time_before
 
     at_ms = choose(catalog, None, None)[1]
     if earlier := [flush for flush in flushes if flush.at_ms <= at_ms]:
         undo = f"--at {iso_time(last_time_before(catalog.entries, earlier[-1]))}"
+        undo += _database_options(_unless_all(flushes[earlier[-1]]))
         text = f"the state as of {iso_time(at_ms)} follows the {describe_flush(earlier[-1])}; to undo that, use {undo}"
         if existing == "replace":
             raise BackupError(f"{text}. Nothing was changed: confirm the later state with --at {iso_time(at_ms)}")
@@ -529,7 +563,13 @@ def list_backups(ctx: click.Context, location: str, output: str) -> None:
 
     Shows the period that `restore --at` can reach from each, the keys at both of its ends, and the flushes.
     """
-    from everwrite.server.services.backup.restoring import describe_flush, flushes_of, iso_time, last_time_before
+    from everwrite.server.services.backup.restoring import (
+        describe_flush,
+        flushed_instances,
+        flushes_of,
+        iso_time,
+        last_time_before,
+    )
     from everwrite.server.tools.labs.view import columns
 
     entries, damaged = _open(location).catalog()
@@ -555,7 +595,10 @@ def list_backups(ctx: click.Context, location: str, output: str) -> None:
             rows.append((each["id"], each["from"], first, each["until"], last, _size(each["bytes"]), nodes, lagging))
         click.echo(columns(rows))
         for flush, before in undo.items():
-            echo_line(f"{describe_flush(flush)}; undo with --at {before}")
+            options = "" if flush.database is None else f" --database {database_number(flush.database)}"
+            regions = sorted({region for _, region in flushed_instances(flush, entries[-1].backup.regions)})
+            where = f" in {' and '.join(regions)}" if regions else ""
+            echo_line(f"{describe_flush(flush)}; undo with --at {before}{options}{where}")
         for problem in damaged.values():
             echo_line(f"damaged: {problem}")
     ctx.exit(EXIT_DAMAGED if damaged else 0)

@@ -233,6 +233,24 @@ def test_an_import_fills_the_instance_of_its_node(lab: Lab, connect: Connect, tm
     assert [connect(region).keys() for region in ("eu-west", "apac")] == [[b"job"], [b"other"]]
 
 
+def test_undoing_a_flushall_leaves_the_instances_of_other_regions_alone(lab: Lab, connect: Connect, tmp_path) -> None:
+    def run(region: str, *words: str) -> str:
+        return everwrite(*words, f"--node={HOST}:{lab.port(region, 'http')}", cwd=tmp_path).stderr
+
+    east, west, shared = connect("us-east"), connect("eu-west"), connect("eu-west", 0)
+    for each in (east, west, connect("us-east", 0)):
+        each.set("key", "old")
+    run("eu-west", "backup", "backups")
+    east.flushall()
+    west.set("key", "new")
+    eventually(lambda: not shared.exists("key"))
+    undo = "restore", "backups", "--before-flush", "--existing=overwrite"
+    assert "also emptied database 1 of us-east" in run("eu-west", *undo)
+    assert [each.get("key") for each in (east, west, shared)] == [None, b"new", b"old"]
+    assert "eu-west" not in run("us-east", *undo, "--database=1")
+    assert (east.get("key"), west.get("key")) == (b"old", b"new")
+
+
 def test_a_backup_has_every_instance(lab: Lab, connect: Connect, tmp_path) -> None:
     def run(port: int, *words: str) -> Any:
         return everwrite(*words, f"--node={HOST}:{port}", cwd=tmp_path)

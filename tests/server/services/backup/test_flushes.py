@@ -1,9 +1,12 @@
-"""A cluster client's flushes of the shards are one restore point."""
+"""Flushes as restore points: which count as one, and which databases each has emptied."""
 
 import pytest
 
+from everwrite.crdt.database_keys import instance_id
 from everwrite.server.commands.handlers.flush_history import Flush
-from everwrite.server.services.backup.flushes import join_shards
+from everwrite.server.services.backup.flushes import join_shards, merge_flushes
+from everwrite.server.services.backup.key_writer import Scope
+from everwrite.server.services.backup.restoring import flushes_within
 
 
 @pytest.mark.parametrize(
@@ -20,3 +23,12 @@ from everwrite.server.services.backup.flushes import join_shards
 def test_a_series_of_shard_flushes_counts_from_its_first(flushes, kept):
     joined = join_shards(Flush(1000 * seconds, database, shard) for seconds, database, shard in flushes)
     assert [each.at_ms // 1000 for each in joined] == kept
+
+
+def test_a_flush_counts_only_for_the_instances_that_it_has_emptied():
+    in_a, unknown = Flush(1, databases=(0, instance_id(1, "a", 3), 2)), Flush(2)
+    with_takeover = Flush(3, databases=(0, instance_id(1, "a"), instance_id(1, "b", 1)))
+    flushes = [in_a, unknown, with_takeover, Flush(4, instance_id(1, "a"))]
+    assert [*flushes_within(flushes, Scope([0, 1], region="a"), [1]).values()] == [(0, 1), (0,), (0, 1), (1,)]
+    assert flushes_within(flushes, Scope([1], region="b"), [1]) == {with_takeover: (1,)}
+    assert merge_flushes([in_a], [Flush(1)]) == [in_a]
