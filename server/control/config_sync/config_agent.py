@@ -178,11 +178,11 @@ class ConfigAgent:
         return {"configuration": self.document.version, "configuration_changeable": self._changeable()}
 
     def problem(self) -> str:
-        """Why no change can succeed even when all nodes are up, with the remedy; empty if one can."""
+        """Why no change can succeed with all nodes up, or after the loss of one of three regions; else empty."""
         lost = self._lost_quorum(self._former_voters())
         if not lost and (leader := self.document.leader) in self.rings()[1]:
             return f"its leader {leader} was expelled; run `everwrite config lead {self._region}`"
-        return lost
+        return lost or self._outdated_voters()
 
     def policies(self) -> dict[bytes, Policy]:
         """The policies of buckets that are set here, by prefix."""
@@ -430,6 +430,16 @@ class ConfigAgent:
         return (
             f"too few of its voters are left, since {', '.join(name.split('/')[1] for name in lost)} lost their votes "
             f"in a restore, replacement or removal; once all nodes are up, run `everwrite config lead {leader} --force`"
+        )
+
+    def _outdated_voters(self) -> str:
+        """The explanation if the regions could lose one of them, but the voters could not; else an empty text."""
+        voting, regions = {region_of(name) for name in self.document.voters}, {self._region, *self._regions()}
+        if not voting or len(regions) < 3 or 2 * (len(voting & regions) - 1) > len(voting):
+            return ""
+        return (
+            f"if a region fails now, too few of its voters ({', '.join(sorted(voting))}) are left; they follow added "
+            "and expelled regions about ten seconds after all are connected"
         )
 
     async def _prepare(self, deadline: float) -> None:

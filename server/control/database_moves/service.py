@@ -87,6 +87,8 @@ class Standby:
         self._configuration, self._remote = configuration, remote
         self._transfers, self._jobs, self._seals = transfers, jobs, seals
         self._regions, self._expelled, self._neighbours, self._stores = regions, expelled, neighbours, stores
+        # See `LeaseAgent.problems`.
+        self.home_problems: Callable[[], list[str]] = list
         self._tasks: dict[Order, _Task] = {}
         self._send, self._receive = trio.open_memory_channel[tuple[Order, _Task]](float("inf"))
         remote.servers[INSTANCES] = self._serve
@@ -109,9 +111,10 @@ class Standby:
         return outcome.result
 
     def problems(self) -> list[str]:
-        """What an operator still has to do after takeovers and sealed moves."""
+        """What an operator still has to do after takeovers and sealed moves, or so that homes can fail over."""
         instances = instances_in(self._configuration.document.settings)
-        return [text for each in instances if (text := each.problem())] + [
+        unfinished = [text for each in instances if (text := each.problem())]
+        return [*self.home_problems(), *unfinished] + [
             f"{each} has sealed keys of its former home {seal.writer}: see `everwrite database unreplicated "
             f"{each.number}`, then run `everwrite database discard {each.number}`"
             for each in instances

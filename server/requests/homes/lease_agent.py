@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -12,11 +13,19 @@ import trio
 
 from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
-from everwrite.server.common.util.cadence import beat_after
+from everwrite.server.common.util.cadence import beat_after, next_beat
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
 from everwrite.server.requests.homes.home_table import Move, name_of
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, LeaseRequest, Vote
-from everwrite.server.requests.homes.lease_holder import ROUND_SECONDS, TICK_SECONDS, HomeHolder, Round, Standing
+from everwrite.server.requests.homes.lease_holder import (
+    ROUND_SECONDS,
+    TICK_SECONDS,
+    HomeHolder,
+    Round,
+    Standing,
+    with_next_voters,
+)
+from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -28,6 +37,7 @@ __all__ = ["LeaseAgent"]
 logger = logging.getLogger("everwrite.homes")
 
 VOTERS_MIN: Final = 3
+VOTERS_SECONDS: Final = 1.0
 
 
 class LeaseAgent:
@@ -69,6 +79,8 @@ class LeaseAgent:
     async def run(self) -> None:
         """Renew leases and stand for election, until cancelled."""
         async with trio.open_nursery() as nursery:
+            if self._stores:
+                nursery.start_soon(self._follow_regions)
             while self._stores:
                 active = bool(self._homes.table.automatic())
                 if active and (sent := self._holder.tick(trio.current_time(), self._standing())) is not None:
@@ -83,7 +95,7 @@ class LeaseAgent:
 
         Raises `ConfigError` if they are too few or lack direct links, and `Unavailable` unless all their nodes answer.
         """
-        regions = sorted({self._broadcast.region, *self._broadcast.regions(None)})
+        regions = self._regions()
         if len(regions) < VOTERS_MIN:
             raise ConfigError(
                 f"automatic failover needs at least {VOTERS_MIN} regions, so that a majority survives the loss of one; "
@@ -100,6 +112,54 @@ class LeaseAgent:
                     required=1, alive=0,
                 )  # fmt: skip
         return tuple(regions)
+
+    def problems(self) -> list[str]:
+        """The automatic homes that the loss of one region would leave without a majority of their voters."""
+        regions, found = self._regions(), []
+        for move in self._homes.table.automatic():
+            left = [voter for voter in move.voters if voter in regions]
+            if 2 * (len(left) - 1) > len(move.voters):
+                continue
+            if 2 * len(left) <= len(move.voters):
+                remedy = "run `everwrite home move` for it"
+            elif len(regions) < VOTERS_MIN:
+                remedy = "add a region, or choose manual failover"
+            else:
+                remedy = "new regions vote once all nodes are reachable over direct links"
+            found.append(
+                f"the home of {name_of(move.prefix)} cannot fail over, with {plural(len(left), 'voting region')} "
+                f"left: {remedy}"
+            )
+        return found
+
+    async def _follow_regions(self) -> None:
+        """Keep the voters of this region's homes equal to the cluster's regions."""
+        while True:
+            await next_beat(VOTERS_SECONDS)
+            if not (outdated := self._outdated()):
+                continue
+            # By then a poll that was won among earlier voters has become a claim, which `electorate` learns.
+            await trio.sleep(ROUND_SECONDS + TICK_SECONDS)
+            with suppress(EverwriteError, msgspec.MsgspecError):  # `problems` reports it
+                regions = await self.electorate()
+                for move in self._outdated():
+                    if move in outdated and move.voters != regions:
+                        self._grantor.adopt(changed := with_next_voters(move, regions, self._store.store_id))
+                        logger.info(
+                            "the voters on the home of %s are now %s [event=home_voters]",
+                            name_of(move.prefix), ", ".join(changed.voters),
+                        )  # fmt: skip
+
+    def _outdated(self) -> list[Move]:
+        """The moves under whose lease this node writes, and whose voters are for it to change."""
+        table = self._homes.table
+        if not table.automatic() or self._standing().rank:
+            return []
+        regions = tuple(self._regions())
+        return [move for move in table.served() if move.voters not in ((), regions) and not table.lacks_seal(move)]
+
+    def _regions(self) -> list[str]:
+        return sorted({self._broadcast.region, *self._broadcast.regions(None)})
 
     def _standing(self) -> Standing:
         region, node = self._broadcast.region, self._broadcast.node

@@ -22,7 +22,7 @@ from everwrite.server.replication.protocol.replicated_store import ReplicatedSto
 from everwrite.server.requests.homes.home_table import HomeTable, Move
 from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, LeaseRequest, Vote
 
-__all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing"]
+__all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing", "with_next_voters"]
 
 # Allows for clocks whose rates differ by 8%.
 HELD_SECONDS: Final = 0.9 * LEASE_SECONDS
@@ -82,10 +82,14 @@ class HomeHolder:
         # By prefix: since when a majority is reachable; what its cut lacks, and since when.
         self._quorate_since: dict[bytes, float] = {}
         self._lacks: dict[bytes, tuple[object, float]] = {}
+        # By region, when the first of its unanswered rounds was sent.
+        self._unanswered: dict[str, float] = {}
 
     def tick(self, now: float, standing: Standing) -> Round | None:
         """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
-        request = LeaseRequest([], [])
+        request, probed = LeaseRequest([], []), []
+        self._unanswered = {region: at for region, at in self._unanswered.items() if region in standing.reachable}
+        heard = [region for region in standing.reachable if now < self._unanswered.get(region, now) + ROUND_SECONDS]
         for move in self._table.automatic():
             vacant_at = self._grantor.vacant_at(now, move)
             if self._region not in standing.reachable or not _is_majority(standing.reachable, move.voters):
@@ -94,19 +98,22 @@ class HomeHolder:
                 continue
             settled_at = self._quorate_since.setdefault(move.prefix, now) + SETTLE_SECONDS
             if self._is_own(now, move):
-                request.wanted.append(move)
+                # A link that only sends looks reachable until its timeout. A request without the move renews nothing.
+                (request.wanted if _is_majority(heard, move.voters) else probed).append(move)
             elif self._may_stand(move, standing) and now >= max(vacant_at, settled_at) + self._delay(move, standing):
                 request.polled.append(move)
-        if not (moves := [*request.wanted, *request.polled]):
+        if not (moves := [*request.wanted, *request.polled, *probed]):
             return None
-        interval = RENEW_SECONDS if all(map(self._table.holds_lease, moves)) else TICK_SECONDS
+        interval = RENEW_SECONDS if not probed and all(map(self._table.holds_lease, moves)) else TICK_SECONDS
         if request == self._last.request and now < self._last.sent_at + interval - TICK_SECONDS / 2:
             return None
         self._last = Round(now, request, sorted({region for move in moves for region in move.voters}))
+        self._unanswered = dict.fromkeys(self._last.regions, now) | self._unanswered
         return self._last
 
     def receive(self, now: float, sent: Round, region: str, votes: Mapping[str, Vote]) -> None:
         """Count the votes of a region, by node. Raises what writing to the store raises."""
+        self._unanswered.pop(region, None)
         if newer := [move for vote in votes.values() for move in vote.newer]:
             self._table.learn(newer)
             self._changed()
@@ -153,6 +160,17 @@ class HomeHolder:
     def _delay(self, move: Move, standing: Standing) -> float:
         turns = sorted({*standing.reachable} & {*move.voters}, key=lambda region: (region == move.region, region))
         return turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
+
+
+def with_next_voters(move: Move, regions: Collection[str], by: int) -> Move:
+    """The move that follows `move`, with its voters one step closer to `regions`. `by`: the id of this node's store.
+
+    One voter changes at a time, so old and new majorities intersect. Removals come first, because an expelled region
+    only raises the quorum. The epoch rises as little as possible, so that a concurrent claim wins.
+    """
+    voters = {*move.voters}
+    voters ^= {min(voters - {*regions} or {*regions} - voters)}
+    return replace(move, epoch=move.epoch + 1, by=by, voters=tuple(sorted(voters)))
 
 
 def _is_majority(present: Collection[str], members: Collection[str]) -> bool:

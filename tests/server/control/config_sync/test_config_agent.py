@@ -427,3 +427,17 @@ def test_the_loss_of_most_votes_is_reported_with_its_remedy() -> None:
         assert world.agents["eu/b"].problem() == "its leader ap was expelled; run `everwrite config lead eu`"
 
     World().run(main)
+
+
+def test_voters_that_would_not_survive_the_loss_of_a_region_are_reported_until_they_follow() -> None:
+    async def main(world: World) -> None:
+        agent = world.agents["ap/a"]
+        await agent.change(weight(0.5))
+        world.away = {"us/d", "us/e"}
+        await agent.change(Wish(leader="ap", forced=True))
+        world.away = set()
+        assert "too few of its voters (ap, eu) are left" in agent.problem()
+        await trio.sleep(15)
+        assert agent.problem() == ""
+
+    World().run(main)

@@ -12,6 +12,7 @@ from everwrite.server.common.settings.global_settings import check
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.request_kinds import SESSION
 from everwrite.server.requests.homes.database_homes import move_databases
+from everwrite.server.requests.quorum.rpc import Outcome
 from tests.server.requests.homes.world import KEY, World, play
 
 
@@ -86,3 +87,57 @@ def test_a_home_that_loses_its_local_majority_moves_and_the_settings_leave_it_th
         assert (world.writers(key), homes.shown()[0]["failover"]) == (["b0"], "manual")
 
     play("a0 a1 a2 b0 c0", main)
+
+
+def test_the_voters_follow_expelled_and_added_regions_one_at_a_time() -> None:
+    async def main(world: World) -> None:
+        world.kill("d0")
+        world.regions = {*"abc"}
+        home = world.nodes["a0"]
+        await home.homes.move(b"jobs:", "a", automatic=True)
+        await settle(world, 6)
+        assert home.leases.problems() == []
+        world.kill("c0")
+        world.regions = {*"ab"}
+        await settle(world, 6)
+        assert world.writers() == ["a0"]
+        assert "jobs: cannot fail over, with 2 voting regions left: add a region" in home.leases.problems()[0]
+        world.regions = {*"abd"}
+        world.start("d0")
+        voters = []
+        for _ in range(10):
+            voters.append("".join(home.homes.table.newest(b"jobs:").voters))
+            await settle(world, 1)
+        assert ([*dict.fromkeys(voters)], home.leases.problems()) == (["abc", "ab", "abd"], [])
+        world.kill("a0")
+        await settle(world, 10)
+        assert world.writers() == ["b0"]
+
+    play("a0 b0 c0 d0", main)
+
+
+def test_a_home_that_sends_but_does_not_receive_is_replaced_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    ask, deaf = World.ask, set[str]()
+
+    async def one_way(world: World, name: str, other: str, kind: int, payload: bytes, seconds: float) -> Outcome:
+        if name == other or not deaf & {name, other}:
+            return await ask(world, name, other, kind, payload, seconds)
+        if name in deaf:
+            await ask(world, name, other, kind, payload, seconds)
+        await trio.sleep(seconds)
+        return Outcome(None)
+
+    async def main(world: World) -> None:
+        await world.nodes["a0"].homes.move(b"jobs:", "a", automatic=True)
+        await settle(world, 6)
+        deaf.add("a0")
+        await settle(world, 3)
+        deaf.clear()
+        await settle(world, 8)
+        assert world.writers() == ["a0"]
+        deaf.add("a0")
+        await settle(world, 10)
+        assert world.writers() == ["b0"]
+
+    monkeypatch.setattr(World, "ask", one_way)
+    play("a0 b0 c0", main)
