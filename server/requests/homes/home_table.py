@@ -151,6 +151,13 @@ class HomeTable:
         """Whether a key is in a bucket that says where it is written."""
         return self._buckets.level_of(key) > 0
 
+    def has_database_home(self, key: bytes) -> bool:
+        """Whether one region writes the whole database of a key."""
+        database = database_of(key)
+        if is_regional_id(database):
+            return True
+        return bool(database and self.newest(database_prefix(database_number(database))).region)
+
     def newest(self, prefix: bytes) -> Move:
         """The newest move of a prefix."""
         return self._moves.get(prefix, Move(prefix, 0, 0, None, {}))

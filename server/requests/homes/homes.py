@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,10 +26,13 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import database_of
 from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
+from everwrite.server.commands.handlers.command_table import keys_of, row_of
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import beat_after
-from everwrite.server.replication.protocol.request_kinds import HOME, MOVE_HOME
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.replication.protocol.request_kinds import HOME, MOVE_HOME, POSITIONS
 from everwrite.server.requests.homes.home_table import HomeTable, Move, database_with, name_of
+from everwrite.server.requests.quorum.region_calls import any_generation
 from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
 
 if TYPE_CHECKING:
@@ -113,6 +116,8 @@ class Homes:
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
         # Whether some of these keys are in a former generation of a regional database.
         self.is_retired: Callable[[Sequence[bytes]], bool] = lambda _keys: False
+        # See `RegionalDatabases.check_generation`.
+        self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
         self.is_regional: Callable[[int], bool] = lambda _database: False
         # Raises unless the cluster supports sealed moves; with True, unless one can be completed now, for which it
         # brings the configuration up to date.
@@ -175,6 +180,37 @@ class Homes:
         """Whether a write that has waited for the move of a regional database would now land in its sealed keys."""
         # The nodes of a drained region delete sealed keys through their stand-in.
         return self.is_retired(keys) and self._region not in self.table.drained().values()
+
+    def follows_log(self, words: Sequence[bytes]) -> bool:
+        """Whether a forwarded command may use writes of this region, other than to declared keys without a home."""
+        if self.table.drain_of(self._region) is not None:
+            return True
+        row = row_of(words)
+        return row is not None and "routed" in row.flags and not all(map(self.table.has_database_home, keys_of(words)))
+
+    async def log_positions(self, nodes: Collection[str], seconds: float) -> dict[int, int]:
+        """Positions that cover the clients' writes at these nodes of this region. Raises `Unavailable`."""
+        own = self._coordination.node
+        found = {self._store.origin: self._store.last_timestamp} if own in nodes else {}
+        if others := sorted({*nodes} - {own}):
+            request = Request(self._remote.ask, POSITIONS, self._region.encode(), _POSITIONS.decode, seconds)
+            replies, names = await call_peers(request, everybody(others)), origin_names(self._store)
+            if replies.failures:
+                raise _refused(f"{min(replies.failures)} does not answer")
+            for node, applied in replies.answers.items():
+                found |= {origin: at for origin, at in applied.items() if names.get(origin) == (self._region, node)}
+        if (drain := self.table.drain_of(self._region)) is not None:
+            # The later entries of these logs are only housekeeping.
+            stopped = drain.epoch + (int(MOVE_SECONDS * 1000) << 16)
+            found = {origin: min(at, stopped) for origin, at in found.items()}
+        return found
+
+    async def reaches(self, positions: Mapping[int, int], seconds: float) -> bool:
+        """Whether this node applies another region's `log_positions` in time."""
+        with trio.move_on_after(seconds):
+            await self._arrivals.reach(positions)
+            return True
+        return False
 
     def question(self, keys: Sequence[bytes]) -> bytes:
         """What goes with a request to another region: about what is here of the keys that it writes."""

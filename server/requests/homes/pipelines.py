@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
@@ -55,13 +56,17 @@ _Words = list[bytes]
 
 
 class _Batch(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=1):
-    """Commands with stored keys. `is_run`: a node of the home has sent them to the leader of all their keys."""
+    """Commands with stored keys. `is_run`: a node of the home has sent them to the leader of all their keys.
+
+    `after`: the `Homes.log_positions` that the leader applies first.
+    """
 
     commands: list[_Words]
     level: Level
     protocol: int
     user: bytes
     is_run: bool = False
+    after: dict[int, int] = {}
 
 
 class _Show(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=2):
@@ -133,9 +138,12 @@ class Pipelines:
         commands = [words, *takewhile(joins, (command for command, _ in peeked))]
         done = _Done()
         if len(commands) > 1:
-            self._homes.round_trips[home] += 1
-            batch = _Batch(commands, level, client.protocol, client.user)
-            done = await self._send(batch, self._remote.choice.in_order(began, nodes, keys[0]), seconds)
+            with suppress(Unavailable):
+                after = await self._log_positions(commands, level, seconds * STARTING_PART)
+                self._homes.round_trips[home] += 1
+                batch = _Batch(commands, level, client.protocol, client.user, after=after)
+                left = began + seconds - trio.current_time()
+                done = await self._send(batch, self._remote.choice.in_order(began, nodes, keys[0]), left)
         if not done.replies:
             return await alone(max(0.001, began + seconds - trio.current_time()))
         commands = commands[: len(done.replies)]
@@ -148,6 +156,10 @@ class Pipelines:
         if len(replies) > 1:
             self._frontend.pipelined.consume(client, len(replies) - 1, peeked[len(replies) - 2][1])
         return b"".join(replies)
+
+    async def _log_positions(self, commands: list[_Words], level: Level, seconds: float) -> dict[int, int]:
+        leaders = {*self._frontend.targets(_keys(filter(self._homes.follows_log, commands)), level)}
+        return await self._homes.log_positions([self._coordination.name_of(each) for each in leaders], seconds)
 
     def _level_of(self, client: Client, keys: list[bytes]) -> Level:
         return Level(client.across or client.level or self._frontend.level_of_keys(keys))
@@ -240,7 +252,10 @@ class Pipelines:
         ]
 
     async def _run_here(self, run: _Batch, seconds: float) -> _Done:
-        catalog = Catalog(self._store)
+        catalog, deadline = Catalog(self._store), trio.current_time() + seconds
+        if run.after and not await self._homes.reaches(run.after, seconds * STARTING_PART):
+            return _Done()
+        seconds = max(0.001, deadline - trio.current_time())
 
         def may_run(words: _Words) -> bool:
             # A single EVALSHA takes along a script that has not replicated yet.

@@ -25,6 +25,7 @@ from everwrite.bindings import access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
     ALL_REGIONS,
+    database_number,
     database_of,
     database_prefix,
     instance_id,
@@ -124,9 +125,9 @@ class RegionalDatabases:
         # Whether a global database has sealed generations.
         self.has_seals: Callable[[int], bool] = lambda _number: False
         self._settings: Settings = {}
-        # The global databases whose copies are on their way, and the current ids of instances by their first ones.
+        # The global databases whose copies are on their way, and the instances by the ids of their first generations.
         self._awaited: list[Instance] = []
-        self._current: dict[int, int] = {}
+        self._current: dict[int, Instance] = {}
         # By number, the `copied` that this region is known to have. None until the first settings.
         self._arrived: dict[int, str] | None = None
         self._paused = False
@@ -171,7 +172,7 @@ class RegionalDatabases:
         """Apply the settings. Clients are disconnected if their database number selects other keys from now on."""
         before, self._settings = self._settings, settings
         ids = database_ids(self._follow_generations(settings), self._region)
-        self._current = {without_generation(each.id): each.id for each in instances_in(settings) if not each.is_global}
+        self._current = {without_generation(each.id): each for each in instances_in(settings)}
         if ids != self._frontend.databases:
             self._frontend.databases = ids
             # Their watched keys, queued commands and blocking commands belong to the former keys.
@@ -208,7 +209,32 @@ class RegionalDatabases:
 
     def is_retired(self, keys: Sequence[bytes]) -> bool:
         """Whether one of these keys is in a former generation of a regional instance."""
-        return any(self._current.get(without_generation(each), each) != each for each in map(database_of, keys))
+        found = ((each, self._current.get(without_generation(each))) for each in map(database_of, keys))
+        return any(instance is not None and not instance.is_global and instance.id != each for each, instance in found)
+
+    async def check_generation(self, key: bytes, seconds: float) -> None:
+        """Raise `Unavailable` if a stored key may have newer writes in another generation of its database.
+
+        A majority of the regions knows of a move before the new generation is written, so no quorum passes this check
+        for the old one. While the outcome of a move is unknown, it waits for half of `seconds`.
+        """
+        if not (database := database_of(key)):
+            return
+        first = without_generation(database)
+        with trio.move_on_after(max(0.0, seconds / 2)):
+            while self._is_moving(first):
+                await self._changed.wait()
+        if self._is_moving(first) or database != (self._current[first].id if first in self._current else first):
+            raise Unavailable(
+                f"database {database_number(database)} has moved, and its new keys have not reached every node; "
+                "nothing was done: try again (required 1, alive 0)",
+                required=1, alive=0,
+            )  # fmt: skip
+
+    def _is_moving(self, first: int) -> bool:
+        if is_regional_id(first):
+            return first in self._current and self._current[first].moving
+        return self.is_sealing(first)
 
     def pause(self, paused: bool) -> None:
         """Make writes to the instances that this region serves wait, or let them go on."""

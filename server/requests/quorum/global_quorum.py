@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 import msgspec
 import trio
 
+from everwrite.crdt.database_keys import database_of
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import (
     EverwriteError,
@@ -56,6 +57,7 @@ from everwrite.server.requests.quorum.region_calls import (
     Reach,
     RegionCalls,
     StatesReply,
+    any_generation,
     majorities,
     required_regions,
 )
@@ -181,6 +183,7 @@ class GlobalQuorum:
         self._store = store
         self._local = local
         self._own_region, self._regions, self._call, *_, self._tunnelled, self._reach_transactions = reach
+        self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
         self._states = KeyStates(store, joined)
         self._patience = patience
         self._dispute_ms = dispute_ms
@@ -463,6 +466,7 @@ class GlobalQuorum:
 
     async def _carry_out(self, asked: _Asked, deadline: float) -> _Told:
         await self._reach_transactions(asked.transactions, deadline - trio.current_time())
+        await self.check_generation(asked.key, deadline - trio.current_time())
         if not asked.states:
             await self._local.read_quorum([asked.key], deadline - trio.current_time())
         states = self._states.beyond(asked.question) if asked.question else []
@@ -524,7 +528,8 @@ class GlobalQuorum:
 
         What each of the others has answered.
         """
-        if not held.states:
+        # Even for an absent key, another replica may know that its database has a newer generation.
+        if not (held.states or (held.question and database_of(held.key))):
             return []
         keys, own = [held.key, *held.others], self._local.node
         self._local.note_joined(keys)
@@ -556,6 +561,8 @@ class GlobalQuorum:
         """Hold states for another replica. Raises `Unavailable` when this node isn't one."""
         held = msgspec.msgpack.decode(payload, type=_Held)
         await self._reach_transactions(held.transactions or {}, seconds)
+        if held.question:
+            await self.check_generation(held.key, seconds)
         if not all(self._local.stores(key) for key in (held.key, *held.others)):
             raise Unavailable("this node doesn't hold the key", required=1, alive=0)
         states = self._states.beyond(held.question) if held.question else []

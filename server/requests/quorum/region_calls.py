@@ -22,7 +22,16 @@ from everwrite.server.requests.quorum.rpc import Call, Hedge, Hedged, Outcome, Q
 if TYPE_CHECKING:
     from everwrite.api.database import Database
 
-__all__ = ["KeyStates", "PassOn", "Reach", "RegionCalls", "StatesReply", "majorities", "required_regions"]
+__all__ = [
+    "KeyStates",
+    "PassOn",
+    "Reach",
+    "RegionCalls",
+    "StatesReply",
+    "any_generation",
+    "majorities",
+    "required_regions",
+]
 
 # Of the time that is left, what one node of a region gets at most before another one is asked, too.
 ATTEMPTS_PART: Final = 0.5
@@ -36,6 +45,10 @@ class PassOn(Protocol):
 
 async def _at_once(_positions: Mapping[int, int], _seconds: float) -> None:
     """For a node that follows no logs."""
+
+
+async def any_generation(_key: bytes, _seconds: float) -> None:
+    """`RegionalDatabases.check_generation` for a node whose databases never move."""
 
 
 class Reach(NamedTuple):

@@ -163,15 +163,15 @@ class Serial:
         # Until when a key counts as wanted by several regions.
         self._rivals: dict[bytes, float] = {}
         self._nursery: trio.Nursery | None = None
-        self._rounds = Rounds(store, local, reach, joined=joined, drift_ms=drift_ms, window_ms=window_ms)
+        self.rounds = Rounds(store, local, reach, joined=joined, drift_ms=drift_ms, window_ms=window_ms)
         self._operating = RegionCalls(
             OPERATE, _Operations, list[_Ended], reach,
             serves=local.serves, carry_out=self._operate_for_others, once=True,
         )  # fmt: skip
         self.servers: dict[int, Server] = {
-            SERIAL: self._rounds.serve, ACCEPTOR: self._rounds.take, OPERATE: self._operating.serve,
+            SERIAL: self.rounds.serve, ACCEPTOR: self.rounds.take, OPERATE: self._operating.serve,
         }  # fmt: skip
-        self.ring_changed = self._rounds.ring_changed
+        self.ring_changed = self.rounds.ring_changed
 
     def statistics(self) -> dict[str, int]:
         """Counters by name."""
@@ -259,7 +259,7 @@ class Serial:
                 now = trio.current_time()
                 for operation in queue:
                     if operation.write_by <= now and not operation.over.is_set():
-                        operation.end(_too_late(self._rounds.required))
+                        operation.end(_too_late(self.rounds.required))
                 queue[:] = [operation for operation in queue if not operation.over.is_set()]
                 if done:
                     attempts = 0
@@ -274,7 +274,7 @@ class Serial:
         """Try to carry out what waits now; whether it was, or a part of it."""
         batch = list(queue[:BATCH_MAX])
         deadline = max(operation.write_by for operation in batch)
-        if attempts == 0 and all(operation.reads for operation in batch) and await self._rounds.is_plain(key, deadline):
+        if attempts == 0 and all(operation.reads for operation in batch) and await self.rounds.is_plain(key, deadline):
             for operation in batch:
                 done = run_windowed(self._store, operation.words, operation.protocol)
                 assert done is not None, "a read writes nothing"
@@ -283,7 +283,7 @@ class Serial:
         region = self._favourite(key, batch) if attempts % 2 or self._has_rivals(key) else None
         if region is not None:
             return await self._send(region, key, batch)
-        reserved = await self._rounds.reserve(key, deadline)
+        reserved = await self.rounds.reserve(key, deadline)
         if reserved.granted:
             return await self._run_reserved(key, reserved, [each for each in batch if not each.over.is_set()])
         self._give_back(key, reserved)
@@ -295,11 +295,11 @@ class Serial:
     async def _run_reserved(self, key: bytes, reserved: Reserved, batch: Sequence[_Operation]) -> bool:
         """Run what waits for a key that is reserved, and have it accepted; whether anything was done."""
         # Nothing may come between this look at the store and the writes: no waiting.
-        settled, end = self._rounds.is_settled(key, reserved.told), reserved.window.end
+        settled, end = self.rounds.is_settled(key, reserved.told), reserved.window.end
         ran: list[tuple[_Operation, bytes, bool]] = []
         for operation in batch:
             if self._store.now_ms() << 16 >= operation.until:
-                operation.end(_too_late(self._rounds.required))
+                operation.end(_too_late(self.rounds.required))
                 continue
             if not operation.reads and self.home_of(key) is not None:
                 moved = "the home of the key has moved to another region; nothing was done: try again"
@@ -321,7 +321,7 @@ class Serial:
         else:
             latest = max(operation.deadline for operation, _, _ in ran)
             try:
-                await self._rounds.accept(key, reserved.window, min(latest, trio.current_time() + self._patience))
+                await self.rounds.accept(key, reserved.window, min(latest, trio.current_time() + self._patience))
             except WriteTimeout as error:
                 self.unknown += 1
                 for operation, _, changed in ran:
@@ -335,7 +335,7 @@ class Serial:
 
     def _give_back(self, key: bytes, reserved: Reserved) -> None:
         assert self._nursery is not None
-        self._nursery.start_soon(self._rounds.abandon, key, reserved.window)
+        self._nursery.start_soon(self.rounds.abandon, key, reserved.window)
 
     # -- rivals -----------------------------------------------------------------------------------
 

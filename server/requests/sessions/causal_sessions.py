@@ -95,6 +95,10 @@ class _Asked(msgspec.Struct, array_like=True, frozen=True):
     user: bytes = b""
     # Of a command that names no key; the stored keys of any other tell their database.
     database: int = 0
+    # Of one that another region carries out, what it must see there: the causal contexts of its keys without a home,
+    # and `Homes.log_positions` for the keys that it does not declare.
+    contexts: dict[bytes, dict[int, int]] = {}
+    after: dict[int, int] = {}
 
     @property
     def routed_as(self) -> Level:
@@ -168,6 +172,7 @@ class Sessions:
         remote.servers[SESSION] = self._serve
         if homes is not None:
             homes.carriers[SESSION] = self._serve_region
+            self._fetches.check_generation = partial(self._check_generation, homes)
 
     async def run(self) -> None:
         """Carry out what sessions ask, until cancelled."""
@@ -439,6 +444,8 @@ class Sessions:
         keys = keys_of(asked.words)
         if not all(self._frontend.executes(key, asked.routed_as) for key in keys):
             return None
+        if asked.contexts or asked.after:
+            seconds = await self._catch_up(asked, keys, seconds)
         if self._homes is not None and self.home_of(asked.words) is not None:
             return await self._carry_out_at_home(asked, keys, seconds)
         if self._homes is not None and _writes(asked.words) and self._homes.refuses(keys):
@@ -458,6 +465,8 @@ class Sessions:
             begun = trio.current_time()
             ages = await self._watermarks.reach(asked.within_ms / 1000, left)
             left = max(0.0, left - (trio.current_time() - begun))
+        if self._homes is not None and (asked.positions or asked.within_ms) and not _writes(asked.words):
+            left = await self._check_generation(self._homes, keys, left)
         reply = await self._run(asked, keys, left)
         if reply is None:
             return None
@@ -470,10 +479,48 @@ class Sessions:
         transactions = self._store.transaction_positions(states) if states else {}
         return _Answer(reply, seen, self._coordination.node, states, ages, transactions=transactions)
 
+    async def _check_generation(self, homes: Homes, keys: list[bytes], seconds: float) -> float:
+        """Refuse a read whose awaited writes may be in a newer generation of its database. Returns the seconds left."""
+        deadline = trio.current_time() + seconds
+        if keys and homes.table.has_database_home(keys[0]):
+            homes.refresh()  # the log that has just arrived may hold the move
+            await homes.check_generation(keys[0], seconds)
+        return max(SECONDS_MIN, deadline - trio.current_time())
+
+    async def _with_dependencies(self, homes: Homes, asked: _Asked, keys: list[bytes], seconds: float) -> _Asked:
+        """A command for a remote home, with the writes of this region that it must see there."""
+        shared = [key for key in keys if homes.home_of(key) is None]
+        if shared and asked.routed_as is not Level.ONE:
+            # A leader that is catching up fetches the keys for a read.
+            reply = await self._remote.run_here(request_of([b"EXISTS", *shared]), Level.LOCAL_QUORUM, 2, seconds)
+            if not reply or reply.startswith(b"-"):
+                raise _not_done("the keys without a home could not be read in this region")
+        nodes = [self._coordination.node] if homes.follows_log(asked.words) else []
+        return msgspec.structs.replace(
+            asked,
+            contexts={key: positions_in(self._store.question([key])) for key in shared},
+            after=await homes.log_positions(nodes, seconds),
+        )
+
+    async def _catch_up(self, asked: _Asked, keys: list[bytes], seconds: float) -> float:
+        """Get what a command of another region must see. Returns the seconds left, or raises `Unavailable`."""
+        lacking = {
+            key: asked.contexts[key]
+            for key in keys
+            if key in asked.contexts and lack_of(positions_in(self._store.question([key])), asked.contexts[key])
+        }
+        try:
+            seconds = await self.reach(asked.after, seconds)
+            return await self.reach_for(merge({}, *lacking.values()), list(lacking), seconds)
+        except Behind:
+            raise _not_done("earlier writes of the client's region have not reached the home region") from None
+
     async def _carry_out_at_home(self, asked: _Asked, keys: list[bytes], seconds: float) -> _Answer:
         """Have another region run a command, and show here what it has written there."""
         assert self._homes is not None, "there is a home"
         deadline, level = trio.current_time() + seconds, Level(asked.level)
+        asked = await self._with_dependencies(self._homes, asked, keys, seconds)
+        seconds = max(0.0, deadline - trio.current_time())
         asked = msgspec.structs.replace(self._bounded(asked, seconds), question=self._homes.question(keys))
         data = await self._homes.write(keys, SESSION, msgspec.msgpack.encode(asked), level, seconds)
         answer = msgspec.msgpack.decode(data, type=_Answer)
@@ -510,6 +557,10 @@ class Sessions:
             writes=_writes(asked.words),
             overwrites=_overwrites(asked.words),
         )
+
+
+def _not_done(why: str) -> Unavailable:
+    return Unavailable(f"{why}; nothing was done: try again (required 1, alive 0)", required=1, alive=0)
 
 
 def _writes(words: Sequence[bytes]) -> bool:

@@ -7,7 +7,7 @@ have a log to follow. Reads that wait for the same share one fetch.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, zip_longest
@@ -94,6 +94,8 @@ class Fetches:
         holders: Callable[[Mapping[int, int]], Iterable[str]],
         timeout_seconds: float,
     ) -> None:
+        # Raises `Unavailable` if the positions may cover writes to a newer generation of these keys.
+        self.check_generation: Callable[[list[bytes], float], Awaitable[object]] | None = None
         self._store = store
         self._coordination = coordination
         self._remote = remote
@@ -150,13 +152,15 @@ class Fetches:
         able = dict.fromkeys(node for node in chain(near, far) if node not in (None, self._coordination.node))
         return list(dict.fromkeys([*(node for node in self._holders(positions) if node in able), *able]))
 
-    async def _serve(self, payload: bytes, _seconds: float) -> bytes:
+    async def _serve(self, payload: bytes, seconds: float) -> bytes:
         """Tell what this node has of some keys, if it has applied all that a session has seen."""
         asked = msgspec.msgpack.decode(payload, type=_Asked)
         if not all(self._coordination.serves(key) for key in asked.keys) or lack_of(
             self._store.applied, asked.positions
         ):
             raise Unavailable("this node doesn't have it", required=1, alive=0)
+        if self.check_generation is not None and asked.question:
+            await self.check_generation(asked.keys, seconds)
         states = self._store.answer(asked.question)
         reply = StatesReply(states, self._store.transaction_positions(states))
         return msgspec.msgpack.encode(reply if asked.wants_transactions else states)

@@ -143,6 +143,9 @@ class Regions:
         configuration.followers.append(databases.follow)
         configuration.before_change.append(databases.check)
         self.homes.is_regional, self.homes.is_retired = databases.is_regional, databases.is_retired
+        assert routing.coordination.across is not None
+        for reader in (self.homes, routing.coordination.across, routing.serial.rounds):
+            reader.check_generation = databases.check_generation
         # Last, because it acts: no later check may refuse the change.
         configuration.before_change.append(partial(move_databases, self.homes))
         configuration.after_change.append(databases.confirm)
@@ -171,4 +174,5 @@ class Regions:
             expelled=lambda: membership.left_out, neighbours=neighbours, stores=lambda: membership.stores,
             home=lambda number: self.homes.table.newest(database_prefix(number)).region,
         )  # fmt: skip
+        standby.home_problems = self.home_leases.problems
         return databases, standby, sealer

@@ -58,6 +58,15 @@ def test_a_script_that_was_just_loaded_runs_at_home(regions: tuple[Region, Regio
             assert client.evalsha(sha, 1, "orders:scripted") == number
 
 
+def test_pipelined_scripts_see_undeclared_keys_through_any_node(regions: tuple[Region, Region]) -> None:
+    script = "redis.call('INCR', KEYS[1]) return redis.call('GET', '{u}cart')"
+    for node in regions[1].nodes:
+        with node.client() as client:
+            client.set("{u}cart", node.name)
+            pipeline = client.pipeline(transaction=False).eval(script, 1, "orders:{u}").eval(script, 1, "orders:{u}")
+            assert pipeline.execute() == [node.name.encode()] * 2
+
+
 def test_transactions_run_at_home_and_an_item_is_popped_once_worldwide(regions: tuple[Region, Region]) -> None:
     home, away = regions
     with ExitStack() as stack:

@@ -7,7 +7,9 @@ import os
 import shutil
 import urllib.error
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -137,6 +139,40 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
 
     assert f"deleted {len(replicated)} sealed keys" in discard(c, 2)
     assert (sealed(c, 2), reply_of(a, "LRANGE", "jobs", 0, -1, database=2)) == ([], [b"second", b"third"])
+
+
+def test_strong_reads_at_the_old_home_never_show_the_sealed_keys(nodes: list[Node], links: Links) -> None:
+    a, b, c = nodes
+
+    def ask(node: Node, *commands: tuple[object, ...]) -> Any:
+        with node.client(db=9) as client, suppress(redis.ConnectionError, redis.ResponseError):
+            return [client.execute_command(*words) for words in commands]
+        return None
+
+    assert configure(a, {"databases.9.home": "a"}) == ""
+    levels = {level: ("EW.CONSISTENCY", level) for level in ("SERIAL", "GLOBAL_QUORUM")}
+    for key, level in levels.items():
+        eventually(partial(ask, a, level, ("SET", key, "old")))
+    eventually(lambda: run(b, "config", "lead", "b", check=False).returncode == 0, seconds=60)
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    a.end()
+    seal(b, 9)
+    for key, level in levels.items():
+        eventually(partial(ask, b, level, ("SET", key, "new")), seconds=60)
+    # The old home gets a majority, but the new home's log only later.
+    links.heal()
+    links.cut(a.name, b.name)
+    a.launch()
+    reads: list[Any] = [(level, ("GET", key)) for key, level in levels.items()]
+    reads.append([("EW.FRESH", 500, "GET", "SERIAL")])
+    with ThreadPoolExecutor(len(reads)) as pool:
+        firsts = [pool.submit(eventually, partial(ask, a, *each), seconds=60) for each in reads]
+        a.wait_started()
+        wait(firsts, timeout=1.5)
+        links.heal()
+        assert [each.result()[-1] for each in firsts] == [b"new"] * 3
+    a.wait_ready()
 
 
 @pytest.mark.soak

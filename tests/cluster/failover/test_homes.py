@@ -96,6 +96,30 @@ def test_a_former_home_that_restarts_pops_nothing_again(nodes: list[Node]) -> No
     assert home_at(a, "jobs:") == "b"
 
 
+@pytest.mark.parametrize("how", ["command", "transaction", "script", "undeclared", "pipelined"])
+def test_a_forwarded_request_sees_its_clients_writes_to_keys_without_a_home(nodes: list[Node], how: str) -> None:
+    b, script = nodes[1], "return redis.call('SET', KEYS[1], redis.call('GET', 'cart'))"
+    if home_at(b, "orders:") is None:
+        eventually(lambda: reply_of(b, "SET", "linked", 1) and reply_of(b, "WAIT", 2, 100) == 2)
+        move(b, prefix="orders:", region="a")
+    reply_of(b, "SET", "orders:1", "")
+    commands: dict[str, list[tuple[object, ...]]] = {
+        "command": [("RENAME", "cart", "orders:1")],
+        "transaction": [("DEL", "orders:1"), ("COPY", "cart", "orders:1")],
+        "script": [("EVAL", script, 2, "orders:1", "cart")],
+        "undeclared": [("EVAL", script, 1, "orders:1")],
+        "pipelined": [("EVAL", script, 1, "orders:1"), ("EVAL", script, 1, "orders:2")],
+    }
+    with b.client() as client:
+        for number in range(10):
+            pipeline = client.pipeline(transaction=how == "transaction")
+            for words in commands[how]:
+                pipeline.execute_command(*words)
+            client.set("cart", number)
+            pipeline.execute()
+            assert client.get("orders:1") == b"%d" % number
+
+
 def test_a_database_has_a_home_unless_it_is_regional(nodes: list[Node]) -> None:
     a, b, c = nodes
     assert reply_of(c, "INCR", "id", database=2) == 1

@@ -12,10 +12,11 @@ import trio
 import trio.testing
 
 from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.errors import Unavailable
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance, database_ids
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.home_table import HomeTable, Move
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
 from everwrite.server.requests.quorum.rpc import Outcome
 from tests.support.stores import exchange, open_store
@@ -98,5 +99,30 @@ def test_a_region_holds_a_copy_although_one_replica_lags() -> None:
             await region.replicate_to("n1")
             found = await databases.survey_logs(["b"], region.sealed.copy_positions)
             assert (found.holding, found.behind) == (["b"], ["b/n2"])
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_replica_vouches_for_no_generation_that_may_be_superseded() -> None:
+    async def main() -> None:
+        region = Region("a")
+        node, old, new = region.nodes["n1"], database_prefix(2) + b"k", database_prefix(region.sealed.id) + b"k"
+        await node.subject.check_generation(old, 1)
+        node.table.learn([Move(database_prefix(2), 1, 1, "c", seal_ms=region.sealed.sealed_ms)])
+        with pytest.raises(Unavailable, match="database 2 has moved"):
+            await node.subject.check_generation(old, 1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.subject.check_generation, new, 1)
+            await trio.sleep(0.1)
+            node.subject.follow(region.settings)
+        assert region.switched() == []
+        with pytest.raises(Unavailable, match="database 2 has moved"):
+            await node.subject.check_generation(old, 1)
+
+        taken = Instance(1, "a", generation=1, holder="b", alias=5)
+        node.subject.follow(changed({"databases.1.scope": "regional"}, taken.changes()))
+        await node.subject.check_generation(database_prefix(taken.id) + b"k", 1)
+        with pytest.raises(Unavailable, match="database 1 has moved"):
+            await node.subject.check_generation(database_prefix(Instance(1, "a").id) + b"k", 1)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

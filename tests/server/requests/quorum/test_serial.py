@@ -196,7 +196,7 @@ class Script:
     async def write_alone(self, node: int, *words: bytes) -> None:
         """Write with the reservation of a majority, which then hears nothing of it."""
         self.nodes[node].at_its_time()
-        rounds = self.nodes[node].serial._rounds
+        rounds = self.nodes[node].serial.rounds
         reserved = await rounds.reserve(b"k", trio.current_time() + 1)
         assert reserved.granted
         assert run_windowed(self.nodes[node].at_its_time(), [words[0], b"k", *words[1:]], 3, reserved.window.end)

@@ -38,6 +38,25 @@ def test_the_leader_asks_nobody_and_answers_a_write_once_a_majority_has_it(node:
         assert peer.reply() == b":1\r\n"
 
 
+@pytest.mark.parametrize("deposed", [False, True])
+def test_messages_need_an_acknowledgement_within_their_tenure(node: Leased, deposed: bool) -> None:
+    node.lead()
+    events = node.frontend.events
+    with node.host.connect() as peer:
+        peer.send(request("EVAL", "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'news', 1)", 1, "k"))
+        node.tick(lambda: events.waiting)
+        node.renew(0)
+        node.frontend.set_leaders(True, (ALL, 0, 0, 0), {}, {})
+        node.acknowledge()
+        node.tick()
+        assert events.waiting == 1
+        if deposed:
+            node.follow(1)
+        node.lead()
+        node.tick(lambda: not events.waiting)
+        assert events.dropped == deposed
+
+
 def test_the_leader_awaits_the_live_follower_that_is_furthest_ahead(node: Leased) -> None:
     node.lead()
     assert node.frontend.awaited_members() == 0
