@@ -189,7 +189,8 @@ cdef class Page:
         self.previewed[crc32(self.key)] = newest
         if len(self.previewed) >= cursor.PREVIEWED_MAX:
             # The older half goes into the entry for all keys.
-            upto = max(sorted(self.previewed.values())[len(self.previewed) // 2], self.previewed.get(cursor.ALL_KEYS, 0))
+            median = sorted(self.previewed.values())[len(self.previewed) // 2]
+            upto = max(median, self.previewed.get(cursor.ALL_KEYS, 0))
             self.previewed = {checksum: at for checksum, at in self.previewed.items() if at > upto}
             self.previewed[cursor.ALL_KEYS] = upto
         return 0

@@ -87,7 +87,7 @@ class HomeHolder:
 
     def tick(self, now: float, standing: Standing) -> Round | None:
         """The round to send now, if any. Call it every TICK_SECONDS, and after the table has changed."""
-        request, probed = LeaseRequest([], []), []
+        request, probed = LeaseRequest([], []), list[Move]()
         self._unanswered = {region: at for region, at in self._unanswered.items() if region in standing.reachable}
         heard = [region for region in standing.reachable if now < self._unanswered.get(region, now) + ROUND_SECONDS]
         for move in self._table.automatic():
