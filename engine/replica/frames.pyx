@@ -104,6 +104,8 @@ cdef int replay_frame(Keyspace keys, Pieces* pieces, Slice payload) noexcept nog
     else:
         return fault_corrupt(b"log", 0, b"a log frame of an unknown kind")
     pieces_free(pieces)
+    if status == Status.ERR_DECODE or status == Status.ERR_GUARD:
+        return fault_corrupt(b"log", 0, b"a change or state in the log can't be applied")
     return status if status < 0 else Status.OK
 
 

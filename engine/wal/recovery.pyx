@@ -246,8 +246,7 @@ cdef class _Found:
             reader.close()
 
     cdef void prove(self, const FrameHeader* frame) noexcept nogil:
-        if frame.unsynced != WAL_UNSYNCED_UNKNOWN and frame.position - frame.unsynced > self.proven:
-            self.proven = frame.position - frame.unsynced
+        self.proven = max(self.proven, _proven_by(frame))
 
     def durable_at_start(self, uint64_t start):
         """Up to where the log was durable when this segment was begun, if its header is whole; else 0."""
@@ -255,7 +254,7 @@ cdef class _Found:
             header = file.read(0, WAL_HEADER_BYTES)
         if len(header) < WAL_HEADER_BYTES or wal_header_damage(<const uint8_t*><const char*>header, start) != NULL:
             return 0
-        return load_u64(<const uint8_t*><const char*>header + 32)
+        return min(load_u64(<const uint8_t*><const char*>header + 32), start)
 
     def is_torn(self, uint64_t bad):
         """Whether a crash can have left the bytes from `bad` on as they are."""
@@ -312,7 +311,7 @@ cdef class _Found:
                     found = _find_frame(self.files, handle, start, at, end, &frame)
                 if check(found) == 0:
                     return first
-                if frame.unsynced != WAL_UNSYNCED_UNKNOWN and frame.position - frame.unsynced > bad:
+                if _proven_by(&frame) > bad:
                     return -1
                 if first == 0:
                     first = frame.position - start
@@ -486,3 +485,10 @@ cdef int _write_again(Files files, int handle, uint64_t at, uint64_t end) noexce
         at += <uint64_t>got
     free(data)
     return status
+
+
+cdef uint64_t _proven_by(const FrameHeader* frame) noexcept nogil:
+    """The position up to which a frame says that the log was durable."""
+    if frame.unsynced == WAL_UNSYNCED_UNKNOWN or frame.unsynced > frame.position:
+        return 0
+    return frame.position - frame.unsynced

@@ -1,4 +1,4 @@
-"""Malformed input with matching checksums, of the kinds that fuzzing has found. Each is refused as corrupt."""
+"""Malformed input with matching checksums, of the kinds that fuzzing has found."""
 
 import msgpack
 import pytest
@@ -6,7 +6,7 @@ import pytest
 from everwrite.errors import CorruptionError
 from everwrite.integrity.backup import BackupInfo, decode_marker, encode_marker
 from tests.fuzz.structures import unpack
-from tests.fuzz.targets import backups
+from tests.fuzz.targets import backups, wal, wal_records
 
 RECORD, ARCHIVE, IDENTITY, CHECKPOINT = range(4)
 
@@ -37,3 +37,14 @@ def test_a_malformed_backup(part, change):
 def test_a_malformed_marker(files):
     with pytest.raises(CorruptionError, match="BACKUP: cannot be decoded"):
         decode_marker(encode_marker(BackupInfo(1, 1, files)), "BACKUP")
+
+
+@pytest.mark.parametrize("offset", [33, 81], ids=["header", "frame"])
+def test_an_impossible_durable_position_proves_nothing(offset):
+    [(_, segment)] = unpack(next(wal.seeds()))[1]
+    changed = wal.with_checksums(segment[:offset] + b"\xff" + segment[offset + 1 :])
+    assert wal.check(msgpack.packb([0, [(0, changed + b"torn")]]))
+
+
+def test_a_truncated_state_in_the_log():
+    assert wal_records.check(msgpack.packb([b"\x02\x01"])) is False

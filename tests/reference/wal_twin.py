@@ -104,7 +104,7 @@ def whole_things(row: Row, bad: int) -> list[tuple[int, int]]:
         inside = content[: limit - start]
         offset = max(bad - start, 0)
         if offset == 0 and header_is_whole(inside, start):
-            found.append((start, number(inside[32:40])))
+            found.append((start, min(number(inside[32:40]), start)))
             offset = HEADER_SIZE
         while offset < len(inside):
             frame = frame_at(inside, start, offset)
@@ -189,7 +189,7 @@ def read_frames(log: Log, row: Row, replay_from: int, known: int) -> None:
         while start + offset < limit:
             if offset == 0:
                 good, size = header_is_whole(inside, start), HEADER_SIZE
-                proven = max(proven, number(inside[32:40])) if good else proven
+                proven = max(proven, min(number(inside[32:40]), start)) if good else proven
             else:
                 frame = frame_at(inside, start, offset)
                 good, size = frame is not None, 0

@@ -25,7 +25,7 @@ def seeds():
         yield from (msgpack.packb([durable, segments]) for durable in (0, writer.end))
 
 
-def _with_checksums(segment):
+def with_checksums(segment):
     data, at = bytearray(segment), HEADER_SIZE
     data[at - 4 : at] = struct.pack("<I", checksum(data[: at - 4]))
     while (end := at + FRAME_SIZE + number(data[at + 4 : at + 8])) <= len(data):
@@ -38,7 +38,7 @@ def mutate(data, random, mutate_bytes):
     data = structures.mutate(data, random, mutate_bytes)
     if random.random() < 0.5 or not (fields := structures.unpack_as(data, INPUT)):
         return data
-    return msgpack.packb([fields[0], [(start, _with_checksums(segment)) for start, segment in fields[1]]])
+    return msgpack.packb([fields[0], [(start, with_checksums(segment)) for start, segment in fields[1]]])
 
 
 def check(data):
