@@ -6,8 +6,7 @@ the match has another type than the operation needs. A key that does not exist h
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from operator import attrgetter
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from everwrite.documents.selectors import Member, Query, items_in, same_value
@@ -29,12 +28,14 @@ __all__ = [
     "increment",
     "index_of",
     "insert",
+    "locate",
     "merge",
     "multiply",
     "object_keys",
     "object_lengths",
     "pop",
     "put",
+    "put_at",
     "text_lengths",
     "toggle",
     "trim",
@@ -42,6 +43,8 @@ __all__ = [
 ]
 
 _Result = TypeVar("_Result")
+# The names and indexes that lead to a value.
+Location = tuple[str | int, ...]
 
 _VISITS_PER_MEMBER: Final = 8
 _NUMBER: Final = ("integer", "number")
@@ -53,13 +56,40 @@ _STRING: Final = ("string",)
 def _each(
     document: JsonView, path: Path, wanted: tuple[str, ...], act: Callable[[JsonNode], _Result]
 ) -> list[_Result | None]:
-    """Act once on each match of a wanted type. Deeper ones come first, since an edit may remove what is below it."""
+    """Act on each match of a wanted type. Deeper ones come first, since an edit may remove what is below it."""
     nodes = path.query.find(document)
-    results: dict[bytes, _Result] = {}
-    for node in sorted(nodes, key=attrgetter("depth"), reverse=True):
-        if node.type in wanted and node.name not in results:
-            results[node.name] = act(node)
-    return [results.get(node.name) for node in nodes]
+    results: list[_Result | None] = [None] * len(nodes)
+    # A repeated match has to see the earlier edit.
+    locations = _locations(document, nodes) if len({node.name for node in nodes}) < len(nodes) else None
+    for at in sorted(range(len(nodes)), key=lambda at: -nodes[at].depth):
+        node = nodes[at]
+        if node.type in wanted:
+            results[at] = act(node if locations is None else _at(document, locations[at][-1:], node.parent) or node)
+    return results
+
+
+def _locations(document: JsonView, nodes: list[JsonNode]) -> list[Location]:
+    indexes: dict[bytes, int] = {}
+
+    def location(node: JsonNode) -> Location:
+        if node.parent is None:
+            return ()
+        if node.parent.type == "object":
+            return (*location(node.parent), node.key)
+        if node.name not in indexes:
+            indexes.update((item.name, index) for index, item in enumerate(document.children(node.parent)))
+        return (*location(node.parent), indexes[node.name])
+
+    document.spend(sum(node.depth for node in nodes) // _VISITS_PER_MEMBER)
+    return [*map(location, nodes)]
+
+
+def _at(document: JsonView, location: Location, node: JsonNode | None) -> JsonNode | None:
+    """The node that is now at a location below `node`."""
+    for step in location:
+        if node is not None:
+            node = document.member(node, step) if isinstance(step, str) else document.item(node, step)
+    return node
 
 
 def _outermost(nodes: list[JsonNode]) -> list[JsonNode]:
@@ -101,12 +131,30 @@ def put(document: JsonDocument, path: Path, value: object, *, nx: bool = False, 
     return not nx
 
 
+def locate(document: JsonView, path: Path) -> list[Location]:
+    """Where `put` would replace values now. Raises `JsonError` if the key does not exist and the path is no root."""
+    _check_root(document, path)
+    return _locations(document, _outermost(path.query.find(document)))
+
+
+def put_at(document: JsonDocument, locations: Iterable[Location], value: object) -> bool:
+    """Replace the values at those locations of `locate` that still exist. Returns whether there were any."""
+    nodes = [node for each in locations if (node := _at(document, each, document.root)) is not None]
+    for node in nodes:
+        document.set(node, value)
+    return bool(nodes)
+
+
+def _check_root(document: JsonView, path: Path) -> None:
+    if document.root is None and not path.is_root:
+        raise JsonError("new objects must be created at the root")
+
+
 def _create(document: JsonDocument, path: Path, value: object) -> bool:
     if path.is_root:
         document.set(None, value)
         return True
-    if document.root is None:
-        raise JsonError("new objects must be created at the root")
+    _check_root(document, path)
     if not path.is_static:
         raise JsonError("wrong static path: it matches nothing, and only a path of names and indexes can be created")
     last = path.query.segments[-1].selectors[0]
@@ -122,11 +170,14 @@ def merge(document: JsonDocument, path: Path, patch: object) -> bool:
     """Apply a merge patch (RFC 7396) to the matches, or create the path as `put` does. Returns whether it could."""
     nodes = path.query.find(document)
     if not nodes:
-        is_absent_member = patch is None and path.is_static and not path.is_root and document.root is not None
-        return is_absent_member or _create(document, path, patch)
+        return _create(document, path, patch)
     members = _members_in(patch)
     document.spend(-_VISITS_PER_MEMBER * members)  # applying it once is always within the budget
-    for node in _outermost(nodes):
+    targets: Iterable[JsonNode | None] = nodes
+    if len(_outermost(nodes)) < len(nodes):
+        # Merging into one match may replace or remove those below it.
+        targets = (_at(document, each, document.root) for each in _locations(document, nodes))
+    for node in filter(None, targets):
         document.spend(members)
         _merge_into(document, node, patch)
     return True
@@ -137,16 +188,17 @@ def _members_in(patch: object) -> int:
 
 
 def _merge_into(document: JsonDocument, node: JsonNode, patch: object) -> None:
-    if patch is None and node.parent is not None and node.parent.type == "object":
-        document.remove([node])
-    elif not isinstance(patch, dict) or node.type != "object":
+    if not isinstance(patch, dict) or node.type != "object":
         document.set(node, _without_nulls(patch))
     else:
         for key, value in patch.items():
-            if (member := document.member(node, key)) is not None:
-                _merge_into(document, member, value)
-            elif value is not None:
+            member = document.member(node, key)
+            if value is None:
+                document.remove([] if member is None else [member])
+            elif member is None:
                 document.add(node, key, _without_nulls(value))
+            else:
+                _merge_into(document, member, value)
 
 
 def _without_nulls(patch: object) -> object:
@@ -156,9 +208,10 @@ def _without_nulls(patch: object) -> object:
 
 
 def delete(document: JsonDocument, path: Path) -> int:
-    """Remove the matches, and count those that were not inside another. Removing the root deletes the key."""
+    """Remove the matches, and count those that were not inside another. An emptied root is removed with its key."""
     nodes = _outermost(path.query.find(document))
-    document.remove(nodes)
+    root = nodes[0].parent if nodes and all(node.depth == 1 for node in nodes) else None
+    document.remove(nodes if root is None or document.is_longer(root, len(nodes)) else [root])
     return len(nodes)
 
 

@@ -65,12 +65,12 @@ class Member(NamedTuple):
 
 
 class Index(NamedTuple):
-    """`[3]` or `[-1]`."""
+    """`[3]` or `[-1]`. As in RedisJSON, an index before the start selects the first item."""
 
     at: int
 
     def select(self, document: JsonView, node: JsonNode) -> Sequence[JsonNode]:
-        child = document.item(node, self.at)
+        child = document.item(node, self.at) or (document.item(node, 0) if self.at < 0 else None)
         return () if child is None else (child,)
 
 
@@ -227,15 +227,19 @@ def same_value(one: Any, other: Any, *, exact: bool = False) -> bool:
 
 def _is_less(one: Any, other: Any) -> bool:
     types = {type(one), type(other)}
-    return (types <= {int, float} or types == {str}) and bool(one < other)
+    return (types <= {int, float} or types in ({str}, {bool})) and bool(one < other)
+
+
+def _is_at_most(one: Any, other: Any) -> bool:
+    return _is_less(one, other) or (not isinstance(one, dict | list) and same_value(one, other))
 
 
 COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "==": same_value,
     "<": _is_less,
     ">": lambda one, other: _is_less(other, one),
-    "<=": lambda one, other: _is_less(one, other) or same_value(one, other),
-    ">=": lambda one, other: _is_less(other, one) or same_value(one, other),
+    "<=": _is_at_most,
+    ">=": lambda one, other: _is_at_most(other, one),
 }
 
 

@@ -350,6 +350,11 @@ cdef class JsonView:
         cdef bytes prefix = node.children_prefix()
         return self.rank(prefix + b"\xff") - self.rank(prefix)
 
+    def is_longer(self, JsonNode node not None, int64_t count):
+        """Whether a container has more than `count` children. Unlike `length`, it never builds the index of ranks."""
+        self.reload()
+        return len(self.load_children(node, count + 1, False)) > count
+
     def item(self, JsonNode node not None, int64_t index):
         """An item of an array, from the end if `index` is negative; None if there is none, or `node` is no array."""
         cdef int64_t passed = ~index if index < 0 else index

@@ -110,12 +110,12 @@ def put(
 
 
 def merge(key: bytes, /, path: str, patch: object, **options: Unpack[Options]) -> Command[bool]:
-    """Apply a merge patch (RFC 7396), in which None removes a member. Returns and raises as `set`."""
+    """Apply a merge patch (RFC 7396), whose members with None are removed. Returns and raises as `set`."""
     return _at(key, "JSON.MERGE", path, [_text(patch)], bool, options)
 
 
 def delete(key: bytes, /, path: str, **options: Unpack[Options]) -> Command[int]:
-    """Remove the matches, and return their number. Removing `$` deletes the key."""
+    """Remove the matches, and return their number. Removing `$` or its last child deletes the key."""
     return _at(key, "JSON.DEL", path, (), int, options)
 
 

@@ -15,7 +15,7 @@ from everwrite.bindings.json_access import Documents
 from everwrite.crdt.json_text import dump_json, parse_json, parse_json_items
 from everwrite.documents import operations
 from everwrite.documents.paths import Path, compile_path
-from everwrite.server.commands.handlers.json_replies import Layout, as_number, as_resp, stored_bytes
+from everwrite.server.commands.handlers.json_replies import Layout, as_number, as_resp, expanded, stored_bytes
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, word, wrong_arity
 
 if TYPE_CHECKING:
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 _ROOT: Final = compile_path(".")
 _NO_KEY: Final = "ERR could not perform this operation on a key that doesn't exist"
 _FLOAT_TYPES: Final = frozenset({"fp16", "bf16", "fp32", "fp64"})
+# Before any other word, FORMAT is a legacy path.
+_FORMS: Final = frozenset({"string", "expand1", "expand"})
 _LAYOUT_BYTES_MAX: Final = 1024
 
 
@@ -124,9 +126,13 @@ def put_many(request: Request) -> object:
     """JSON.MSET key path value [key path value ...]."""
     if len(request.args) % 3 != 1:
         raise wrong_arity("json.mset")
-    for at in range(1, len(request.args), 3):
-        path = request.path(at + 1)
-        if not operations.put(request.document(at), path, parse_json(request.args[at + 2])):
+    paths = {at: request.path(at + 1) for at in range(1, len(request.args), 3)}
+    first = {request.args[at]: at for at in reversed(paths)}
+    # Every path is matched against the document as it was before the command.
+    earlier = {at: operations.locate(request.document(at), paths[at]) for at in paths if first[request.args[at]] < at}
+    for at, path in paths.items():
+        document, value = request.document(at), parse_json(request.args[at + 2])
+        if not (operations.put_at(document, earlier.get(at, ()), value) or operations.put(document, path, value)):
             raise CommandError(f"ERR Path '{path.text[:128]}' cannot be created: its parent is no object")
     return OK
 
@@ -139,9 +145,11 @@ def merge(request: Request) -> object:
 
 @_handler()
 def get(request: Request) -> object:
-    """JSON.GET key [INDENT text] [NEWLINE text] [SPACE text] [NOESCAPE] [path ...]."""
+    """JSON.GET key [INDENT text] [NEWLINE text] [SPACE text] [NOESCAPE] [FORMAT form] [path ...]."""
     options: dict[str, bytes] = {}
-    paths, positions = [], iter(range(2, len(request.args)))
+    form = "string"
+    paths: list[Path] = []
+    positions = iter(range(2, len(request.args)))
     for at in positions:
         option = word(request.args[at][:9])
         if option in Layout._fields:
@@ -150,12 +158,19 @@ def get(request: Request) -> object:
             if len(request.args[at + 1]) > _LAYOUT_BYTES_MAX:
                 raise CommandError(f"ERR {option.upper()} may have {_LAYOUT_BYTES_MAX} bytes")
             options[option] = request.args[at + 1]
+        elif option == "format" and at + 1 < len(request.args) and word(request.args[at + 1][:9]) in _FORMS:
+            if request.protocol == 2 and not paths:
+                raise CommandError("ERR FORMAT argument is not supported on RESP2")
+            form = word(request.args[next(positions)])
         elif option != "noescape":
             paths.append(request.path(at))
     document = request.document()
     if document.root is None:
         return None
     paths = paths or [_ROOT]
+    if form != "string" and request.protocol == 3:
+        matches = [operations.get(document, path) for path in paths]
+        return expanded(matches) if form == "expand" else Layout(**options).scalars_or_texts(matches)
     legacy = all(path.legacy for path in paths)
     found = {path.text: _value(document, path) if legacy else operations.get(document, path) for path in paths}
     return Layout(**options).text(found if len(paths) > 1 else found[paths[0].text])

@@ -9,7 +9,7 @@ from everwrite.crdt.json_text import dump_json
 from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import Simple
 
-__all__ = ["Layout", "as_number", "as_resp", "stored_bytes"]
+__all__ = ["Layout", "as_number", "as_resp", "expanded", "stored_bytes"]
 
 _LAID_OUT_BYTES_MAX: Final = 256 << 20
 # Roughly what an element takes beside its text: its dot, its path and its share of the tables.
@@ -23,14 +23,28 @@ class Layout(NamedTuple):
     newline: bytes = b""
     space: bytes = b""
 
-    def text(self, value: Any) -> bytes:
+    def scalars_or_texts(self, matches: list[list[Any]]) -> list[list[object]]:
+        """The matches of each path in FORMAT EXPAND1, where strings and containers are JSON text."""
+        room = _LAID_OUT_BYTES_MAX
+
+        def convert(value: Any) -> object:
+            nonlocal room
+            if not isinstance(value, str | dict | list):
+                return expanded(value)
+            text = self.text(value, room)
+            room -= len(text)
+            return text
+
+        return [[*map(convert, values)] for values in matches]
+
+    def text(self, value: Any, bytes_max: int = _LAID_OUT_BYTES_MAX) -> bytes:
         """A value as JSON text. Raises `CommandError` if the layout makes it too large."""
         if not any(self):
             return dump_json(value)
         text = bytearray()
         for piece in self._pieces(value, self.newline):
             text += piece
-            if len(text) > _LAID_OUT_BYTES_MAX:
+            if len(text) > bytes_max:
                 raise CommandError("ERR the reply is too large: ask for less at a time")
         return bytes(text)
 
@@ -50,6 +64,15 @@ class Layout(NamedTuple):
 def as_number(number: float | None) -> float | None:
     """A number as RESP can hold it: its integers are signed."""
     return float(number) if number is not None and number >= 1 << 63 else number
+
+
+def expanded(value: Any) -> object:
+    """A value in RESP3's own types, for FORMAT EXPAND."""
+    if isinstance(value, dict):
+        return {key: expanded(member) for key, member in value.items()}
+    if isinstance(value, list):
+        return [*map(expanded, value)]
+    return as_number(value) if type(value) is int else value
 
 
 def as_resp(value: Any) -> object:

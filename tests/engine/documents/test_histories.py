@@ -85,6 +85,8 @@ class History:
         elif old is not ABSENT and random.random() < (0.4 if steps else 0.1):
             del holder[last]
             assert run(db, operations.delete, path_of(steps)) == 1
+            if len(steps) == 1 and not holder:
+                top, node = [], node and self.models[at].root
             if node:
                 self.models[at].remove(node.location)
         else:

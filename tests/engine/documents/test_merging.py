@@ -143,7 +143,7 @@ def test_an_edit_of_a_large_document_logs_as_much_as_one_of_a_small_one() -> Non
 
 @pytest.mark.parametrize("path", ["$", "$.a"])
 def test_removed_values_are_collected(path: str) -> None:
-    one, two = concurrently({"a": {"n": 0, "items": [*range(300)]}}, *[(increment, "$.a.n", 1)] * 2)
+    one, two = concurrently({"a": {"n": 0, "items": [*range(300)]}, "b": 1}, *[(increment, "$.a.n", 1)] * 2)
     assert run(two, delete, path) == 1
     for _ in range(2):
         exchange(one, two)
@@ -153,8 +153,8 @@ def test_removed_values_are_collected(path: str) -> None:
     for db in (one, two):
         db.collect([one.store_id, two.store_id])
         db.compact()
-        # Two reports, and the head and root of a document that is left.
-        assert db.stats()["table_entries"] == 2 + 2 * (path != "$")
+        # Two reports, and the head, root and other member of a document that is left.
+        assert db.stats()["table_entries"] == 2 + 3 * (path != "$")
         assert db.verify().ok
 
 

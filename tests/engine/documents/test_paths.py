@@ -45,7 +45,11 @@ def shop() -> Database:
         ("$.books[1:].title", ["Emma", "dracula"]),
         ("$.books[::2].title", ["Dune", "dracula"]),
         ("$.books[-9:-2].title", ["Dune"]),
-        *[(path, []) for path in ("$.books[3]", "$.books[-4]", "$.books.title", "$[0]", "$.limit.*", "$.limit[0:]")],
+        *[(path, []) for path in ("$.books[3]", "$[-1]", "$.books.title", "$[0]", "$.limit.*", "$.limit[0:]")],
+        ("$.books[-4].title", ["Dune"]),
+        ("$.books[?(@.sold > false)].title", ["Emma"]),
+        ("$.books[?(@.tags == @.tags)].title", ["Dune"]),
+        ("$.books[?(@.tags <= @.tags || @ >= @)]", []),
         ("$..price", [9.5, 12, 12.0]),
         ("$..[0]", [BOOKS[0], "sand"]),
         ("$.books[?(@.price < $.limit)].title", ["Dune"]),
@@ -124,7 +128,7 @@ def test_the_items_of_a_long_array_are_found_by_rank() -> None:
         else:
             items[at:at] = [-step, [step]]
             assert run(db, insert, "$.items", at, [-step, [step]]) == [len(items)]
-    assert run(db, get, f"$.items[{len(items)},{-len(items) - 1}]") == []
+    assert run(db, get, f"$.items[{len(items)},{-len(items) - 1}]") == items[:1]
     for bounds in ("300:320", "-5:", "550:40:-7", "::250"):
         assert run(db, get, f"$.items[{bounds}]") == eval(f"items[{bounds}]")
     assert run(db, trim, "$.items", 5, -200) == [len(items) - 204]

@@ -28,7 +28,7 @@ def test_an_edit_reports_its_member_or_its_outermost_array() -> None:
 
 def test_an_edit_that_brings_back_a_removed_object_restates_it() -> None:
     one, two = open_store(1), open_store(2)
-    one.json(b"k").set("$", {"a": {"b": {"old": 1}}})
+    one.json(b"k").set("$", {"kept": 0, "a": {"b": {"old": 1}}})
     exchange(one, two)
     one.json(b"k").delete("$.a")
     two.json(b"k").set("$.a.b.new", 2)

@@ -63,7 +63,9 @@ SCRIPTS = {
         json.get k => b'{"n":"2","s":"ab","t":0,"a":[1,2.5,100.0],"o":{"n":"2","a":[],"z":null},"new":{"b":1,"a":2}}'
         json.merge k $ '{"n":null,"a":[null],"o":{"n":null,"a":{"x":null,"y":1}},"new":7,"t":null}' => b'OK'
         json.get k => b'{"s":"ab","a":[null],"o":{"a":{"y":1},"z":null},"new":7}'
-        json.mset k $ 1 other $ {} other $.a 2 => b'OK'
+        json.mset k $ 1 other $ {} other $.a 2 => ERR new objects must be created at the root
+        json.mset k $ 1 other $ 0 other $ {} => b'OK'
+        json.mset other $ {} other $.a 2 => b'OK'
         json.mset k $ 2 none $.a 1 => ERR new objects must be created at the root
         json.mset k $ 2 other $.no.deeper 1 => ERR Path '$.no.deeper' cannot be created
         json.mset k $ 2 other => ERR wrong number of arguments
@@ -78,11 +80,39 @@ SCRIPTS = {
         json.del k "$['n','s','n','no']" => 2
         json.forget k .t => 1
         json.del k $..* => 2
-        json.get k => b'{}'
+        exists k => 0
+        json.set k $ [[1],2] => b'OK'
+        json.del k $[0][0] => 1
+        json.del k $[-9] => 1
+        json.arrpop k => b'2'
+        json.del k $[0] => 0
+        json.get k => b'[]'
         json.del k => 1
         json.del k => 0
         exists k => 0
         json.clear k => ERR could not perform this operation on a key that doesn't exist
+    """,
+    "format": """
+        json.get k FORMAT STRING .n => ERR FORMAT argument is not supported on RESP2 => b'1'
+        json.get k FORMAT EXPAND .t $.no $.o => ERR FORMAT => [[True], [], [{b'n': 2.5, b'a': [], b'z': None}]]
+        json.get k FORMAT EXPAND1 $.a[*] .a => ERR FORMAT => [[1, 2.5, b'"x"'], [b'[1,2.5,"x"]']]
+        json.get k .s FORMAT EXPAND => b'"ab"' => [[b'ab']]
+        json.get k format n => ERR Path 'format' does not exist
+    """,
+    "overlapping matches": """
+        json.numincrby k $.a[0,1,0] 1 => b'[2,3.5,3]' => [2, 3.5, 3]
+        json.nummultby k $.a[0,-3] 2 => b'[6,12]' => [6, 12]
+        json.toggle k "$['t','t']" => [0, 1]
+        json.strappend k "$['s','s']" '"c"' => [3, 4]
+        json.arrpop k "$['a','a']" => [b'"x"', b'3.5']
+        json.mset k $.n 7 k $.o.n 1 k "$..[?(@==1)]" 9 => b'OK'
+        json.get k $..n => b'[9,1]'
+        json.set k $ '{"a":{"a":{"a":1},"l":[{"a":{}}]}}' => b'OK'
+        json.merge k $..a '{"b":1}' => b'OK'
+        json.get k => b'{"a":{"a":{"a":{"b":1},"b":1},"l":[{"a":{"b":1}}],"b":1}}'
+        json.merge k $..a null => b'OK'
+        json.merge k $.new null => b'OK'
+        json.get k => b'{"a":null,"new":null}'
     """,
     "scalars": """
         json.numincrby k $..n 2 => b'[3,4.5]' => [3, 4.5]
