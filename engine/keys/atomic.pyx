@@ -76,6 +76,7 @@ cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
     counts.local_changes = keys.local_changes
     counts.applied_changes = keys.applied_changes
     counts.user_change_count = keys.user_change_count
+    counts.expired_keys = keys.expired_keys
     counts.conflicts_lww = keys.conflicts_lww
     counts.conflicts_type = keys.conflicts_type
     counts.conflicts_add_remove = keys.conflicts_add_remove
@@ -89,6 +90,7 @@ cdef void _restore_counts(Keyspace keys, const Counts* counts) noexcept nogil:
     keys.local_changes = counts.local_changes
     keys.applied_changes = counts.applied_changes
     keys.user_change_count = counts.user_change_count
+    keys.expired_keys = counts.expired_keys
     keys.conflicts_lww = counts.conflicts_lww
     keys.conflicts_type = counts.conflicts_type
     keys.conflicts_add_remove = counts.conflicts_add_remove

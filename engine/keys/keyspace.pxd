@@ -50,6 +50,7 @@ cdef struct Counts:
     uint64_t local_changes
     uint64_t applied_changes
     uint64_t user_change_count
+    uint64_t expired_keys
     uint64_t conflicts_lww
     uint64_t conflicts_type
     uint64_t conflicts_add_remove
@@ -153,6 +154,7 @@ cdef class Keyspace:
     cdef uint64_t applied_changes
     cdef uint64_t duplicate_changes
     cdef uint64_t user_change_count
+    cdef uint64_t expired_keys       # removed or replaced after their expiry time, by any store
     cdef uint64_t conflicts_lww
     cdef uint64_t conflicts_type
     cdef uint64_t conflicts_add_remove

@@ -9,7 +9,7 @@ from everwrite.crdt.change cimport (
     part_builds_on, part_next, patch_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.databases cimport count_reserved
+from everwrite.crdt.databases cimport count_reserved, reserved_range_of
 from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, leaf_replace
 from everwrite.crdt.field_expiry cimport first_indexed
 from everwrite.crdt.join cimport CONFLICT, Seen, join_expiry, join_head, join_register, join_replacement, join_rows
@@ -427,6 +427,8 @@ cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, Di
         keys.live_keys += 1 if kind else -1
         count_reserved(keys.reserved_keys, keys.loaded_key(), 1 if kind else -1)
     deadline = head_deadline(&keys.head)
+    if deadline_before and kind_before and (deadline != deadline_before or not kind):
+        keys.expired_keys += deadline_before <= keys.clock.now_ms() and reserved_range_of(keys.loaded_key()) != 0
     # Empty keys are indexed, too, so that their TTL is removed in the end. Release 0.1.0 left them out.
     if deadline != deadline_before or (deadline and kind and not kind_before):
         return _move_expiry(keys, deadline_before, deadline, keys.head.field_deadline)

@@ -92,7 +92,9 @@ _OF_CONNECTIONS: Final = {
     **dict.fromkeys((b"MONITOR", b"PSUBSCRIBE", b"SSUBSCRIBE", b"SUBSCRIBE"), "use a Redis client"),
 }
 # With one of these, what is told or done depends on what was there before.
-_CONDITIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"GET", b"IFEQ", b"CH", b"INCR"))
+_CONDITIONS: Final = frozenset(
+    (b"NX", b"XX", b"GT", b"LT", b"GET", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE", b"CH", b"INCR")
+)
 _CONDITIONAL: Final = {"set": 3, "expire": 3, "pexpire": 3, "expireat": 3, "pexpireat": 3, "zadd": 2}
 
 

@@ -1,7 +1,7 @@
 """Commands on the bits of strings. Bit 0 is the most significant one of the first byte."""
 
 from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
-from libc.string cimport memset
+from libc.string cimport memset, strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.keys.edits cimport Edit, op_edit_end
@@ -10,7 +10,9 @@ from everwrite.keys.strings cimport op_set
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.string_commands cimport begin_edit, check_string_size, clamp_range, read_string
 from everwrite.server.commands.resp.dispatch cimport Call
-from everwrite.server.commands.resp.replies cimport is_word, reply_count, reply_status, reply_syntax_error
+from everwrite.server.commands.resp.replies cimport (
+    is_word, reply_count, reply_error_about, reply_status, reply_syntax_error,
+)
 from everwrite.server.commands.resp.resp cimport reply_error, reply_integer
 from everwrite.server.commands.resp.values cimport integer_argument
 from everwrite.util.coding cimport (
@@ -29,6 +31,14 @@ cdef enum BitOperation:
     OR = 2
     XOR = 3
     NOT = 4
+    ONE = 5
+    # These combine the first source with the union of the others.
+    DIFF = 6
+    DIFF1 = 7
+    ANDOR = 8
+
+cdef const char* BIT_OPERATIONS[9]
+BIT_OPERATIONS[:] = [b"", b"AND", b"OR", b"XOR", b"NOT", b"ONE", b"DIFF", b"DIFF1", b"ANDOR"]
 
 
 # An inclusive range, as the client gave it.
@@ -159,40 +169,58 @@ cdef void run_bitpos(Store store, Call* call) noexcept nogil:
 
 
 cdef int _operation(Slice word) noexcept nogil:
-    if is_word(word, b"AND"):
-        return AND
-    if is_word(word, b"OR"):
-        return OR
-    if is_word(word, b"XOR"):
-        return XOR
-    return NOT if is_word(word, b"NOT") else 0
+    cdef int operation
+    for operation in range(AND, ANDOR + 1):
+        if is_word(word, BIT_OPERATIONS[operation]):
+            return operation
+    return 0
 
 
 cdef inline uint64_t _combined(uint64_t held, uint64_t given, int operation) noexcept nogil:
-    if operation == AND:
+    if operation in (AND, ANDOR):
         return held & given
+    if operation == DIFF:
+        return ~held & given
+    if operation == DIFF1:
+        return held & ~given
     if operation == OR:
         return held | given
     return held ^ given if operation == XOR else ~given
+
+
+cdef int _pad_with_zeros(Buffer* bits, size_t size) noexcept nogil:
+    if size > bits.size:
+        if buffer_reserve(bits, size - bits.size) < 0:
+            return Status.ERR_MEMORY
+        memset(bits.data + bits.size, 0, size - bits.size)
+        bits.size = size
+    return Status.OK
 
 
 cdef int _combine(Buffer* result, Slice value, int operation) noexcept nogil:
     """Apply the operation to `result` and `value`; the shorter one is padded with zeros."""
     cdef size_t i, whole = value.size & ~<size_t>7
     cdef uint8_t* into
-    if value.size > result.size:
-        if buffer_reserve(result, value.size - result.size) < 0:
-            return Status.ERR_MEMORY
-        memset(result.data + result.size, 0, value.size - result.size)
-        result.size = value.size
+    if _pad_with_zeros(result, value.size) < 0:
+        return Status.ERR_MEMORY
     into = result.data
     for i in range(0, whole, 8):
         store_u64(into + i, _combined(load_u64(into + i), load_u64(value.data + i), operation))
     for i in range(whole, value.size):
         into[i] = <uint8_t>_combined(into[i], value.data[i], operation)
-    if operation == AND and result.size > value.size:
+    if operation in (AND, ANDOR, DIFF) and result.size > value.size:
         memset(into + value.size, 0, result.size - value.size)
     return Status.OK
+
+
+cdef int _combine_once(Buffer* result, Buffer* repeated, Slice value) noexcept nogil:
+    """XOR `value` into `result`, and add the bits that this clears to `repeated`."""
+    cdef size_t i, shared = min(result.size, value.size)
+    if _pad_with_zeros(repeated, shared) < 0:
+        return Status.ERR_MEMORY
+    for i in range(shared):
+        repeated.data[i] |= result.data[i] & value.data[i]
+    return _combine(result, value, XOR)
 
 
 cdef void run_bitop(Store store, Call* call) noexcept nogil:
@@ -207,11 +235,22 @@ cdef void run_bitop(Store store, Call* call) noexcept nogil:
     if operation == NOT and call.count != 4:
         reply_error(call.reply, b"ERR BITOP NOT must be called with a single source key.")
         return
+    if operation >= DIFF and call.count == 4:
+        value = slice_of(BIT_OPERATIONS[operation], strlen(BIT_OPERATIONS[operation]))
+        reply_error_about(call.reply, b"ERR BITOP ", value, b" must be called with at least two source keys.")
+        return
     buffer_init(&result)
-    for i in range(3, call.count):
+    for i in reversed(range(3, call.count)):
         if read_string(store, call, call.args[i], &value) < 0:
             break
-        status = _combine(&result, value, OR if i == 3 and operation == AND else operation)
+        if operation == ONE:
+            status = _combine_once(&result, call.scratch, value)
+            if i == 3:
+                status = status or _combine(&result, buffer_slice(call.scratch), DIFF1)
+        elif (operation == AND and i == call.count - 1) or (operation >= DIFF and i > 3):
+            status = _combine(&result, value, OR)
+        else:
+            status = _combine(&result, value, operation)
         if status < 0:
             reply_status(call.reply, status)
             break

@@ -42,10 +42,10 @@ cdef enum:
 
 cdef void run_sadd(Store store, Call* call) noexcept nogil:
     cdef int64_t added = 0
-    cdef NoopProbe probe = noop_probe(store.keyspace, call)
+    cdef NoopProbe probe = noop_probe(store.keyspace, call, call.args[1])
     cdef int status = op_set_add(store.keyspace, call.args[1], call.args + 2, call.count - 2, &added)
     if status >= 0 and added == 0:
-        noop_record(store.keyspace, call, &probe)
+        noop_record(store.keyspace, &probe)
     reply_count(call.reply, status, added)
 
 
@@ -127,6 +127,7 @@ cdef void run_smismember(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_smove(Store store, Call* call) noexcept nogil:
+    cdef NoopProbe probe
     cdef int64_t count = 0
     cdef int status = op_cardinality(store.keyspace, call.args[1], Kind.KIND_SET, &count)
     cdef int found = 0
@@ -137,7 +138,10 @@ cdef void run_smove(Store store, Call* call) noexcept nogil:
     if found > 0 and not slice_equal(call.args[1], call.args[2]):
         status = op_remove_elements(store.keyspace, call.args[1], Kind.KIND_SET, call.args + 3, 1, &count)
         if status >= 0:
+            probe = noop_probe(store.keyspace, call, call.args[2])
             status = op_set_add(store.keyspace, call.args[2], call.args + 3, 1, &count)
+            if status >= 0 and count == 0:
+                noop_record(store.keyspace, &probe)
             call.aborted = status < 0
     reply_count(call.reply, status, found)
 

@@ -33,6 +33,7 @@ cdef struct NoopRun:
 
 cdef struct NoopProbe:
     NoopRun* run                # NULL: the key is not watched
+    Slice key
     KeyMark before
 
 
@@ -47,7 +48,7 @@ cdef void noop_watch(Call* call, Slice key) noexcept nogil
 # The run that has led to a key's `current` state, or NULL.
 cdef const NoopRun* noop_run_ending_at(Call* call, Slice key, const KeyMark* current) noexcept nogil
 
-# Before a write to the key args[1].
-cdef NoopProbe noop_probe(Keyspace keys, Call* call) noexcept nogil
+# Before a write to a key.
+cdef NoopProbe noop_probe(Keyspace keys, Call* call, Slice key) noexcept nogil
 # After it, if it has changed nothing visible.
-cdef void noop_record(Keyspace keys, Call* call, const NoopProbe* probe) noexcept nogil
+cdef void noop_record(Keyspace keys, const NoopProbe* probe) noexcept nogil

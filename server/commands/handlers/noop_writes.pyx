@@ -42,18 +42,19 @@ cdef const NoopRun* noop_run_ending_at(Call* call, Slice key, const KeyMark* cur
     return run if run != NULL and _ends_at(run, current) else NULL
 
 
-cdef NoopProbe noop_probe(Keyspace keys, Call* call) noexcept nogil:
+cdef NoopProbe noop_probe(Keyspace keys, Call* call, Slice key) noexcept nogil:
     cdef NoopProbe probe
-    probe.run = _run_of(call, call.args[1], False)
-    if probe.run != NULL and load_mark(keys, call.args[1], &probe.before) <= 0:
+    probe.key = key
+    probe.run = _run_of(call, key, False)
+    if probe.run != NULL and load_mark(keys, key, &probe.before) <= 0:
         probe.run = NULL
     return probe
 
 
-cdef void noop_record(Keyspace keys, Call* call, const NoopProbe* probe) noexcept nogil:
+cdef void noop_record(Keyspace keys, const NoopProbe* probe) noexcept nogil:
     cdef NoopRun* run = probe.run
     cdef KeyMark after
-    if run == NULL or load_mark(keys, call.args[1], &after) <= 0 or after.written == probe.before.written:
+    if run == NULL or load_mark(keys, probe.key, &after) <= 0 or after.written == probe.before.written:
         return
     if not _ends_at(run, &probe.before):
         run.before, run.first = probe.before, after.written

@@ -131,7 +131,7 @@ cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amoun
     cdef Slice key = call.args[1]
     cdef double before = 0.0, after, stored = amount
     cdef int64_t added = 0, changed = 0
-    cdef NoopProbe probe = noop_probe(keys, call)
+    cdef NoopProbe probe = noop_probe(keys, call, call.args[1])
     cdef int status = op_sorted_set_score(keys, key, member, &before)
     cdef bint existed = status > 0
     if status < 0:
@@ -153,7 +153,7 @@ cdef void _increment_score(Keyspace keys, Call* call, Slice member, double amoun
         stored = after
         status = op_sorted_set_add(keys, key, &member, &stored, 1, 0, &added, &changed)
     if status >= 0 and existed and stored == before:
-        noop_record(keys, call, &probe)
+        noop_record(keys, &probe)
     if status < 0:
         reply_status(call.reply, status)
     else:
@@ -174,7 +174,7 @@ cdef bint reserve_selection(Call* call, size_t count, Selection* given) noexcept
 
 cdef void add_selection(Keyspace keys, Call* call, const Selection* given, int options) noexcept nogil:
     cdef int64_t added = 0, changed = 0
-    cdef NoopProbe probe = noop_probe(keys, call)
+    cdef NoopProbe probe = noop_probe(keys, call, call.args[1])
     cdef int status
     if given.count > 1 and _has_duplicates(given.members, given.count, given.members + given.count):
         status = _add_in_turn(keys, call.args[1], given, options, &added, &changed)
@@ -183,7 +183,7 @@ cdef void add_selection(Keyspace keys, Call* call, const Selection* given, int o
             keys, call.args[1], given.members, given.scores, given.count, options, &added, &changed
         )
     if status >= 0 and changed == 0:
-        noop_record(keys, call, &probe)
+        noop_record(keys, &probe)
     reply_count(call.reply, status, changed if options & ADD_COUNT_CHANGED else added)
 
 

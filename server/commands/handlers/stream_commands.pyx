@@ -14,6 +14,8 @@ from everwrite.keys.streams cimport (
 )
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.reply_sizes cimport reply_may_outgrow
+from everwrite.server.commands.handlers.stream_deletion cimport REFERENCES_KEPT, references_option, trim_referenced
+from everwrite.server.commands.handlers.stream_idempotence cimport MessageId, message_id, message_lookup, message_record
 from everwrite.server.commands.resp.dispatch cimport Call, client_key, note_lookup, require_types
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_count, reply_status, reply_syntax_error, reply_wrong_arity,
@@ -131,6 +133,15 @@ cdef int64_t distinct_ids(Call* call, size_t first, size_t end, size_t* repeats)
 # ---- XADD and XTRIM ----
 
 
+cdef struct AppendOptions:
+    Trim trim
+    int64_t limit              # -1: not given
+    int references
+    bint create
+    Slice producer             # of IDMP or IDMPAUTO, or empty
+    Slice message              # of IDMP, or empty
+
+
 cdef bint _parse_threshold(Call* call, size_t* at, Trim* trim) noexcept nogil:
     """MAXLEN or MINID at `at`, which moves to the option's last word. False: the error was replied."""
     cdef int64_t length
@@ -149,25 +160,47 @@ cdef bint _parse_threshold(Call* call, size_t* at, Trim* trim) noexcept nogil:
     return length >= 0 or _refuse(call.reply, b"ERR The MAXLEN argument must be >= 0.")
 
 
-cdef size_t _parse_options(Call* call, Trim* trim, int64_t* limit, bint* create) noexcept nogil:
-    """The position after the options, or 0 if an error was replied. `create` is NULL for XTRIM."""
-    cdef size_t at = 2
-    cdef bint more
-    memset(trim, 0, sizeof(Trim))
-    limit[0] = -1
+cdef bint _parse_producer(Call* call, size_t* at, AppendOptions* options) noexcept nogil:
+    """IDMP or IDMPAUTO at `at`, which moves to the option's last word. False: the error was replied."""
+    cdef bint named = is_word(call.args[at[0]], b"IDMP")
+    if options.producer.size:
+        return _refuse(call.reply, b"ERR syntax error, IDMP/IDMPAUTO specified multiple times")
+    options.producer = call.args[at[0] + 1]
+    at[0] += 1 + named
+    if not named:
+        return options.producer.size > 0 or _refuse(
+            call.reply, b"ERR syntax error, IDMPAUTO requires a non-empty producer ID"
+        )
+    if options.producer.size == 0:
+        return _refuse(call.reply, b"ERR syntax error, IDMP requires a non-empty producer ID")
+    options.message = call.args[at[0]]
+    return options.message.size > 0 or _refuse(call.reply, b"ERR syntax error, IDMP requires a non-empty idempotent ID")
+
+
+cdef size_t _parse_options(Call* call, AppendOptions* options, bint adds) noexcept nogil:
+    """The position after the options, or 0 if an error was replied. `adds` is False for XTRIM."""
+    cdef size_t more, at = 2
+    cdef Slice word
+    memset(options, 0, sizeof(AppendOptions))
+    options.limit, options.create = -1, True
     while at < call.count and call.args[at].size > 1:
-        more = at + 1 < call.count
-        if more and (is_word(call.args[at], b"MAXLEN") or is_word(call.args[at], b"MINID")):
-            if not _parse_threshold(call, &at, trim):
+        word, more = call.args[at], call.count - at - 1
+        if more and (is_word(word, b"MAXLEN") or is_word(word, b"MINID")):
+            if not _parse_threshold(call, &at, &options.trim):
                 return 0
-        elif more and is_word(call.args[at], b"LIMIT"):
+        elif more and is_word(word, b"LIMIT"):
             at += 1
-            if not integer_argument(call.reply, call.args[at], limit):
+            if not integer_argument(call.reply, call.args[at], &options.limit):
                 return 0
-            if limit[0] < 0:
+            if options.limit < 0:
                 return _refuse(call.reply, b"ERR The LIMIT argument must be >= 0.")
-        elif create != NULL and is_word(call.args[at], b"NOMKSTREAM"):
-            create[0] = False
+        elif not options.references and references_option(word):
+            options.references = references_option(word)
+        elif adds and is_word(word, b"NOMKSTREAM"):
+            options.create = False
+        elif adds and ((more > 1 and is_word(word, b"IDMP")) or (more and is_word(word, b"IDMPAUTO"))):
+            if not _parse_producer(call, &at, options):
+                return 0
         else:
             break
         at += 1
@@ -207,17 +240,50 @@ cdef void _notify_trimmed(Call* call) noexcept with gil:
     (<object>call.host).pubsub.notify("t", "xtrim", (<const char*>call.args[1].data)[: call.args[1].size])
 
 
+cdef int _append_entry(
+    Store store, Call* call, const AppendOptions* options, size_t at, int mode, StreamId* entry
+) noexcept nogil:
+    """Add the fields from args[at] on, unless that repeats a message, and trim. An `AddOutcome` or an error."""
+    cdef MessageId message
+    cdef Trim plain = options.trim
+    cdef int64_t removed
+    cdef int status = Status.OK
+    if options.producer.size:
+        message = message_id(options.producer, options.message, call.args + at, call.count - at)
+        status = message_lookup(store.keyspace, call, &message, entry)
+        if status:
+            return min(status, 0) or AddOutcome.ADD_DONE
+    cdef bint notifies = plain.rule != TrimRule.TRIM_NONE and call.observe != NULL and call.host != NULL
+    cdef uint64_t before = _stream_length(store, call.args[1]) if notifies else 0
+    if options.references > REFERENCES_KEPT:
+        plain.rule = TrimRule.TRIM_NONE
+    cdef int outcome = op_stream_add(
+        store.keyspace, call.args[1], entry, mode, call.args + at, call.count - at, options.create, &plain
+    )
+    if outcome != AddOutcome.ADD_DONE:
+        return outcome
+    if options.producer.size:
+        status = message_record(store.keyspace, call, &message, entry[0])
+    if plain.rule != options.trim.rule:
+        status = status or trim_referenced(store.keyspace, call, &options.trim, options.references, &removed)
+    call.aborted = status < 0
+    if notifies and status == Status.OK and _stream_length(store, call.args[1]) <= before:
+        _notify_trimmed(call)
+    return status or outcome
+
+
 cdef void run_xadd(Store store, Call* call) noexcept nogil:
-    cdef Trim trim
+    cdef AppendOptions options
     cdef StreamId entry = stream_id(0, 0)
-    cdef bint create = True
-    cdef int64_t limit
     cdef int status
-    cdef size_t at = _parse_options(call, &trim, &limit, &create)
+    cdef size_t at = _parse_options(call, &options, True)
     if at == 0:
         return
     cdef int mode = _parse_new_id(call.reply, call.args[at], &entry) if at < call.count else IdMode.ID_GENERATE
-    if mode < 0 or not _set_limit(call.reply, &trim, limit, False):
+    if mode < 0 or not _set_limit(call.reply, &options.trim, options.limit, False):
+        return
+    if options.producer.size and mode != IdMode.ID_GENERATE:
+        reply_error(call.reply, b"ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs")
         return
     at += 1
     if at + 2 > call.count or (call.count - at) % 2:
@@ -228,13 +294,9 @@ cdef void run_xadd(Store store, Call* call) noexcept nogil:
         return
     if not require_types(call):
         return
-    cdef bint notifies = trim.rule != TrimRule.TRIM_NONE and call.observe != NULL and call.host != NULL
-    cdef uint64_t before = _stream_length(store, call.args[1]) if notifies else 0
-    status = op_stream_add(store.keyspace, call.args[1], &entry, mode, call.args + at, call.count - at, create, &trim)
+    status = _append_entry(store, call, &options, at, mode, &entry)
     if status == AddOutcome.ADD_DONE:
         reply_stream_id(call.reply, entry)
-        if notifies and _stream_length(store, call.args[1]) <= before:
-            _notify_trimmed(call)
     elif status == AddOutcome.ADD_NO_STREAM:
         reply_null(call.reply)
     elif status == AddOutcome.ADD_ID_TOO_SMALL:
@@ -246,15 +308,17 @@ cdef void run_xadd(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_xtrim(Store store, Call* call) noexcept nogil:
-    cdef Trim trim
-    cdef int64_t limit
+    cdef AppendOptions options
     cdef int64_t removed = 0
     cdef int status
-    cdef size_t at = _parse_options(call, &trim, &limit, NULL)
+    cdef size_t at = _parse_options(call, &options, False)
     if 0 < at < call.count:
         reply_syntax_error(call.reply)
-    elif at and _set_limit(call.reply, &trim, limit, True):
-        status = op_stream_trim(store.keyspace, call.args[1], &trim, &removed)
+    elif at and _set_limit(call.reply, &options.trim, options.limit, True):
+        if options.references > REFERENCES_KEPT:
+            status = trim_referenced(store.keyspace, call, &options.trim, options.references, &removed)
+        else:
+            status = op_stream_trim(store.keyspace, call.args[1], &options.trim, &removed)
         reply_count(call.reply, status, removed)
 
 
@@ -511,6 +575,10 @@ cdef bint _parse_read(Store store, Call* call, Read* read) noexcept nogil:
         elif more >= 2 and is_word(call.args[at], b"GROUP"):
             return _refuse(
                 call.reply, b"ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead."
+            )
+        elif more and is_word(call.args[at], b"CLAIM"):
+            return _refuse(
+                call.reply, b"ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead."
             )
         elif is_word(call.args[at], b"NOACK"):
             return _refuse(

@@ -1,12 +1,19 @@
-"""XDELEX and XACKDEL; see stream_deletion.pxd."""
+"""Deletion with regard to consumer groups; see stream_deletion.pxd."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
-from everwrite.crdt.stream_format cimport STREAM_GROUP, StreamId, id_higher, id_less
-from everwrite.keys.consumer_groups cimport ConsumerGroup, group_load_stream, group_save, group_select, records_open
+from everwrite.crdt.stream_format cimport (
+    STREAM_GROUP, StreamId, id_equal, id_higher, id_increment, id_less, id_max, stream_id,
+)
+from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
+from everwrite.keys.consumer_groups cimport (
+    ConsumerGroup, group_free, group_init, group_load_stream, group_save, group_select, records_open,
+)
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.pending_entries cimport PendingWalk, pending_next, pending_open
-from everwrite.keys.streams cimport EntryWalk, entries_next, entries_open, op_stream_delete
+from everwrite.keys.streams cimport (
+    TRIM_BLOCK, EntryWalk, Trim, TrimRule, entries_next, entries_open, op_stream_delete, op_stream_trim,
+)
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.stream_commands cimport id_argument, parse_stream_id
 from everwrite.server.commands.handlers.stream_delivery cimport stage_acknowledgement
@@ -19,14 +26,6 @@ from everwrite.util.arguments cimport slice_bytes
 from everwrite.util.coding cimport Buffer, Reader, Slice, buffer_slice, get_slice, put_slice, reader_left, reader_of
 from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
-
-
-cdef enum References:
-    # What the groups' references to an entry mean for its deletion.
-    REFERENCES_UNSET = 0
-    REFERENCES_KEPT = 1         # KEEPREF
-    REFERENCES_DROPPED = 2      # DELREF
-    REFERENCES_PREVENT = 3      # ACKED
 
 
 cdef enum:
@@ -43,7 +42,7 @@ cdef struct Deletion:
     bint deleted                # an entry so far
 
 
-cdef int _references_option(Slice word) noexcept nogil:
+cdef int references_option(Slice word) noexcept nogil:
     if is_word(word, b"KEEPREF"):
         return REFERENCES_KEPT
     if is_word(word, b"DELREF"):
@@ -55,8 +54,8 @@ cdef bint _parse_deletion(Call* call, size_t at, Deletion* deletion) noexcept no
     """Read the options from args[at] on. False: the error was replied."""
     deletion.references, deletion.first, deletion.deleted = REFERENCES_UNSET, 0, False
     while at < call.count:
-        if deletion.references == REFERENCES_UNSET and _references_option(call.args[at]):
-            deletion.references = _references_option(call.args[at])
+        if deletion.references == REFERENCES_UNSET and references_option(call.args[at]):
+            deletion.references = references_option(call.args[at])
             at += 1
         elif not is_word(call.args[at], b"IDS") or at + 1 == call.count:
             return refuse_with(call, b"ERR syntax error")
@@ -185,3 +184,126 @@ cdef void run_xdelex(Store store, Call* call) noexcept nogil:
 
 cdef void run_xackdel(Store store, Call* call) noexcept nogil:
     run_with_group(store, call, _delete_acknowledged)
+
+
+# ---- trimming ----
+
+
+cdef struct TrimBatch:
+    StreamId ids[TRIM_BLOCK]    # distinct and ascending
+    size_t count
+    StreamId start              # of the next batch
+    bint is_last
+    StreamId first_kept         # the lowest ID that has been passed over
+
+
+cdef int _next_trim_batch(Keyspace keys, const Trim* trim, TrimBatch* batch, size_t size) noexcept nogil:
+    cdef EntryWalk walk
+    cdef int status = entries_open(keys, &walk, batch.start, id_max(), UINT64_MAX, False)
+    batch.count = 0
+    while status >= 0 and batch.count < size and not batch.is_last:
+        status = entries_next(keys, &walk)
+        if status <= 0 or (trim.rule == TrimRule.TRIM_MIN_ID and not id_less(walk.id, trim.min_id)):
+            batch.is_last = True
+        elif batch.count == 0 or not id_equal(walk.id, batch.ids[batch.count - 1]):
+            batch.ids[batch.count] = batch.start = walk.id
+            batch.count += 1
+            batch.is_last = not id_increment(&batch.start)
+    walk_free(&walk.walk, keys.lsm)
+    return min(status, 0)
+
+
+cdef int _spare_referenced(Keyspace keys, ConsumerGroup* group, TrimBatch* batch) noexcept nogil:
+    """Take the IDs that the selected group refers to out of the batch."""
+    cdef size_t i, left = 0
+    cdef int referenced
+    batch.is_last |= id_less(group.last, batch.start)
+    for i in range(batch.count):
+        referenced = _is_referenced(keys, group, batch.ids[i])
+        if referenced < 0:
+            return referenced
+        if not referenced:
+            batch.ids[left] = batch.ids[i]
+            left += 1
+        elif id_less(batch.ids[i], batch.first_kept):
+            batch.first_kept = batch.ids[i]
+    batch.count = left
+    return Status.OK
+
+
+cdef int _drop_references(Keyspace keys, ConsumerGroup* group, const TrimBatch* batch) noexcept nogil:
+    cdef int64_t count = 0
+    cdef int status = Status.OK
+    cdef size_t i
+    for i in range(batch.count):
+        status = status or stage_acknowledgement(keys, group, batch.ids[i], &count)
+    return status or group_save(keys, group) or min(group_load_stream(keys, group, group.key), 0)
+
+
+cdef int _remove_trim_batch(Keyspace keys, Slice key, TrimBatch* batch, int64_t* removed) noexcept nogil:
+    """Only entries behind a kept one are deleted as by XDEL, since that makes the groups' lag unknown."""
+    cdef Trim front = Trim(TrimRule.TRIM_MIN_ID, False, 0, stream_id(0, 0), 0)
+    cdef int64_t trimmed = 0, deleted = 0
+    cdef int status = Status.OK
+    cdef size_t at = 0
+    while at < batch.count and id_less(batch.ids[at], batch.first_kept):
+        at += 1
+    if at:
+        front.min_id = batch.ids[at - 1]
+        id_increment(&front.min_id)
+        status = op_stream_trim(keys, key, &front, &trimmed)
+    if at < batch.count:
+        status = status or op_stream_delete(keys, key, &batch.ids[at], batch.count - at, &deleted)
+    removed[0] += trimmed + deleted
+    return status
+
+
+cdef int _trim_in_batches(
+    Keyspace keys, Call* call, ConsumerGroup* group, const Trim* trim, int references, int64_t* removed
+) noexcept nogil:
+    cdef TrimBatch batch
+    cdef Reader names
+    cdef uint64_t left, size
+    cdef int status = group_load_stream(keys, group, call.args[1])
+    cdef uint64_t wanted = group.summary.length if status > 0 else 0
+    if trim.rule == TrimRule.TRIM_MAX_LENGTH:
+        wanted -= min(wanted, trim.max_length)
+    wanted = min(wanted, trim.limit or UINT64_MAX)
+    batch.start, batch.is_last, batch.first_kept = stream_id(0, 0), False, id_max()
+    call.scratch.size = 0
+    status = _list_groups(keys, group, call.scratch) if wanted else min(status, 0)
+    while status == Status.OK and <uint64_t>removed[0] < wanted and not batch.is_last:
+        left = wanted - removed[0]
+        size = left if left < TRIM_BLOCK and id_equal(batch.first_kept, id_max()) else <uint64_t>TRIM_BLOCK
+        status = group_load_stream(keys, group, call.args[1])
+        if status <= 0:
+            break
+        status = _next_trim_batch(keys, trim, &batch, size)
+        names = reader_of(buffer_slice(call.scratch))
+        while status == Status.OK and reader_left(&names):
+            status = group_select(keys, group, get_slice(&names))
+            if status > 0 and references == REFERENCES_PREVENT:
+                status = _spare_referenced(keys, group, &batch)
+            elif status > 0:
+                status = _drop_references(keys, group, &batch)
+        batch.count = min(batch.count, left)
+        status = status or _remove_trim_batch(keys, call.args[1], &batch, removed)
+    return status
+
+
+cdef int trim_referenced(Keyspace keys, Call* call, const Trim* trim, int references, int64_t* removed) noexcept nogil:
+    cdef ConsumerGroup group
+    # XTRIM's row is not atomic, which would limit the size of a plain trim.
+    cdef bint alone = not keys.atomic
+    cdef uint64_t before = keys.last_timestamp()
+    cdef int status = atomic_begin(keys) if alone else Status.OK
+    removed[0] = 0
+    if status < 0:
+        return status
+    group_init(&group)
+    status = _trim_in_batches(keys, call, &group, trim, references, removed)
+    group_free(&group)
+    call.aborted = status < 0 and keys.last_timestamp() != before
+    if alone and status < 0:
+        atomic_rollback(keys)
+    return atomic_end(keys) if alone and status >= 0 else status

@@ -3,7 +3,7 @@
 from libc.stdint cimport INT64_MAX, UINT64_MAX, int64_t, uint64_t
 from libc.stdlib cimport qsort
 
-from everwrite.crdt.stream_format cimport StreamId, id_equal, id_increment, id_max
+from everwrite.crdt.stream_format cimport StreamId, id_equal, id_increment, id_less, id_max, stream_id
 from everwrite.keys.consumer_groups cimport (
     ConsumerGroup, Delivery, delivery_close, delivery_next, delivery_open, group_load_stream, group_save, group_select,
 )
@@ -21,10 +21,11 @@ from everwrite.server.commands.handlers.stream_groups cimport (
 )
 from everwrite.server.commands.resp.dispatch cimport Call, client_key
 from everwrite.server.commands.resp.replies cimport is_word
-from everwrite.server.commands.resp.resp cimport reply_array, reply_bulk, reply_integer
+from everwrite.server.commands.resp.resp cimport Reply, reply_array, reply_bulk, reply_integer
 from everwrite.server.commands.resp.values cimport integer_argument, reply_null_array
 from everwrite.storage.walk cimport walk_free
 from everwrite.util.coding cimport Slice, put_bytes, slice_compare, slice_equal
+from everwrite.util.decimals cimport parse_integer
 from everwrite.util.status cimport Status
 
 
@@ -33,6 +34,7 @@ cdef struct GroupRead:
     Slice consumer
     uint64_t limit
     int64_t block_ms           # -1: do not block
+    int64_t min_idle_ms        # of the pending entries to claim; -1: none
     bint no_ack
     size_t streams
     const Slice* keys          # the IDs follow them
@@ -60,7 +62,7 @@ cdef int _parse_group_read(Keyspace keys, Call* call, GroupRead* read) noexcept 
     cdef size_t more, at = 1
     cdef int64_t count
     cdef bint has_group = False
-    read.limit, read.block_ms, read.no_ack = UINT64_MAX, -1, False
+    read.limit, read.block_ms, read.min_idle_ms, read.no_ack = UINT64_MAX, -1, -1, False
     while at < call.count:
         more = call.count - at - 1
         if more >= 2 and is_word(args[at], b"GROUP"):
@@ -74,6 +76,12 @@ cdef int _parse_group_read(Keyspace keys, Call* call, GroupRead* read) noexcept 
         elif more and is_word(args[at], b"BLOCK"):
             if not block_argument(keys, call.reply, args[at + 1], &read.block_ms):
                 return 0
+            at += 2
+        elif more and is_word(args[at], b"CLAIM"):
+            if not parse_integer(args[at + 1], &read.min_idle_ms):
+                return refuse_with(call, b"ERR min-idle-time is not an integer or out of range")
+            if read.min_idle_ms < 0:
+                return refuse_with(call, b"ERR min-idle-time must be a positive integer")
             at += 2
         elif is_word(args[at], b"NOACK"):
             read.no_ack = True
@@ -122,23 +130,93 @@ cdef int _check_read_id(Call* call, Slice text) noexcept nogil:
     return is_symbol(text, c'>') or id_argument(call.reply, text, 0, True, &after)
 
 
+cdef int _reply_with_history(
+    Reply* reply, StreamId entry, Slice body, int64_t idle_ms, int64_t deliveries
+) noexcept nogil:
+    """An entry as CLAIM shows it: with two more elements."""
+    cdef size_t start = reply.out.size
+    cdef int status = reply_entry(reply, entry, body)
+    if not reply.failed:
+        reply.out.data[start + 1] = c'4'
+    reply_integer(reply, idle_ms)
+    reply_integer(reply, deliveries)
+    return status
+
+
+cdef int _by_delivery_time(const void* left, const void* right) noexcept nogil:
+    cdef const PendingEntry* a = <const PendingEntry*>left
+    cdef const PendingEntry* b = <const PendingEntry*>right
+    if a.delivered_ms != b.delivered_ms:
+        return -1 if a.delivered_ms < b.delivered_ms else 1
+    return id_less(b.id, a.id) - id_less(a.id, b.id)
+
+
+cdef int _list_idle(Keyspace keys, Call* call, ConsumerGroup* group, int64_t min_idle_ms, int64_t now) noexcept nogil:
+    """Fill `call.scratch` with the idle pending entries, and lower `call.ready_in_ms` to when the next one is idle."""
+    cdef PendingWalk walk
+    cdef int64_t left_ms
+    cdef int status = pending_open(keys, group, &walk, stream_id(0, 0), id_max(), NULL, False)
+    call.scratch.size = 0
+    while status == Status.OK:
+        status = pending_next(keys, group, &walk)
+        if status <= 0:
+            break
+        # Another region's clock may be ahead.
+        walk.entry.delivered_ms = max(<int64_t>0, min(walk.entry.delivered_ms, now))
+        left_ms = min_idle_ms - (now - walk.entry.delivered_ms)
+        if left_ms > 0:
+            call.ready_in_ms = min(call.ready_in_ms or left_ms, left_ms)
+        status = Status.OK if left_ms > 0 else put_bytes(call.scratch, &walk.entry, sizeof(PendingEntry))
+    walk_free(&walk.walk, keys.lsm)
+    return status
+
+
+cdef int64_t _read_idle(Keyspace keys, Call* call, ConsumerGroup* group, const GroupRead* read) noexcept nogil:
+    """Claim the entries that have been idle longest, and reply with them. Returns how many, or an error."""
+    cdef Slice body
+    cdef int64_t now = keys.clock.now_ms()
+    cdef int status = _list_idle(keys, call, group, read.min_idle_ms, now)
+    cdef PendingEntry* entry = <PendingEntry*>call.scratch.data
+    cdef size_t claimed = 0, left = call.scratch.size // sizeof(PendingEntry)
+    if left:
+        qsort(entry, left, sizeof(PendingEntry), _by_delivery_time)
+    while status == Status.OK and left and claimed < read.limit and not call.reply.failed:
+        status = pending_body(keys, entry.reference, &body)
+        if status > 0:
+            claimed += 1
+            status = _reply_with_history(call.reply, entry.id, body, now - entry.delivered_ms, entry.deliveries)
+            entry.deliveries += entry.deliveries < INT64_MAX
+            status = status or pending_stage(keys, group, entry.reference, read.consumer, now, entry.deliveries)
+        entry += 1
+        left -= 1
+    return status if status < 0 else <int64_t>claimed
+
+
 cdef int64_t _read_new(Keyspace keys, Call* call, ConsumerGroup* group, const GroupRead* read) noexcept nogil:
-    """Reply with the entries that the group has not delivered. Returns how many, or an error."""
+    """Reply with the entries to claim and the undelivered ones. Returns how many, or an error."""
     cdef Delivery delivery
     cdef int64_t now = keys.clock.now_ms()
-    cdef int activity = ACTIVITY_POLLED if read.block_ms < 0 else ACTIVITY_BLOCKED
-    cdef int status = delivery_open(keys, group, &delivery, read.limit)
+    cdef int64_t claimed = _read_idle(keys, call, group, read) if read.min_idle_ms >= 0 else 0
+    if claimed < 0:
+        return claimed
+    cdef int activity = ACTIVITY_SERVED if claimed else ACTIVITY_POLLED if read.block_ms < 0 else ACTIVITY_BLOCKED
+    if <uint64_t>claimed == read.limit:
+        return save_with_consumer(keys, call, group, read.consumer, activity) or claimed
+    cdef int status = delivery_open(keys, group, &delivery, read.limit - claimed)
     while status == Status.OK and not call.reply.failed:
         status = delivery_next(keys, group, &delivery)
         if status <= 0:
             break
-        status = reply_entry(call.reply, delivery.entries.id, delivery.entries.body)
+        if read.min_idle_ms < 0:
+            status = reply_entry(call.reply, delivery.entries.id, delivery.entries.body)
+        else:
+            status = _reply_with_history(call.reply, delivery.entries.id, delivery.entries.body, 0, 0)
         if not read.no_ack:
             activity = ACTIVITY_SERVED
             status = status or pending_stage(keys, group, delivery.entries.name.data + 1, read.consumer, now, 1)
     delivery_close(keys, group, &delivery)
     status = status or save_with_consumer(keys, call, group, read.consumer, activity)
-    return status if status < 0 else <int64_t>delivery.count
+    return status if status < 0 else claimed + <int64_t>delivery.count
 
 
 cdef int _redeliver(

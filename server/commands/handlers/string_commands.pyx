@@ -32,10 +32,19 @@ cdef enum:
     HEX_DIGEST_BYTES = 16
 
 
+cdef enum Comparison:
+    COMPARE_NOTHING = 0
+    COMPARE_EQUAL = 1
+    COMPARE_NOT_EQUAL = 2
+    COMPARE_DIGEST_EQUAL = 3
+    COMPARE_DIGEST_NOT_EQUAL = 4
+
+
 cdef struct SetOptions:
     int flags               # of SetFlag
     int64_t deadline_ms     # Unix ms, 0: none
-    const Slice* expected   # NULL: whatever is there
+    int comparison          # of the current value with `operand`
+    Slice operand
 
 
 cdef void run_get(Store store, Call* call) noexcept nogil:
@@ -81,6 +90,16 @@ cdef void reply_invalid_expiry(Call* call) noexcept nogil:
     )
 
 
+cdef int _comparison(Slice word) noexcept nogil:
+    if is_word(word, b"IFEQ"):
+        return COMPARE_EQUAL
+    if is_word(word, b"IFNE"):
+        return COMPARE_NOT_EQUAL
+    if is_word(word, b"IFDEQ"):
+        return COMPARE_DIGEST_EQUAL
+    return COMPARE_DIGEST_NOT_EQUAL if is_word(word, b"IFDNE") else COMPARE_NOTHING
+
+
 cdef bint _set_options(Store store, Call* call, size_t i, bint one_key, SetOptions* options) noexcept nogil:
     """Read the options of SET or MSETEX from args[i] on. False: the error was replied."""
     cdef int unit = UNIT_NONE
@@ -88,22 +107,22 @@ cdef bint _set_options(Store store, Call* call, size_t i, bint one_key, SetOptio
     cdef Slice word
     options.flags = 0
     options.deadline_ms = 0
-    options.expected = NULL
+    options.comparison = COMPARE_NOTHING
     while i < call.count:
         word = call.args[i]
-        if is_word(word, b"NX") and not options.flags & SetFlag.SET_XX and options.expected == NULL:
+        if is_word(word, b"NX") and not options.flags & SetFlag.SET_XX and not options.comparison:
             options.flags |= SetFlag.SET_NX
-        elif is_word(word, b"XX") and not options.flags & SetFlag.SET_NX and options.expected == NULL:
+        elif is_word(word, b"XX") and not options.flags & SetFlag.SET_NX and not options.comparison:
             options.flags |= SetFlag.SET_XX
         elif (
             one_key
-            and is_word(word, b"IFEQ")
+            and _comparison(word)
+            and options.comparison in (COMPARE_NOTHING, _comparison(word))
             and not options.flags & (SetFlag.SET_NX | SetFlag.SET_XX)
-            and options.expected == NULL
             and i + 1 < call.count
         ):
             i += 1
-            options.expected = &call.args[i]
+            options.comparison, options.operand = _comparison(word), call.args[i]
         elif one_key and is_word(word, b"GET"):
             options.flags |= SetFlag.SET_WANT_OLD
         elif is_word(word, b"KEEPTTL") and not unit:
@@ -126,12 +145,30 @@ cdef inline bint _is_same(Slice one, Slice other) noexcept nogil:
     return one.size == other.size and (one.size == 0 or memcmp(one.data, other.data, one.size) == 0)
 
 
+cdef int _meets_condition(Call* call, Slice value, int comparison, Slice operand) noexcept nogil:
+    """Whether a value passes a `Comparison`: 1 or 0, or -1 if the error was replied."""
+    cdef char digest[HEX_DIGEST_BYTES + 1]
+    if comparison in (COMPARE_EQUAL, COMPARE_NOT_EQUAL):
+        return _is_same(value, operand) == (comparison == COMPARE_EQUAL)
+    if comparison == COMPARE_NOTHING:
+        reply_error(call.reply, b"ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
+    elif operand.size != HEX_DIGEST_BYTES:
+        reply_error(call.reply, b"ERR must be exactly 16 hexadecimal characters")
+    else:
+        snprintf(digest, sizeof(digest), b"%016llX", <unsigned long long>xxh3(value))
+        return is_word(operand, digest) == (comparison == COMPARE_DIGEST_EQUAL)
+    return -1
+
+
 cdef bint _holds_expected(Store store, Call* call, const SetOptions* options) noexcept nogil:
     """Whether the key holds what SET was told to replace. False: that was replied."""
     cdef Slice value
     cdef int found = op_get(store.keyspace, call.args[1], &value)
-    if found > 0 and _is_same(value, options.expected[0]):
-        return True
+    cdef int met = found == 0 and options.comparison in (COMPARE_NOT_EQUAL, COMPARE_DIGEST_NOT_EQUAL)
+    if found > 0:
+        met = _meets_condition(call, value, options.comparison, options.operand)
+    if met:
+        return met > 0
     if found < 0:
         reply_status(call.reply, found)
     elif found and options.flags & SetFlag.SET_WANT_OLD:
@@ -155,7 +192,7 @@ cdef void run_set(Store store, Call* call) noexcept nogil:
         return
     if not _set_options(store, call, 3, True, &options):
         return
-    if options.expected != NULL and not _holds_expected(store, call, &options):
+    if options.comparison and not _holds_expected(store, call, &options):
         return
     written = op_set(store.keyspace, call.args[1], call.args[2], options.flags, options.deadline_ms, &old, &found)
     if written < 0:
@@ -335,22 +372,6 @@ cdef void run_delifeq(Store store, Call* call) noexcept nogil:
     reply_count(call.reply, status, status)
 
 
-cdef int _meets_condition(Call* call, Slice value) noexcept nogil:
-    """Whether a value meets the condition of DELEX: 1 or 0, or -1 if the error was replied."""
-    cdef Slice condition = call.args[2], operand = call.args[3]
-    cdef char digest[HEX_DIGEST_BYTES + 1]
-    if is_word(condition, b"IFEQ") or is_word(condition, b"IFNE"):
-        return _is_same(value, operand) == is_word(condition, b"IFEQ")
-    if not (is_word(condition, b"IFDEQ") or is_word(condition, b"IFDNE")):
-        reply_error(call.reply, b"ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
-    elif operand.size != HEX_DIGEST_BYTES:
-        reply_error(call.reply, b"ERR must be exactly 16 hexadecimal characters")
-    else:
-        snprintf(digest, sizeof(digest), b"%016llX", <unsigned long long>xxh3(value))
-        return is_word(operand, digest) == is_word(condition, b"IFDEQ")
-    return -1
-
-
 cdef void run_delex(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef int status = 1
@@ -363,7 +384,7 @@ cdef void run_delex(Store store, Call* call) noexcept nogil:
             reply_error(call.reply, b"ERR Key should be of string type if conditions are specified")
             return
         if status > 0:
-            status = _meets_condition(call, value)
+            status = _meets_condition(call, value, _comparison(call.args[2]), call.args[3])
             if status < 0:
                 return
     if status > 0:

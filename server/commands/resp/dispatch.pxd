@@ -115,6 +115,7 @@ cdef struct Call:
     # Set by a blocking command that has found nothing; its reply is the one for a timeout.
     bint blocks
     int64_t block_ms        # 0: no timeout
+    int64_t ready_in_ms     # when it may find something without any write; 0: never
     Buffer* retry           # the command to run at each retry, in RESP; empty: the same. NULL: it cannot block
 
 

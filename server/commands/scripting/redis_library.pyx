@@ -214,6 +214,9 @@ cdef const char* _dispatch(State* L, Session* session) noexcept nogil:
     if session.output.size > 8 and memcmp(session.output.data, b"-NOPERM ", 8) == 0:
         session.output.data[session.output.size - 2] = 0
         return lua.pushfstring(L, b"ERR ACL failure in script: %s", session.output.data + 8)
+    if command.family == FAMILY_WRITE and (session.output.size < 5 or memcmp(session.output.data, b"-OOM ", 5)):
+        # As in Redis, only the first write is refused for maxmemory, even if it has changed nothing.
+        session.call.allows_oom = True
     return NULL
 
 

@@ -65,13 +65,13 @@ class Changes:
     def open(self) -> None:
         """Report changes from now on."""
         if self._stream is None:
-            self._stream = KeyStream(self._store)
+            self._stream = self._events.changes = KeyStream(self._store)
 
     def close(self) -> None:
         """Stop reporting changes."""
         if self._stream is not None:
             self._stream.close()
-            self._stream = None
+            self._stream = self._events.changes = None
             self._commands.clear()
             self._expired.clear()
 

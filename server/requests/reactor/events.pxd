@@ -7,6 +7,7 @@ until its writes are acknowledged. Messages that wait keep their order, and so d
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
+from everwrite.replica.key_stream cimport KeyStream
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.requests.connections.connection cimport Connection
@@ -42,6 +43,7 @@ cdef class Events:
     cdef bint has_undeclared
     cdef bint lacks_undeclared          # one of them could not be kept
     cdef public bint watches_evictions  # they go to `listener.evicted`
+    cdef public KeyStream changes       # that `listener.log_grew` reads for client tracking, or None
     # Expiry:
     cdef bint watches_expiry
     cdef readonly int64_t expired_until_ms      # all expiry times up to this one have been reported
@@ -49,6 +51,8 @@ cdef class Events:
 
     # The outermost command has ended. Its reply begins at `start`; `changed`: it wrote to the log.
     cdef void settle(self, Connection* c, const Call* call, int level, size_t start, bint changed) noexcept with gil
+    # Whether committed changes have yet to be reported. No round may begin then: its replies would precede them.
+    cdef bint lags(self) noexcept nogil
     # Deliver what need not wait any longer. Not within a round.
     cdef int release(self) except -1
     # Drop the waiting messages of tenures that have ended: their commands may be void, or run again elsewhere.

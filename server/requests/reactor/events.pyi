@@ -1,11 +1,13 @@
 from collections.abc import Container
 from typing import final
 
+from everwrite.replica.key_stream import KeyStream
 from everwrite.server.requests.routing.held_replies import HeldReplies
 
 @final
 class Events:
     watches_evictions: bool
+    changes: KeyStream | None
     def __new__(cls, replies: HeldReplies) -> Events: ...
     @property
     def staged(self) -> list[tuple[int, bytes, bytes]]: ...

@@ -241,7 +241,13 @@ cdef class Events:
                 self.pending_by_client[entry.client] = left
         return 0
 
+    cdef bint lags(self) noexcept nogil:
+        if self.changes is None or self.store.errors.closed:
+            return False
+        return self.changes.reader.position < self.changes._limit()
+
     cdef int release(self) except -1:
+        cdef bint lags = self.lags()
         if self.releasing or self.listener is None:
             return 0
         self.releasing = True
@@ -250,7 +256,11 @@ cdef class Events:
                 if self.pending_by_client:
                     self._take_pending()
                 if not (self.ready or self.requested or self.connections.departed):
-                    return 0
+                    if not lags:
+                        return 0
+                    lags = False
+                    self.listener.log_grew()
+                    continue
                 messages, self.ready = self.ready, []
                 departed, self.connections.departed = self.connections.departed, []
                 self.requested = False

@@ -707,6 +707,7 @@ cdef class Frontend:
             "buffer_bytes": connections.buffer_bytes,
             "keyspace_hits": executor.call.hits,
             "keyspace_misses": executor.call.misses,
+            "expired_keys": executor.store.keyspace.expired_keys,
             "scan_cursors": executor.cursors.used,
             "ticks": self.ticks,
             "rounds": self.rounds.count,

@@ -95,6 +95,8 @@ cdef class Rounds:
             self.round_ns = self._share_ns()
             if self.round_ns < ROUND_NS_MAX and monotonic_ns() - start > self.round_ns:
                 left[0] = 0
+            if self.executor.events.lags():
+                return True
         return True
 
     cdef int64_t _share_ns(self) noexcept nogil:

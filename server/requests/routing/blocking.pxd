@@ -11,6 +11,7 @@ consume something has the key's *turn* until its attempt arrives; the next one i
 
 The waiters of a queue have the same *condition*, so a write tries only the first: if that one would still block, the
 key has nothing for the others. A stream has one queue per consumer group, and one per ID that XREAD waits behind.
+Readers with CLAIM have one per idle time, which is also tried when the next pending entry reaches that time.
 """
 
 cimport cython
@@ -54,7 +55,7 @@ cdef class WaitQueue:
     cdef bytes key
     cdef uint64_t key_hash
     cdef int kind                       # that the key must hold; 0: any, as XREADGROUP fails on the others
-    cdef object condition               # of a stream: the group's name, or a tuple of XREAD's IDs; else None
+    cdef object condition               # of a stream: the group's name and CLAIM's time, or XREAD's IDs; else None
     cdef uint64_t turn_tag              # of the attempts that end its turn
     cdef list entries                   # (rank, waiter), sorted
     cdef bint in_turn
@@ -90,7 +91,7 @@ cdef class Blocking:
     cdef int64_t needed_ns              # when a queue last existed
     # Timers, on the monotonic clock.
     cdef list timeouts                  # a heap of (deadline, rank, waiter)
-    cdef dict turns                     # when the turn ends, by queue
+    cdef dict turns                     # by queue: when its turn ends, or when it is tried again
     cdef int64_t retry_ns
     cdef int64_t next_ns                # no timer is due before; 0: there is none
 
@@ -127,7 +128,8 @@ cdef class Blocking:
     cdef int _finish(self, Waiter waiter, bytes reply, str refused) except -1
     cdef bint _wake(self, Waiter waiter) except -1
     cdef int _serve_queue(self, WaitQueue queue) except -1
-    cdef int _try_command(self, Waiter waiter) except -1
+    cdef int _try_command(self, Waiter waiter, WaitQueue queue) except -1
+    cdef int _serve_after(self, WaitQueue queue, int64_t delay_ns) except -1
     cdef int _read_changes(self) except -1
     cdef int _fire_timers(self, int64_t now) except -1
     cdef int _schedule(self, int64_t at_ns) except -1

@@ -81,17 +81,15 @@ cdef bytes _timeout_reply(const Connection* c):
     return b"_\r\n" if c.protocol == 3 else b"*-1\r\n"
 
 
-cdef Slice _group_argument(const Slice* args, size_t count) noexcept nogil:
-    """The consumer group that an XREADGROUP names."""
-    cdef Slice group = empty_slice()
+cdef Slice _read_option(const Slice* args, size_t count, const char* name) noexcept nogil:
+    """The word after an option of XREADGROUP; empty without that option."""
+    cdef Slice value = empty_slice()
     cdef size_t at = 1
     while at + 1 < count and not is_word(args[at], b"STREAMS"):
-        if is_word(args[at], b"GROUP"):
-            group = args[at + 1]
-            at += 3
-        else:
-            at += 1 if is_word(args[at], b"NOACK") else 2
-    return group
+        if is_word(args[at], name):
+            value = args[at + 1]
+        at += 3 if is_word(args[at], b"GROUP") else 1 if is_word(args[at], b"NOACK") else 2
+    return value
 
 
 cdef inline uint64_t _group_tag(Slice group) noexcept nogil:
@@ -107,7 +105,8 @@ cdef dict _conditions(Waiter waiter, int kind):
     args = bytes_slices(waiter.words)
     try:
         if kind == 0:
-            return dict.fromkeys(waiter.keys, slice_bytes(_group_argument(args, len(waiter.words))))
+            group = slice_bytes(_read_option(args, len(waiter.words), b"GROUP"))
+            return dict.fromkeys(waiter.keys, (group, slice_bytes(_read_option(args, len(waiter.words), b"CLAIM"))))
         named = []
         walk = keys_begin(waiter.command, args, len(waiter.words))
         while keys_next(&walk):
@@ -336,7 +335,9 @@ cdef class Blocking:
                 queue = WaitQueue.__new__(WaitQueue)
                 queue.key, queue.key_hash, queue.kind, queue.entries = key, key_hash, kind, []
                 queue.condition = condition
-                queue.turn_tag = POP_TAG if kind else _group_tag(bytes_slice(condition))
+                queue.turn_tag = POP_TAG if kind else _group_tag(bytes_slice(condition[0]))
+                if kind == 0 and condition[1]:
+                    self._serve_after(queue, 0)  # to learn when an entry can be claimed
                 queues.append(queue)
                 self.queue_count += 1
                 self.filter[key_hash % FILTER_SLOTS] += 1
@@ -447,7 +448,9 @@ cdef class Blocking:
         cdef uint64_t signal[2]
         signal[1] = 0
         if self.may_block[command.index] and command.family == FAMILY_WRITE:
-            signal[1] = POP_TAG if self.kinds[command.index] else _group_tag(_group_argument(parsed.args, parsed.count))
+            signal[1] = POP_TAG if self.kinds[command.index] else _group_tag(
+                _read_option(parsed.args, parsed.count, b"GROUP")
+            )
         while keys_next(&walk):
             signal[0] = user_key_hash(walk.key)
             if self.filter[signal[0] % FILTER_SLOTS]:
@@ -491,19 +494,22 @@ cdef class Blocking:
         while at < len(queue.entries):
             waiter = queue.entries[at][1]
             writes = waiter.command.family == FAMILY_WRITE
-            trial = TRIAL_PROCEEDS if queue.condition is None else self._try_command(waiter)
+            trial = TRIAL_PROCEEDS if queue.condition is None else self._try_command(waiter, queue)
             if trial == TRIAL_BLOCKS:
                 break
             if trial == TRIAL_WRONG_TYPE:
                 at += 1
             elif self._wake(waiter) and writes and queue.entries:
                 queue.in_turn = True
-                ends_ns = monotonic_ns() + (AWAY_TURN_NS if self.levels.homes.level(key) > 1 else TURN_NS)
-                self.turns[queue] = ends_ns
-                return self._schedule(ends_ns)
+                return self._serve_after(queue, AWAY_TURN_NS if self.levels.homes.level(key) > 1 else TURN_NS)
         return 0
 
-    cdef int _try_command(self, Waiter waiter) except -1:
+    cdef int _serve_after(self, WaitQueue queue, int64_t delay_ns) except -1:
+        cdef int64_t at_ns = monotonic_ns() + delay_ns
+        self.turns[queue] = at_ns
+        return self._schedule(at_ns)
+
+    cdef int _try_command(self, Waiter waiter, WaitQueue queue) except -1:
         """Run a waiter's command and roll it back. Returns a `Trial`."""
         cdef Call call = self.template[0]
         cdef Buffer output, scratch, retry
@@ -517,7 +523,7 @@ cdef class Blocking:
         reply.out, reply.protocol, reply.failed, reply.limit = &output, 2, 0, REPLY_BYTES_MAX
         call.args, call.count, call.database = args, len(waiter.words), waiter.database
         call.reply, call.scratch, call.retry = &reply, &scratch, &retry
-        call.user.size = call.depth = 0
+        call.user.size = call.depth = call.ready_in_ms = 0
         call.prepare = call.observe = NULL
         with nogil:
             self.store.lock()
@@ -535,6 +541,8 @@ cdef class Blocking:
         buffer_free(&output)
         buffer_free(&scratch)
         buffer_free(&retry)
+        if trial == TRIAL_BLOCKS and 0 < call.ready_in_ms < TIMEOUT_MS_MAX:
+            self._serve_after(queue, call.ready_in_ms * 1_000_000)
         return trial
 
     cdef bint lags(self) noexcept:

@@ -582,9 +582,8 @@ def _overwrites(words: Sequence[bytes]) -> dict[bytes, bytes] | None:
     name, options = words[0].lower(), {word.lower() for word in words[3:]}
     if name == b"mset":
         return dict(zip(words[1::2], words[2::2], strict=False))
-    return (
-        {words[1]: words[2]} if name == b"set" and not options & {b"nx", b"xx", b"ifeq", b"get", b"keepttl"} else None
-    )
+    reads = options & {b"nx", b"xx", b"ifeq", b"ifne", b"ifdeq", b"ifdne", b"get", b"keepttl"}
+    return {words[1]: words[2]} if name == b"set" and not reads else None
 
 
 async def _first(*waits: Callable[[], Awaitable[None]]) -> None:

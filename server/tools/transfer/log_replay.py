@@ -32,7 +32,7 @@ class LogReplay:
     def __init__(self, scratch: Connection, report: Report) -> None:
         self._scratch, self._report = Scanner(scratch, report), report
         self._now_ms = int(time.time() * 1000)
-        self._database = self._batch_bytes = 0
+        self._database = self._batch_bytes = self._source_major = 0
         # Each command to send, with the logged one that it stands for.
         self._batch: list[tuple[Words, Words]] = []
 
@@ -41,6 +41,8 @@ class LogReplay:
         loader = Loader(self._scratch.connection, self._report)
         loader.replace(base.entries())
         loader.load_code(base.libraries, base.scripts)
+        major = base.auxiliary.get(b"redis-ver", b"")[:4].partition(b".")[0]
+        self._source_major = int(major) if major.isdigit() else 0
 
     def run(self, commands: Iterable[Words]) -> None:
         """Run the commands of one file."""
@@ -73,7 +75,7 @@ class LogReplay:
         elif size > ARGUMENT_BYTES_MAX and max(map(len, words)) > ARGUMENT_BYTES_MAX:
             self._skip(words, "a value is larger than 64 MiB")
         else:
-            self._batch += [(each, words) for each in logged_commands(words, self._now_ms)]
+            self._batch += [(each, words) for each in logged_commands(words, self._now_ms, self._source_major)]
             self._batch_bytes += size
             if len(self._batch) >= _BATCH_COMMANDS or self._batch_bytes >= _BATCH_BYTES:
                 self._send()

@@ -36,7 +36,7 @@ _NOT_REPLAYED: Final = frozenset(
 )
 # A reply of 0 or null means that the key was not as in the source.
 _MUST_SUCCEED: Final = frozenset(
-    {b"PEXPIREAT", b"PERSIST", b"LMOVE", b"RPOPLPUSH", b"SMOVE", b"RENAMENX", b"MSETNX", b"SETNX"}
+    {b"PEXPIREAT", b"PERSIST", b"LMOVE", b"RPOPLPUSH", b"SMOVE", b"RENAMENX", b"MSETNX", b"SETNX", b"EXISTS"}
 )
 # Milliseconds per unit, and whether the time is relative.
 _UNITS: Final = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
@@ -51,6 +51,18 @@ _SET_FIELD_KEEPING_TTL: Final = (
     b"redis.call('HSET', KEYS[1], ARGV[1], ARGV[2]) "
     b"if at > 0 then redis.call('HPEXPIREAT', KEYS[1], string.format('%.0f', at), 'FIELDS', 1, ARGV[1]) end"
 )
+_JSON_DELETES: Final = frozenset({b"JSON.DEL", b"JSON.FORGET"})
+_DELETE_KEEPING_ROOT: Final = (
+    b"local kind, at = redis.call('JSON.TYPE', KEYS[1]), redis.call('PEXPIRETIME', KEYS[1]) "
+    b"if redis.call('JSON.DEL', KEYS[1], ARGV[1]) == 0 or redis.call('EXISTS', KEYS[1]) == 1 then return end "
+    b"redis.call('JSON.SET', KEYS[1], '$', kind == 'array' and '[]' or '{}') "
+    b"if at > 0 then redis.call('PEXPIREAT', KEYS[1], string.format('%.0f', at)) end"
+)
+# The options of XADD and XTRIM, with their numbers of words.
+_STREAM_OPTIONS: Final = {
+    b"NOMKSTREAM": 1, b"KEEPREF": 1, b"DELREF": 1, b"ACKED": 1, b"MAXLEN": 2, b"MINID": 2, b"LIMIT": 2, b"IDMPAUTO": 2,
+    b"IDMP": 3,
+}  # fmt: skip
 _ZADD_OPTIONS: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 
 
@@ -85,6 +97,11 @@ def step_of(words: Words, database: int, received_ms: int, keys_of: Callable[[Wo
         return Step(keys, [(b"EVAL", _ADD_SCORE, b"1", words[1], *words[-2:])])
     if name == b"JSON.SET" and b"FPHA" in map(bytes.upper, words[4:]):
         return Step(keys, [])  # the source has rounded the numbers
+    if name == b"XADD" or name == b"XTRIM":
+        return Step(keys, [_stream_write(words)])
+    if name in _JSON_DELETES and len(words) == 3:
+        # RedisJSON before 8 keeps a document that this empties.
+        return Step(keys, [words, (b"EXISTS", words[1])])
     if name == b"MOVE":
         return Step([*keys, (int(words[2]), words[1])], [])
     if name == b"COPY":
@@ -95,10 +112,11 @@ def step_of(words: Words, database: int, received_ms: int, keys_of: Callable[[Wo
     return Step(keys, [] if name in _NOT_REPLAYED else [words])
 
 
-def logged_commands(words: Words, now_ms: int) -> list[Words]:
+def logged_commands(words: Words, now_ms: int, source_major: int = 0) -> list[Words]:
     """The commands for a write of an append-only file, whose keys cannot be copied from a source instead.
 
-    They are for a store in which nothing expires. Durations count from `now_ms`.
+    They are for a store in which nothing expires. Durations count from `now_ms`. `source_major` is the major version of
+    the server that wrote the file, or 0 if unknown.
     """
     match words:
         case (b"PFCOUNT", *_):
@@ -121,9 +139,28 @@ def logged_commands(words: Words, now_ms: int) -> list[Words]:
         ):
             starts = range(len(options) + 2, len(rest), 2)
             return [(b"EVAL", _SET_FIELD_KEEPING_TTL, b"1", key, rest[at], rest[at + 1]) for at in starts]
+        case (name, key, path) if name in _JSON_DELETES and source_major < 8 and path not in (b"$", b"."):
+            return [(b"EVAL", _DELETE_KEEPING_ROOT, b"1", key, path)]
         case (name, key, amount, *_) if name in _EXPIRES:
             return [(b"PEXPIREAT", key, _absolute(_EXPIRES[name], amount, now_ms))]
     return step_of(words, 0, now_ms, lambda _: ()).commands or [words]
+
+
+def _stream_write(words: Words) -> Words:
+    """XADD or XTRIM without the options that Redis logs in a form that no client may send.
+
+    It has made an approximate trim exact but kept its LIMIT, and put the generated ID beside IDMP.
+    """
+    kept, at, deduplicates = [*words[:2]], 2, False
+    while at + 1 < len(words) and (size := _STREAM_OPTIONS.get(option := words[at].upper(), 0)):
+        size += option in (b"MAXLEN", b"MINID") and words[at + 1] in (b"=", b"~")
+        if option.startswith(b"IDMP"):
+            deduplicates = True
+        elif option != b"LIMIT":
+            kept += words[at : at + size]
+        at += size
+    # A duplicate has added nothing.
+    return (b"EXISTS", words[1]) if deduplicates and b"*" in words[at : at + 1] else (*kept, *words[at:])
 
 
 def _increments(words: Words) -> bool:

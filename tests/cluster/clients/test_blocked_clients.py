@@ -39,6 +39,20 @@ def blocked(client: redis.Redis) -> int:
     return int(client.info("clients")["blocked_clients"])
 
 
+@pytest.mark.soak
+def test_a_message_is_added_once_and_claimed_through_any_node(nodes: list[Node]) -> None:
+    ids = set()
+    for deliveries, node in enumerate(nodes):
+        with Peer(node.redis_port) as peer:
+            peer.ask("select", 2)
+            peer.ask("xgroup", "create", "x", "g", 0, "mkstream")
+            ids.add(decode(peer.ask("xadd", "x", "idmp", "producer", "message", "*", "f", "v")))
+            [[_, [entry]]] = decode(
+                peer.ask("xreadgroup", "group", "g", "c", "block", 0, "claim", 200, "streams", "x", ">")
+            )
+            assert ({entry[0]}, entry[3]) == (ids, deliveries)
+
+
 @pytest.mark.parametrize(
     "number",
     [

@@ -237,3 +237,12 @@ def test_large_databases_are_listed_and_flushed_in_steps(pair: list[Region]) -> 
     before = region.host.frontend.statistics()["commands_processed"]
     assert region.run("flushdb / dbsize / select 0 / keys *") == [b"OK", 0, b"OK", [b"kept"]]
     assert region.host.frontend.statistics()["commands_processed"] - before > 10
+
+
+def test_expired_keys_are_counted_once_when_removed_or_replaced(both: Both) -> None:
+    both.run("config resetstat / set a 1 px 1 / set b 1 px 1 / set c 1 px 1 / set d 1 ex 900 / persist d")
+    both.run("set e 1 ex 900 / del e / set f 1 ex 900 / set f 2")
+    both.redis.eventually(lambda: both.ask("exists", "a", "b", "c") == (0, 0))
+    both.run("sadd a new / set b new ex 900")
+    both.host.store.reap_expired()
+    assert all(b"\nexpired_keys:3\r" in info for info in both.ask("info", "stats"))

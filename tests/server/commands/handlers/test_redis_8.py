@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support import eventually
 from tests.support.differential import Both, Error, commands_of, decode, random_commands
 from tests.support.sampling import seeds
-from tests.support.serving import Peer, served
+from tests.support.serving import Peer, request, served
 from tests.support.stores import exchange
 
 FAR = 4_000_000_000
-SINCE = (8, 4)
+SINCE = (8, 8)
 
 # Each line: commands, the reply to the last one as JSON, and optionally its keyspace events.
 TRANSCRIPTS = {
@@ -94,6 +96,56 @@ TRANSCRIPTS = {
         xdelex x acked delref ids 1 4 => "ERR syntax error"
         xrange x - + => [["4-0", ["a", "b"]], ["5-0", ["a", "b"]]]
     """,
+    "set": """
+        set k a ifdeq f7042be43fb80714 => null =>
+        set k a ifne b => "OK" => new:k set:k
+        set k b ifne a get => "a" =>
+        set k v ifne a ifne b get => "a" => set:k
+        set k w ifdne f7042be43fb80714 => null
+        set k w ifdeq f7042be43fb80714 / get k => "w"
+        set k v ifdeq f7 => "ERR must be exactly 16 hexadecimal characters"
+        set k v ifne a ifeq w => "ERR syntax error"
+        sadd s a / set s v ifne a => "WRONGTYPE Operation against a key holding the wrong kind of value"
+    """,
+    "bitop": """
+        mset x g0 y a z b0! / bitop diff r x y z => 3 => new:r set:r
+        bitfield r get u24 0 => [262144]
+        bitop diff1 r x y z / bitfield r get u24 0 => [33]
+        bitop andor r x y z / bitfield r get u24 0 => [6500352]
+        bitop one r x y z / bitfield r get u24 0 => [262177]
+        bitop andor r x => "ERR BITOP ANDOR must be called with at least two source keys."
+    """,
+    "trim": """
+        xadd x 1 a b / xadd x 2 a b / xadd x 3 a b / xadd x 4 a b / xadd x 5 a b / xgroup create x g 0 => "OK"
+        xreadgroup group g c count 4 streams x > / xtrim x maxlen 0 acked => 0 =>
+        xack x g 1 3 / xtrim x maxlen ~ 0 acked => 2 => xtrim:x
+        xadd x keepref maxlen 3 6 a b / xpending x g => [2, "2-0", "4-0", [["c", "2"]]]
+        xadd x minid 6 delref 7 a b => "7-0" => xadd:x xtrim:x
+        xpending x g => [1, "2-0", "2-0", [["c", "1"]]]
+        xadd x acked maxlen 0 8 a b => "8-0" => xadd:x
+        xtrim x acked delref maxlen 0 => "ERR syntax error"
+        eval "for n = 9, 400 do redis.call('xadd', 'x', n, 'a', 'b') end" 0 / xlen x => 395
+        xreadgroup group g c count 150 streams x > / xreadgroup group g c noack streams x > / xlen x => 395
+        xtrim x maxlen 160 acked => 235
+        xtrim x maxlen 11 delref / xpending x g => [2, "2-0", "155-0", [["c", "2"]]]
+    """,
+    "idempotent": """
+        xadd x 9000000000000 a b / xadd x idmp p one * a b => "9000000000000-1" => xadd:x
+        xadd x idmp p one maxlen 0 * a c => "9000000000000-1" =>
+        xadd x idmp q one * a b => "9000000000000-2"
+        xadd x idmpauto p * a b c d / xtrim x maxlen 0 / xadd x idmpauto p * c d a b => "9000000000000-3"
+        xadd x idmpauto p * a d c b => "9000000000000-4"
+        del x / xadd x 9000000000001 a b / xadd x idmp p one * a b => "9000000000001-1"
+        xadd x idmp p two 5 a b => "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs"
+        xadd x idmp p "" * a b => "ERR syntax error, IDMP requires a non-empty idempotent ID"
+        keys * => ["x"]
+    """,
+    "claim": """
+        xgroup create x g 0 mkstream / xadd x 1 a b / xreadgroup group g c streams x > / xadd x 2 a b => "2-0"
+        xreadgroup group g d claim 900000 streams x > / xpending x g => [2, "1-0", "2-0", [["c", "1"], ["d", "1"]]]
+        xreadgroup group g d claim -1 streams x > => "ERR min-idle-time must be a positive integer"
+        xread claim 1 streams x 0 => "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead."
+    """,
     "nested": """
         select 2 / multi / msetex 2 a 1 b 2 / hsetex h ex 100 fields 1 f v / delex a ifeq 1 / exec => [1, 1, 1]
         eval "redis.call('msetex', 1, 'b', 3, 'xx') return redis.call('hgetdel', 'h', 'fields', 1, 'f')" 0 => ["v"]
@@ -152,6 +204,54 @@ def test_digests(servers: list[tuple[Peer, Peer]]) -> None:
             assert decode(peer.ask("digest", "k")) == digest.encode(), size
 
 
+def entries_of(reply: bytes) -> list[list[Any]]:
+    return dict(decode(reply))[b"x"]
+
+
+def test_claim_delivers_the_longest_idle_entries_before_new_ones(servers: list[tuple[Peer, Peer]]) -> None:
+    script = """
+        xadd x 1 a b / xadd x 2 a b / xadd x 3 a b / xadd x 4 a b / xgroup create x g 0
+        xreadgroup group g c streams x > / xclaim x g c 0 1 2 idle 700000 / xclaim x g c 0 3 idle 900000 justid
+        xdel x 1 / xadd x 5 a b / xadd x 6 a b
+    """
+    for peer, _ in servers:
+        for words in commands_of(script):
+            peer.ask(*words)
+        for count, expected in (1, [(b"3-0", 9, 1)]), (2, [(b"2-0", 7, 2), (b"5-0", 0, 0)]):
+            reply = peer.ask(*f"xreadgroup group g d count {count} claim 500000 streams x >".split())
+            assert [(name, idle // 100_000, times) for name, _, idle, times in entries_of(reply)] == expected
+        owned = decode(peer.ask("xpending", "x", "g", "-", "+", 9, "d"))
+        assert [(row[0], row[3]) for row in owned] == [(b"2-0", 3), (b"3-0", 2), (b"5-0", 1)]
+
+
+def test_a_blocked_claim_wakes_when_an_entry_becomes_idle(tmp_path: Path) -> None:
+    with served(tmp_path) as host, ExitStack() as stack:
+        peer, *readers = (stack.enter_context(host.connect()) for _ in range(5))
+        peer.ask("xgroup", "create", "x", "g", 0, "mkstream")
+        commands = [
+            request(*f"xreadgroup group g c block 0 {option} streams x >".split())
+            for option in ("", "", "claim 9223372036854775807", "claim 50")
+        ]
+        for count, (reader, command) in enumerate(zip(readers, commands, strict=True), 1):
+            reader.send(command)
+            eventually(lambda count=count: b"blocked_clients:%d" % count in peer.ask("info", "clients"))
+        peer.ask("xadd", "x", 1, "a", "b")
+        assert entries_of(readers[0].reply()) == [[b"1-0", [b"a", b"b"]]]
+        for deliveries in (1, 2):
+            [[name, _, idle, times]] = entries_of(readers[-1].reply())
+            assert (name, idle >= 50, times) == (b"1-0", True, deliveries)
+            readers[-1].send(commands[-1])
+        assert readers[1].arrived() == readers[2].arrived() == []
+
+
+def test_a_replica_knows_the_messages_of_an_idempotent_producer(tmp_path: Path) -> None:
+    words = "xadd", "x", "idmp", "producer", "message", "*", "f", "v"
+    with served(tmp_path / "a") as here, served(tmp_path / "b") as there, here.connect() as a, there.connect() as b:
+        first = a.ask(*words)
+        exchange(here.store, there.store)
+        assert (b.ask(*words), b.ask("xlen", "x")) == (first, b":1\r\n")
+
+
 def test_hsetex_takes_the_key_conditions_of_valkey_and_checks_sizes_first(both: Both) -> None:
     ask = both.ours.ask
     replies = [decode(ask("hsetex", "h", option, "fields", 1, at, "v")) for at, option in enumerate(["xx", "nx"] * 2)]
@@ -176,13 +276,14 @@ def test_acked_keeps_an_entry_that_arrived_below_the_last_delivered_id(tmp_path:
 @pytest.mark.parametrize("seed", seeds(3, quick=0))
 def test_random_commands(both: Both, seed: int) -> None:
     if both.redis.version < SINCE:
-        pytest.skip("set EVERWRITE_TEST_REDIS to a redis-server 8.4 or later")
+        pytest.skip("set EVERWRITE_TEST_REDIS to a redis-server 8.8 or later")
     templates = """
         hsetex H IF? exat|pxat TIME fields 2 F N F N / hsetex H IF? KEEP? fields 1 F N / hgetdel H fields 2 F F
         hgetex H exat TIME fields 2 F F / hgetex H persist fields 1 F / hexpiretime H fields 2 F F / hgetall H
         hincrby H F 1 / hgetex H WORD... WORD... / hsetex H WORD... WORD... WORD... / hgetdel H WORD... WORD...
         msetex 2 S N S N WHEN? KEEP? / msetex N S N WHEN? exat 4000000000 / delex S ifeq|ifne N / delex S
-        digest S / expiretime S / get S
+        digest S / expiretime S / get S / set S N ifeq|ifne N / append S WORD / bitop diff|diff1|andor|one S S...
+        xtrim x maxlen|minid ID REF? / xadd x REF? maxlen|minid ID ID f v / xack x G ID ID / xrange x - +
         xadd x ID f v / xadd x ID f v / xgroup create x G 0 / xreadgroup group G c count N streams x > / xlen x
         xdelex x REF? ids 2 ID ID / xackdel x G REF? ids 3 ID ID ID / xpending x G / xdelex x WORD... WORD...
     """

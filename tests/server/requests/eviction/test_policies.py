@@ -33,6 +33,8 @@ def test_parameters_and_refusals_are_those_of_redis(limited: Both) -> None:
         eval "return redis.pcall('set','b',1)" 0 / eval "#!lua\\nreturn 1" 0 / eval "#!lua flags=no-writes\\nreturn 1" 0
         eval "#!lua flags=allow-oom\\nreturn redis.call('set','b',1)" 0
         eval "redis.call('del','b') return redis.call('set','e',1)" 0 / multi / del e / get a / exec
+        eval "redis.call('del','none') return redis.call('set','e',1)" 0 / eval "return redis.pcall('set','e',1)" 0
+        eval "redis.pcall('set','e',1) redis.call('get','a') return redis.pcall('set','e',1)" 0
         config set maxmemory 0 / set b 1
     """)
 

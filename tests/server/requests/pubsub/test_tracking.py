@@ -220,3 +220,18 @@ def test_reads_of_a_transaction_are_tracked_from_its_end(both: Both) -> None:
     reader.run("exec")
     both.run("set a 2 / set end 1")
     assert set(invalidated(reader.ours)) == set(invalidated(reader.theirs)) == {b"a"}
+
+
+@pytest.mark.parametrize("durability", ["os", "always"])
+@pytest.mark.parametrize("mode", [(), ("bcast",)])
+def test_an_invalidation_precedes_the_replies_after_the_write(tmp_path: Path, durability: str, mode: tuple) -> None:
+    with served(tmp_path, durability) as host, host.connect() as reader, host.connect() as other:
+        # The report at the end of a tick is too late for the commands of its later rounds.
+        host.frontend.on_write = None
+        reader.ask("hello", 3)
+        reader.ask("client", "tracking", "on", *mode)
+        for writer in (other, reader) * 5:
+            reader.ask("get", "k")
+            assert writer.ask("eval", "return redis.call('set', KEYS[1], 1)", 1, "k") == b"+OK\r\n"
+            assert decode(reader.ask("ping")) == [b"invalidate", [b"k"]]
+            assert reader.reply() == b"+PONG\r\n"

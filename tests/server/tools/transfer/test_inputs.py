@@ -98,6 +98,14 @@ def test_only_the_result_of_a_log_reaches_the_target(transfer, tmp_path):
     transfer.run("hpexpiretime h fields 2 f g")
 
 
+def test_logged_stream_options_that_no_client_may_send(transfer, tmp_path):
+    log = """xadd x 1 f v / xadd x 2 f v / xadd x maxlen = 2 limit 100 3 limit 1 / xtrim x minid = 3 limit 100 keepref
+        / xadd x idmp p limit 4 f v / xadd x idmp p limit * f v"""
+    (tmp_path / "log").write_bytes(b"".join(request(*each.split()) for each in log.split("/")))
+    assert transfer.from_file(tmp_path / "log", verify=True).problems == []
+    assert decode(transfer.ours.ask("xrange", "x", "-", "+")) == [[b"3-0", [b"limit", b"1"]], [b"4-0", [b"f", b"v"]]]
+
+
 def test_every_truncation_of_a_transaction_is_noticed():
     data = request("multi") + request("set", "k", "") + request("exec")
     assert list(read_commands(io.BytesIO(b"#TS:1\r\n" + data), 0)) == [(b"SET", b"k", b"")]
@@ -118,6 +126,7 @@ def test_manifests():
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("preamble", ["yes", "no"])
 def test_the_append_only_file_of_a_real_server(transfer, tmp_path, program, preamble):
+    transfer.redis.require_real()
     options = "--appendonly", "yes", "--appendfsync", "always", "--aof-use-rdb-preamble", preamble
     with redis_server(tmp_path, *options, program=program) as redis, Transfer(transfer.host, redis) as pair:
         pair.theirs.ask("config", "set", "aof-timestamp-enabled", "yes")
@@ -132,10 +141,8 @@ def test_the_append_only_file_of_a_real_server(transfer, tmp_path, program, prea
         shutil.copy(tmp_path / "appendonly.aof", tmp_path / "copy.aof")
     with redis_server(tmp_path, *options, program=base and program) as redis, Transfer(transfer.host, redis) as pair:
         for path in (tmp_path, base) if base else (tmp_path / "copy.aof",):
-            skipped = {each["key"] for each in pair.from_file(path, flush=True, verify=True).problems}
-            # Everwrite lacks the BITOP DIFF of Redis 8.
-            assert skipped == ({"either"} if redis.version >= (8, 2) else set())
-            assert [each for each in pair.from_server(verify_only=True).problems if each["key"] not in skipped] == []
+            assert pair.from_file(path, flush=True, verify=True).problems == []
+            assert pair.from_server(verify_only=True).problems == []
         if base:
             shutil.copy(base, tmp_path)
             assert "the later writes" in pair.from_file(tmp_path / base.name, verify=True).problems[0]["reason"]

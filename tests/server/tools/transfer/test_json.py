@@ -106,6 +106,15 @@ def test_a_user_without_json_set_is_warned(transfer):
     assert "lacks +json.set" in report.warnings[0]
 
 
+@pytest.mark.parametrize(("base", "left"), [("redis-7.4", [b"[]", LATER]), ("redis-8.8", [None, -2])])
+def test_a_logged_delete_empties_a_document_as_its_server_did(transfer, tmp_path, base, left):
+    log = f"json.set doc $ [1] / pexpireat doc {LATER} / json.del doc $[0]"
+    commands = b"".join(request(*each.split()) for each in log.split("/"))
+    (tmp_path / "log").write_bytes((FILES / f"{base}.rdb").read_bytes() + commands)
+    assert transfer.from_file(tmp_path / "log").problems == []
+    assert [decode(transfer.ours.ask(name, "doc")) for name in ("json.get", "pexpiretime")] == left
+
+
 def test_logged_edits_are_replayed(transfer, tmp_path):
     log = 'json.set doc $ {"n":1,"a":[]} / json.numincrby doc $.n 2 / json.arrappend doc .a null / rename doc moved'
     (tmp_path / "log").write_bytes(b"".join(request(*each.split()) for each in log.split("/")))

@@ -22,6 +22,7 @@ WRITES = """
     hsetex HASH pxat TIME fields 1 WORD N / hgetdel HASH fields 1 WORD / msetex 1 STRING N pxat TIME
     xadd STREAM * f WORD / xadd STREAM maxlen ~ 50 * f WORD / xgroup create STREAM g 0 mkstream / xtrim STREAM maxlen 9
     xreadgroup group g WORD count 2 streams STREAM > / xautoclaim STREAM g WORD 0 0 count 1 / pfadd sketch WORD
+    xadd STREAM maxlen ~ 5 limit 200 * f WORD / xadd STREAM idmp p WORD * f WORD / xtrim STREAM maxlen 3 acked|delref
     pexpireat ANY TIME / persist ANY / del ANY ANY / rename s1|s2 STRING / rename l1 l2 / move ANY DB
     copy h1 h2 db DB replace / publish channel WORD
     eval "redis.call('incr', KEYS[1]); return redis.call('rpush', KEYS[2], 1)" 2 count LIST
