@@ -137,6 +137,7 @@ def test_a_torn_replica_waits_for_a_lost_one_until_that_starts_empty():
     assert region.world.counts["emptied directories"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_follower_catches_up_past_damage_in_the_retained_log(fault):
     region, leader, second, third = started()
@@ -190,7 +191,7 @@ def assert_journalled(region, intact, expected):
 
 
 @pytest.mark.parametrize("seed", seeds(10, 1))
-@pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.soak)])
 @pytest.mark.parametrize("state", ["in memory", "restarted", "flushed", "log cut"])
 def test_writes_that_a_snapshot_forgets_are_journalled_and_not_merged(state, role, seed):
     region, leader, second, third = started(seed=seed)

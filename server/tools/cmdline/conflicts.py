@@ -9,8 +9,16 @@ from urllib.parse import quote, urlencode
 
 import click
 
+from everwrite.crdt.database_keys import (
+    database_number,
+    database_of,
+    database_prefix,
+    instance_id,
+    is_regional_id,
+    without_generation,
+)
 from everwrite.errors import ConfigError, ServerError
-from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.node_api import call_node, node_option, tls_prefix
 from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import plural
@@ -175,6 +183,9 @@ def restore(names: tuple[str, ...], address: str) -> None:
         replaces = found["rule"] in WHOLE_KEY_RULES
         if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
             raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
+        if database_of(key):
+            _restore_in_database(address, found, replaces=replaces)
+            continue
         if found["type"] != "string":
             # Even without its content: the key may still have it, beside what shows.
             content = json.dumps(found.get("content") or []).encode()
@@ -184,6 +195,30 @@ def restore(names: tuple[str, ...], address: str) -> None:
             continue
         call_node(address, "DELETE" if value is None else "PUT", path, None if value is None else _bytes(value))
         echo_line(f"{_shown(found['key'])} is {'deleted' if value is None else _shown(value)}")
+
+
+def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None:
+    """Restore a key through the node's Redis port, because HTTP serves only database 0."""
+    import msgspec
+
+    from everwrite.server.tools.cmdline.backup import _client
+
+    stored, value = _bytes(conflict["key"]), conflict["loser"]["value"]
+    database, node = database_of(stored), call_node(address, "GET", "/v1/status")
+    number, key = database_number(database), stored[len(database_prefix(database)) :]
+    if is_regional_id(database) and without_generation(database) != instance_id(number, node["region"]):
+        raise ServerError(f"{address}: {conflict['id']} is in another region's instance of database {number}")
+    redis = f"{address.removeprefix('https://').rpartition(':')[0]}:{node['ports']['redis']}"
+    with _client(redis, number, tls=bool(tls_prefix(address))) as client:
+        if conflict["type"] != "string":
+            content = msgspec.msgpack.encode([[*map(_bytes, element)] for element in conflict.get("content") or []])
+            if not client.execute("EW.REINSTATE", key, conflict["type"], content, *["REPLACE"] * replaces):
+                raise ServerError(f"{address}: the value of {conflict['id']} was too large to be kept")
+        elif value is None:
+            client.execute("DEL", key)
+        else:
+            client.execute("SET", key, _bytes(value))
+    echo_line(f"{_shown_bytes(key)} in database {number} is restored")
 
 
 def _is_json_path(conflict: Any) -> bool:
