@@ -112,6 +112,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit."
+      - alert: EverwriteStorageDamaged
+        expr: everwrite_storage_damaged == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has damaged data that it has not repaired: see everwrite status."
       - alert: EverwriteBackupOld
         expr: time() - max by (job) (everwrite_backup_timestamp_seconds) > min by (job) (everwrite_backup_max_age_seconds > 0)
         for: 5m

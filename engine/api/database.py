@@ -47,11 +47,13 @@ from everwrite.crdt.stability import Stability
 from everwrite.crdt.version_vector import VersionVector
 from everwrite.errors import (
     ClosedError,
+    CorruptionError,
     LogCutError,
     NotAnIntegerError,
     OverflowError,
     ProtocolError,
     ReadOnlyError,
+    StorageError,
     shown_key,
 )
 from everwrite.fs.files import Files
@@ -718,6 +720,21 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
 
     def reclaim(self) -> bool:
         """One step of the compaction thread: expired keys, table files, disk space. Returns whether there is more."""
+        try:
+            return not (self._is_damaged and self._is_damaged()) and self._reclaim()
+        except StorageError as error:
+            unreadable = isinstance(error, CorruptionError) or str(error.strerror).startswith("reading")
+            if self._is_damaged is None or not unreadable or ".table" not in str(error):
+                raise
+        return False
+
+    _is_damaged: Callable[[], bool] | None = None
+
+    def tolerate_damage(self, is_damaged: Callable[[], bool]) -> None:
+        """For a caller that repairs tables: damage does not stop writes, and compaction waits while `is_damaged()`."""
+        self._is_damaged = is_damaged
+
+    def _reclaim(self) -> bool:
         more = False
         # Expired keys stay hidden until the disk has space; `close` may overtake this thread.
         with suppress(ReadOnlyError, ClosedError):

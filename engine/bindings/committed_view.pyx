@@ -8,7 +8,7 @@ from libc.stdint cimport uint64_t
 from everwrite.bindings.frozen cimport FrozenStore
 from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport vector_covers
-from everwrite.crdt.partitions cimport leaf_set_free
+from everwrite.crdt.partitions cimport leaf_set_bytes, leaf_set_free
 from everwrite.crdt.write_ranges cimport WriteRanges
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport flushed_checkpoint, restore_checkpoint
@@ -18,6 +18,7 @@ from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, reader_left, reader_of
 
 from everwrite.errors import LogCutError
+from everwrite.replica.resync import range_batches
 
 __all__ = ["CommittedView"]
 
@@ -58,13 +59,29 @@ cdef class CommittedView:
 
     def resync_batches(self, *arguments, **options):
         """As `Store.resync_batches`, after empty byte strings while it replays the log. It closes the view."""
-        cdef uint64_t end = self.store.keyspace.log.wal.end
         try:
-            while self._advance() and self.reader.position < end:
-                yield b""
+            yield from self.catch_up()
             yield from self.snapshot.resync_batches(*arguments, **options)
         finally:
             self.close()
+
+    def catch_up(self):
+        """Replay the committed log as far as it reaches now. Yields an empty byte string between the steps."""
+        cdef uint64_t end = self.store.keyspace.log.wal.end
+        while self._advance() and self.reader.position < end:
+            yield b""
+
+    def extent(self):
+        """After `catch_up`: the applied vector, the horizon, and a bit mask of the leaves that may lack keys."""
+        unfilled = int.from_bytes(leaf_set_bytes(&self.snapshot.keyspace.unfilled), "little")
+        if self.blocked_at and self.reader.position < self.store.keyspace.marked_at:
+            unfilled = -1   # the store has gained or lost partitions since
+        return self.snapshot.applied_dict(), self.snapshot.horizon_dict(), unfilled
+
+    def range_batches(self, bytes start not None, bytes stop not None, bytes leaves not None):
+        """After `catch_up`: batches of the durable states with entry keys in [start, stop) and in a bitmap's leaves."""
+        self.store.durable_vector_now()
+        return range_batches(self.snapshot.keyspace, start, stop, leaves)
 
     def close(self):
         """Release the memory and the files. A later call of another method starts anew."""
@@ -91,13 +108,16 @@ cdef class CommittedView:
     cdef bint _advance(self) except -1:
         """Replay a portion of the log. Returns whether more can be replayed now."""
         cdef Keyspace source = self.store.keyspace
+        cdef int status
         if self.rolled_back_end != source.rolled_back_end:
             self.close()
         while True:
             try:
                 if self.snapshot is None:
                     self._open()
-                source.errors.check(source.write_log(False))
+                with nogil:
+                    status = source.write_log(False)
+                source.errors.check(status)
                 return self._replay(self._uncommitted())
             except LogCutError:
                 self.close()

@@ -666,3 +666,15 @@ def check_frames(WalReader reader not None, uint64_t limit):
             status = 1
     check(status)
     return frames, malformed
+
+
+def skip_frames(WalReader reader not None, uint64_t limit, uint64_t size):
+    """Verify the checksums of about `size` bytes of frames below `limit`. Returns the position after them."""
+    cdef uint64_t end = reader.position + size
+    cdef Slice payload
+    cdef int status = 1
+    with nogil:
+        while status == 1 and reader.position < end:
+            status = reader.next(limit, &payload)
+    check(status)
+    return reader.position

@@ -3,13 +3,13 @@
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.crdt.change cimport Change, change_check, change_parse
-from everwrite.crdt.clock cimport Dot, Vector, vector_raise
+from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_raise
 from everwrite.keys.change_log cimport (
     FRAME_CHANGES, FRAME_CLAIM, FRAME_GAP, FRAME_HOLDINGS, FRAME_HORIZON, FRAME_JOIN, FRAME_PIECE, FRAME_PURGE,
     FRAME_STATE,
 )
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.keys.merge cimport apply_change
+from everwrite.keys.merge cimport apply_change, lacks_base, merge_change
 from everwrite.replica.holdings cimport forget_keys, mark_partitions
 from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_bytes,
@@ -118,6 +118,10 @@ cdef int _replay_changes(Keyspace keys, Reader* r) noexcept nogil:
         if r.failed or change_parse(body, &change) < 0 or change_check(&change) < 0:
             return fault_corrupt(b"log", 0, b"a change in the log can't be decoded")
         status = apply_change(keys, body)
+        if status == Status.ERR_GUARD and lacks_base(keys, &change) and keys.head.has_register:
+            # A table repair may have replaced an edit's base by a later write, to which the edit loses.
+            if dot_compare(keys.head.dot, change.dot) > 0:
+                status = merge_change(keys, &change)
         if status == Status.ERR_GUARD:
             return fault_corrupt(b"log", 0, b"a change in the log builds on one that is missing")
         if change.dot.timestamp > keys.clock.last:

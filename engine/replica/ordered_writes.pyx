@@ -166,10 +166,13 @@ cdef class OrderedWrites:
         cdef Keyspace keys = self.keys
         cdef WriteRanges writes = WriteRanges(ranges, bits)
         cdef bint held
+        cdef int status
         applied, known = self.store.applied_dict(), {*keys.void_writes.items}
         fresh = [item for item in writes.items if item not in known and applied.get(item[0], 0) > item[1]]
         if fresh:
-            keys.errors.check(keys.write_log(False))
+            with nogil:
+                status = keys.write_log(False)
+            keys.errors.check(status)
         held = fresh and log_has(keys, WriteRanges(fresh, bits), flushed_position(keys), keys.log.wal.written)
         if held:
             self.roll_back(fresh, bits)

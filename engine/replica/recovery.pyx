@@ -132,8 +132,8 @@ cdef bytes ledger_name(store_id):
 
 cdef bint _has_ledger(Keyspace keys, store_id) except -1:
     name = ledger_name(store_id)
-    # A damaged table must not keep the store from opening.
-    return keys.load(SPACE_SYSTEM, bytes_slice(name)) == 1
+    # A damaged table must not keep the store from opening, and may hide a ledger.
+    return keys.load(SPACE_SYSTEM, bytes_slice(name)) != 0
 
 
 cdef int _replay(Keyspace keys, WalReader reader, store_id) except -1:

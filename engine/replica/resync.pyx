@@ -12,7 +12,9 @@ from everwrite.keys.elements cimport encode_state
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.holdings cimport unfilled_partitions
 from everwrite.storage.lsm cimport LsmIterator
-from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_of
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_slice, slice_compare, slice_of,
+)
 from everwrite.util.status cimport Status
 
 from everwrite.crdt.batch import CLAIM, SELECTED_CLAIM, STATES, encode_batch, encode_horizon
@@ -63,7 +65,8 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
             if scope is not None and settled:
                 vector_load(&only, claim)
             start, count, large, looked = _collect_states(
-                keys, start, &held, settled, &only if scope is not None and settled else NULL, scope, &states
+                keys, start, bytes([SPACE_USER + 1]), &held, settled, &only if scope is not None and settled else NULL,
+                scope, &states,
             )
             data = states.data[: states.size] if states.size else b""
         finally:
@@ -96,6 +99,25 @@ def resync_batches(Keyspace keys, since, store_ids, partitions, int bits, progre
         body = bytes([bits]) + scope.bitmap + body
     kind = CLAIM if scope is None else SELECTED_CLAIM
     yield encode_batch(kind, spans, batches, body, resync=resync, index=batches)
+
+
+def range_batches(Keyspace keys, bytes start, bytes stop, bytes leaves):
+    """Yield batches of the states of all heads with entry keys in [start, stop), of user keys only in `leaves`."""
+    cdef PartitionSet scope = PartitionSet(leaves, LEAF_BITS, keys.placement)
+    cdef Buffer states
+    resync, index, stop = _name_resync(keys), 0, min(stop, bytes([SPACE_USER + 1]))
+    while start is not None:
+        buffer_init(&states)
+        try:
+            start, count, large, _ = _collect_states(keys, start, stop, &keys.nothing, False, NULL, scope, &states)
+            bodies = [(count, states.data[: states.size] if states.size else b"")]
+        finally:
+            buffer_free(&states)
+        if large is not None:
+            bodies += [(1, as_body([part])) for part in split_state(large)]
+        for count, body in bodies:
+            yield encode_batch(STATES, [], count, body, resync=resync, index=index)
+            index += 1
 
 
 cdef object wanted_partitions(Keyspace keys, store_ids, partitions, int bits):
@@ -135,9 +157,10 @@ def _name_resync(Keyspace keys):
 
 
 cdef object _collect_states(
-    Keyspace keys, bytes start, const Vector* held, bint settled, const Vector* only, PartitionSet scope, Buffer* body
+    Keyspace keys, bytes start, bytes stop, const Vector* held, bint settled, const Vector* only, PartitionSet scope,
+    Buffer* body,
 ):
-    """States of the next RESYNC_KEYS keys from the entry key `start` on, or RESYNC_BATCH bytes of them.
+    """States of the next RESYNC_KEYS keys with entry keys in [start, stop), or RESYNC_BATCH bytes of them.
 
     Returns (next start or None, count, large one, keys looked at).
 
@@ -153,7 +176,7 @@ cdef object _collect_states(
     cdef bint large = False
     cdef bint lacks
     cdef Dot none
-    cdef Slice first = slice_of(<const uint8_t*>start, len(start))
+    cdef Slice first = slice_of(<const uint8_t*>start, len(start)), end = slice_of(<const uint8_t*>stop, len(stop))
     cdef int status
     cdef size_t i
     none.origin = 0
@@ -166,7 +189,7 @@ cdef object _collect_states(
         status = Status.ERR_MEMORY if it == NULL else keys.lsm.seek(it, first)
         while status == 1:
             stored = keys.lsm.key(it)
-            if stored.data[0] > SPACE_USER or body.size >= RESYNC_BATCH or looked == RESYNC_KEYS:
+            if slice_compare(stored, end) >= 0 or body.size >= RESYNC_BATCH or looked == RESYNC_KEYS:
                 break
             looked += 1
             if scope is not None and not scope.has_entry(stored):
@@ -202,7 +225,7 @@ cdef object _collect_states(
             whole = state.data[: state.size]
         if status == 1:
             stored = keys.lsm.key(it)
-            if stored.data[0] <= SPACE_USER:
+            if slice_compare(stored, end) < 0:
                 following = stored.data[: stored.size]
     finally:
         if it != NULL:

@@ -31,6 +31,7 @@ from everwrite.integrity.backup import copy_node_state
 from everwrite.integrity.inspection import Meter, check_file, check_log, check_table, fault_of, table_name
 from everwrite.integrity.report import Damage, Report
 from everwrite.integrity.salvage import Absences, SalvageStore, whole_frames, write_table
+from everwrite.integrity.table_salvage import scanned_blocks
 from everwrite.replica.identity import Identity, PlacementState, decode_identity, encode_identity
 from everwrite.storage import manifest as manifests
 from everwrite.storage.table_scan import TableScan
@@ -383,32 +384,8 @@ class _Rescue:
             said = table, table.number, table.number
             if not table.entries:
                 self._lose(f"{path}, how old the table is", b"", None)
-        entries = self._scanned_entries(scan, path, said[0])
+        entries = (entry for block in scanned_blocks(self.files, path, said[0], self._lose) for entry in block)
         return write_table(self.files, str(target), table.number, said[1:], entries)
-
-    def _scanned_entries(
-        self, scan: TableScan, path: str, known: manifests.TableInfo
-    ) -> Iterator[tuple[bytes, bytes | None]]:
-        """What a scan finds. What lies between the blocks, and behind the last one, is lost if it held entries.
-
-        `known`: what is known of the whole table; without `entries`, nothing.
-        """
-        end = count = 0
-        following = known.smallest
-        for offset, block_end, entries in scan:
-            if offset > end:
-                self._lose(f"{path}, bytes {end} to {offset}", following, entries[0][0])
-            yield from entries
-            end = block_end
-            count += len(entries)
-            following = entries[-1][0] + b"\0"
-        beyond = known.largest + b"\0"
-        if not known.entries:
-            self._lose(f"{path}, from byte {end} on, if blocks lay there", following, None)
-        elif count == 0:
-            self._lose(f"{path}, the whole table", following, beyond)
-        elif following != beyond:
-            self._lose(f"{path}, from byte {end} on", following, beyond)
 
     def _lose(self, what: str, first: bytes, following: bytes | None) -> None:
         end = "the end" if following is None else f"before {shown_key(following)}"

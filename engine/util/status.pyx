@@ -1,8 +1,8 @@
 """Native status codes become exceptions here, and nowhere else."""
 
-from libc.errno cimport errno
+from libc.errno cimport EDQUOT, EMFILE, ENFILE, ENOSPC, errno
 from libc.stdio cimport snprintf
-from libc.string cimport memcpy, strncpy
+from libc.string cimport memcpy, strncpy, strstr
 
 import errno as errno_numbers
 import os
@@ -46,11 +46,30 @@ cdef void _fill(const char* path, const char* reason) noexcept nogil:
     fault.reason[sizeof(fault.reason) - 1] = 0
 
 
+# Shared by all threads without a lock: a torn path only delays a repair until the next failed read.
+cdef char faulty_table[512]
+cdef unsigned long long table_faults = 0
+
+
+cdef void _note_table(const char* path) noexcept nogil:
+    global table_faults
+    if strstr(path, b".table") != NULL:
+        strncpy(faulty_table, path, sizeof(faulty_table) - 1)
+        table_faults += 1
+
+
+def last_table_fault():
+    """The number of failed operations on table files in this process, and the path of the latest one."""
+    return table_faults, os.fsdecode(<bytes>faulty_table)
+
+
 cdef int fault_io(const char* path, const char* what) noexcept nogil:
     """Remember `errno` with what was being done to which file. Returns ERR_IO."""
     last_fault().error_number = errno
     last_fault().offset = 0
     _fill(path, what)
+    if errno != ENOSPC and errno != EDQUOT and errno != EMFILE and errno != ENFILE:
+        _note_table(path)
     return Status.ERR_IO
 
 
@@ -59,6 +78,7 @@ cdef int fault_corrupt(const char* path, unsigned long long offset, const char* 
     last_fault().error_number = 0
     last_fault().offset = offset
     _fill(path, reason)
+    _note_table(path)
     return Status.ERR_CORRUPT
 
 

@@ -4,25 +4,28 @@ Opening: the store first (it holds the lock on the data), then all ports, and on
 there the node accepts and dials. Closing in reverse: no new clients, replies finished, the log pushed
 to the peers for a bounded moment, then the store.
 
-Invariant: after the store has failed, nothing is served any more: the process ends with an error.
+Invariant: after the store has failed, nothing is served any more: the process ends with an error, or, if
+the cause is a damaged table, repairs it and assembles a new node.
 """
 
 from __future__ import annotations
 
+import gc
+import itertools
 import logging
 import math
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 import trio
 
 import everwrite
-from everwrite.errors import EverwriteError, ReadOnlyError, StorageError
+from everwrite.errors import CorruptionError, EverwriteError, ReadOnlyError, StorageError
 from everwrite.server.common.process import systemd
 from everwrite.server.common.process.descriptors import raise_descriptor_limit
 from everwrite.server.common.process.name_lookups import NameLookups
@@ -32,6 +35,8 @@ from everwrite.server.common.settings.node_config import cluster_port
 from everwrite.server.common.util.addresses import split_address
 from everwrite.server.common.util.cadence import next_beat, poll_interval
 from everwrite.server.common.util.native_loop import NativeLoop
+from everwrite.server.control.healing.closed_store import ClosedStoreRepair
+from everwrite.server.control.healing.healer import HealingRecord
 from everwrite.server.control.region_health.agent_check import AgentCheck
 from everwrite.server.control.region_health.endpoints import own_listeners
 from everwrite.server.control.rings.ring_keeper import RingKeeper
@@ -78,12 +83,13 @@ class Node:
         store: everwrite.Database,
         lab: LabHost | None = None,
         load: Callable[[], NodeConfig] | None = None,
+        healing: HealingRecord | None = None,
     ) -> None:
         self.config = config
         self.store = store
         self.state = "starting"
         self.ports: dict[str, int] = {}
-        self.core = core = Core(config, store)
+        self.core = core = Core(config, store, healing)
         budget = descriptor_budget(config)
         self.redis = redis = RedisServer(self, core, budget)
         self.messaging = messaging = Messaging(core, redis)
@@ -110,6 +116,7 @@ class Node:
         self._nursery: trio.Nursery | None = None
 
     def _connect_commands(self) -> None:
+        self.redis.frontend.set_damage_handler(self.core.healer.suspect)
         self.redis.connect(
             pubsub=self.messaging.pubsub,
             wait_for_regions=self.messaging.wait_for_regions,
@@ -272,6 +279,7 @@ class Node:
             self.redis.access, self.messaging.pubsub, self.web.backups, keeper, failover.auto_join,
             self.web.monitor, self.web.big_keys, self.web.address_lookup, regions.databases, regions.standby,
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
+            self.core.healer, self.web.scrubber, self.web.repairs,
         )  # fmt: skip
         return [part.run for part in parts if part is not None]
 
@@ -290,12 +298,14 @@ class Node:
             if store.failed_with is not None:
                 self._raise_failure()
             self.core.clock.check()
+            self.core.healer.poll()
             self.redis.access.review()
             store.set_log_eviction(self.core.replicator.peers_keep_up(trio.current_time()))
             self.messaging.sweep_waits()
             self.redis.control.idle_clients.sweep(trio.current_time())
             # On a full disk expired keys stay, unseen, until there is space to write down that they are gone.
-            with suppress(ReadOnlyError):
+            # Those in a damaged table stay until its repair.
+            with suppress(ReadOnlyError, CorruptionError):
                 while self._remove_dead():
                     await trio.lowlevel.checkpoint()
                     self.core.clock.check()
@@ -309,7 +319,7 @@ class Node:
         return self.messaging.transport.expire(REAP_KEYS_MAX, until_ms) >= REAP_KEYS_MAX or more
 
     def _raise_failure(self) -> None:
-        self.state = "failed"
+        self.state = "draining" if self.state == "draining" else "failed"
         failure = self.store.failed_with
         raise StorageError(
             f"the store in {self.config.data} has failed and serves nothing until the node is started again: "
@@ -394,10 +404,31 @@ async def run_node(
     """
     raise_descriptor_limit()
     trio.socket.set_custom_hostname_resolver(NameLookups())
+    repair = ClosedStoreRepair(config)
+    for restarted in itertools.count():
+        node = store = None
+        if restarted:
+            gc.collect()  # the old store's caches
+        try:
+            async with _opened(config) as store:
+                list(store.system_items(b""))  # a node must not start half-way on damaged ones
+                check_folder(store)
+                node = Node(config, store, lab, load, repair.record)
+                await node.run(task_status=task_status)
+            return
+        except Exception as error:
+            if (node is not None and node.state == "draining") or not await repair.recover(error):
+                raise
+        logger.warning("starting again after a damaged table has stopped the node [event=restarting]")
+        if node is not None and node.state != "starting":
+            task_status = trio.TASK_STATUS_IGNORED
+
+
+@asynccontextmanager
+async def _opened(config: NodeConfig) -> AsyncIterator[everwrite.Database]:
     store = await trio.to_thread.run_sync(lambda: _open(config))
     try:
-        check_folder(store)
-        await Node(config, store, lab, load).run(task_status=task_status)
+        yield store
     except BaseException:
         with trio.CancelScope(shield=True):
             try:

@@ -19,6 +19,7 @@ from tests.simulation.relayed import RelayScenario
 from tests.simulation.scenario import MakeDisk, Scenario
 from tests.simulation.sharded import ShardScenario
 from tests.simulation.storage import StorageScenario, StorageTransactionScenario
+from tests.simulation.table_faults import TableScenario, TableTransactionScenario
 from tests.simulation.transactions import TransactionScenario
 
 MODES: Final = {
@@ -26,6 +27,7 @@ MODES: Final = {
     "relayed": RelayScenario, "regions": RegionsScenario, "policies": PoliciesScenario, "clocks": ClockScenario,
     "bandwidth": BandwidthScenario, "expiry": ExpiryScenario, "leases": LeaseScenario,
     "transactions": TransactionScenario, "storage": StorageScenario, "storage-transactions": StorageTransactionScenario,
+    "tables": TableScenario, "tables-transactions": TableTransactionScenario,
 }  # fmt: skip
 STORES: Final[dict[str, MakeDisk]] = {"engine": EngineDisk, "model": ModelDisk}
 

@@ -8,6 +8,8 @@ from typing import Final
 
 from everwrite.fs.files import Files
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.integrity.inspection import table_name
+from everwrite.storage import manifest
 
 REAL_FAULTS: Final = ("bit flip", "truncation", "zeroed block", "missing file")
 FAULTS: Final = (*REAL_FAULTS, "read error")  # which needs `MemoryFiles`
@@ -29,6 +31,12 @@ def paths_of(files: Files, directory: str, pattern: str) -> list[str]:
     folder, _, name = f"{directory}/{pattern}".rpartition("/")
     names = files.listdir(folder) if files.exists(folder) else []
     return [f"{folder}/{each}" for each in sorted(names) if fnmatch(each, name)]
+
+
+def table_paths(files: Files, directory: str = "/data") -> list[str]:
+    """The table files in a store's manifest, oldest first. table_faults.py damages these."""
+    stored = manifest.load(files, f"{directory}/tables/manifest") or manifest.Manifest()
+    return [f"{directory}/tables/{table_name(info.number)}" for info in reversed(stored.tables)]
 
 
 def damage(files: Files, path: str, fault: str, random: Random, *, tail: bool = False) -> None:

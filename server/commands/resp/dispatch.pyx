@@ -20,7 +20,7 @@ from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_reserve, put_bytes, slice_of, store_u64,
 )
 from everwrite.util.decimals cimport parse_integer
-from everwrite.util.status cimport Status, last_fault
+from everwrite.util.status cimport Fault, Status, last_fault
 
 cdef enum:
     NAME_BYTES_MAX = 24
@@ -204,6 +204,10 @@ cdef void _refuse_large_group(Call* call, size_t mark) noexcept nogil:
         reply_error(call.reply, b"ERR the writes exceed the 144 MiB of an atomic group; nothing was done")
 
 
+cdef inline bint _has_failed_read(const Fault* fault) noexcept nogil:
+    return fault.refused == Status.ERR_CORRUPT or fault.refused == Status.ERR_IO
+
+
 cdef bint _admit(Store store, const Command* command, Call* call) noexcept nogil:
     """Check a command against the limits on live data, and record its use of keys. False: the error was replied."""
     # As in Redis, a script that has begun to write is not stopped half-way.
@@ -223,6 +227,7 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     cdef bint groups = command.atomic and not store.keyspace.atomic
     cdef bint writes = command.family == Family.FAMILY_WRITE or command.atomic
     cdef int status = Status.OK
+    cdef Fault* fault = last_fault()
     call.command = command
     call.scratch.size = 0
     call.aborted = False
@@ -233,10 +238,14 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     if groups:
         status = atomic_begin(store.keyspace)
     if status == Status.OK:
-        if writes and call.depth == 0:
-            last_fault().offset = 0
-        command.run(store, call)
-        if writes and last_fault().offset == GROUP_BYTES_LIMIT:
+        if call.depth == 0:
+            fault.offset = fault.refused = 0
+        if not _has_failed_read(fault):
+            command.run(store, call)
+        if _has_failed_read(fault):
+            # Another replica would have succeeded, so a transaction or script must not go on without this command.
+            call.aborted, status = True, fault.refused
+        elif writes and fault.offset == GROUP_BYTES_LIMIT:
             _refuse_large_group(call, mark)
         if groups and (call.reply.failed or call.aborted):
             atomic_rollback(store.keyspace)
@@ -245,6 +254,8 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)
+        if call.depth == 0:
+            fault.refused = 0
     if call.observe != NULL:
         call.observe(call.observer, store, call, mark, store.keyspace.last_timestamp() != before)
 

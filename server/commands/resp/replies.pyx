@@ -13,9 +13,11 @@ cdef void _reply_fault(Reply* reply, int status) noexcept nogil:
     cdef char text[900]
     cdef Fault* fault = last_fault()
     cdef size_t i
+    fault.refused = status  # for `run_checked`
     if status == Status.ERR_CORRUPT:
         snprintf(text, sizeof(text), b"ERR stored data is damaged: %s at byte offset %llu: %s; "
-                 b"restore the file from a replica or a backup", fault.path, fault.offset, fault.reason)
+                 b"`everwrite status` shows the affected keys and their repair from a replica",
+                 fault.path, fault.offset, fault.reason)
     else:
         snprintf(text, sizeof(text), b"ERR can't read stored data: %s: %s: %s", fault.path, fault.reason,
                  strerror(fault.error_number))

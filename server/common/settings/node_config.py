@@ -696,6 +696,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         msgspec.Meta(ge=0, le=10**9, description="Age limit of the retained log; 0: no limit."),
     ] = 0
+    scrub_bytes_per_second: Annotated[
+        int, msgspec.Meta(ge=0, le=1 << 40, description="Rate at which the background scrub reads files; 0: no scrub.")
+    ] = 8 << 20
+    scrub_interval_seconds: Annotated[
+        int, msgspec.Meta(ge=1, le=10**9, description="Pause between two passes of the background scrub.")
+    ] = 6 * 3600
 
     def __post_init__(self) -> None:
         if not self.node:

@@ -31,7 +31,7 @@ from everwrite.server.replication.replicator.transport import Transport
 from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum.remote import Remote
 
-__all__ = ["LocalComparing", "LocalRegions", "LocalRepairs", "LocalRing"]
+__all__ = ["LocalComparing", "LocalRegions", "LocalRing"]
 
 
 class LocalRing:
@@ -99,22 +99,6 @@ class LocalRing:
     def forget(self, request: driver.Request) -> None:
         """Nobody waits for a change any more."""
         self._replicator.membership.forget(request)
-
-
-class LocalRepairs:
-    """What `repair_routes.RepairHost` asks for, of a running node."""
-
-    def __init__(self, replicator: Replicator, transport: Transport) -> None:
-        self._replicator = replicator
-        self._transport = transport
-
-    def start(self, *, dry_run: bool, thorough: bool) -> bool:
-        """Begin one; False when one is under way."""
-        return self._transport.repair(dry_run=dry_run, thorough=thorough)
-
-    def status(self) -> dict[str, Any]:
-        """What the last one has found."""
-        return self._replicator.filling.repairs.status()
 
 
 class LocalComparing:

@@ -24,7 +24,7 @@ from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
 from everwrite.server.replication.protocol.membership import Link, Membership
 from everwrite.server.replication.protocol.messages import FeatureNews, Hello, Message
 
-__all__ = ["Feature", "Features"]
+__all__ = ["Feature", "Features", "was_active"]
 
 
 class Feature(enum.IntFlag):
@@ -41,10 +41,16 @@ class Feature(enum.IntFlag):
     HOME_SEALS = 256  # generations of global databases
     JSON = 512
     REPLICA_GROUPS = 2048  # rings whose nodes form groups
+    REFETCH = 8192  # key ranges for the repair of damaged tables
 
 
 CLUSTER_WIDE: Final = int(
-    Feature.REDIS_TYPES | Feature.STRING_EDITS | Feature.REPLACEMENTS | Feature.HOME_SEALS | Feature.JSON
+    Feature.REDIS_TYPES
+    | Feature.STRING_EDITS
+    | Feature.REPLACEMENTS
+    | Feature.HOME_SEALS
+    | Feature.JSON
+    | Feature.REFETCH
 )
 # What every release that marks a cluster as new has. The mark outlives an upgrade, so it cannot vouch for more.
 _OF_NEW_CLUSTER: Final = int(Feature.REDIS_TYPES)
@@ -53,6 +59,12 @@ _NEW_CLUSTER: Final = 1 << 31
 
 # By region and node, the wall clock time and the features of its newest hello.
 _Advertisements = Mapping[tuple[str, str], tuple[int, int]]
+
+
+def was_active(storage: RingStorage, feature: Feature) -> bool:
+    """Whether `feature` was active when the node last ran. Raises what loading `storage` raises."""
+    saved = storage.load()
+    return saved is not None and bool(msgspec.msgpack.decode(saved, type=int) & feature)
 
 
 class Features:

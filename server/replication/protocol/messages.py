@@ -44,6 +44,8 @@ __all__ = [
     "Receipt",
     "Reconcile",
     "Reconciling",
+    "Refetch",
+    "Refetched",
     "Relayed",
     "Reroute",
     "Resync",
@@ -502,6 +504,33 @@ class Monitor(msgspec.Struct, array_like=True, frozen=True, tag=39):
     """In place of a `Hello`, from a node of the region: this is a monitor connection, for busy signals."""
 
 
+class Refetch(msgspec.Struct, array_like=True, frozen=True, tag=41):
+    """In place of a `Hello`, from a node with damaged tables: asks for the next states of the heads in [first, stop).
+
+    `leaves`: a bitmap of the wanted Merkle leaves, under the encoded rule `placement`.
+    """
+
+    first: bytes
+    stop: bytes
+    leaves: Annotated[bytes, msgspec.Meta(max_length=2048)]
+    placement: bytes
+
+
+class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
+    """The answer to a `Refetch`, which is repeated while there is `more`.
+
+    A `batch` has committed states of the `leaves` that the speaker holds in full, as of the vectors `applied` and
+    `horizon`. `refused`: why the speaker cannot send the rest of the range.
+    """
+
+    more: bool
+    batch: bytes = b""
+    leaves: Annotated[bytes, msgspec.Meta(max_length=2048)] = b""
+    applied: Vector = {}
+    horizon: Vector = {}
+    refused: Annotated[str, msgspec.Meta(max_length=1024)] = ""
+
+
 Message = (
     Hello
     | Batch
@@ -542,11 +571,13 @@ Message = (
     | TenureNews
     | Commits
     | Monitor
+    | Refetch
+    | Refetched
 )
 
 # What takes time or memory to handle, and what may change the ring: others are let run after one of them, and what
 # follows is taken with the quorums of the new ring.
-HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile, Reconciling)
+HEAVY: Final = (Batch, Relayed, Pull, Ask, Answer, RingNews, RingVote, Reconcile, Reconciling, Refetch)
 # What makes no link begin or end. Where one of the last two tells something new, `Gateways` notices that itself.
 CALM: Final = (
     Batch, Ack, Ask, Answer, Forward, Forwarded, Changed, Probe, Receipt, LeaseRequest, LeaseGrant, Heartbeat, RingNews,

@@ -42,6 +42,7 @@ from everwrite.server.replication.protocol.messages import (
     Receipt,
     Reconcile,
     Reconciling,
+    Refetch,
     Relayed,
     Reroute,
     Resync,
@@ -93,6 +94,7 @@ class State(enum.Enum):
     PULLING = "pulling"
     RESYNCING = "resyncing"
     POSITIONING = "positioning"
+    REFETCHING = "refetching"
     CLOSED = "closed"
 
 
@@ -173,6 +175,12 @@ TRANSITIONS: Final[dict[Role, dict[State, dict[Event, State]]]] = {
         State.AWAIT_HELLO: {
             Hello: State.STREAMING,
             Monitor: State.CLOSED,
+            Refetch: State.REFETCHING,
+            Goodbye: State.CLOSED,
+            Local.CLOSE: State.CLOSED,
+        },
+        State.REFETCHING: {
+            Refetch: State.REFETCHING,
             Goodbye: State.CLOSED,
             Local.CLOSE: State.CLOSED,
         },

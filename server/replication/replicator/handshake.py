@@ -20,7 +20,7 @@ from everwrite.server.replication.protocol.messages import (
 )
 from everwrite.server.replication.protocol.peer import Peer, PeerTable
 from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
-from everwrite.server.replication.protocol.protocol import Identity, Role, check_greeting
+from everwrite.server.replication.protocol.protocol import Identity, Role, State, check_greeting
 from everwrite.server.replication.protocol.receiver import Receiver
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.rollback_guard import OwnLog
@@ -66,7 +66,8 @@ class Handshake:
         connection = self.dialler.take_number()
         session = Session(connection, Role.SENDER, identity, now)
         for old in list(self.path.links.values()):
-            if old.session.hello is None and old.session.role is Role.SENDER and old.session.identity == identity:
+            ungreeted = old.session.hello is None and old.session.state is not State.REFETCHING
+            if ungreeted and old.session.role is Role.SENDER and old.session.identity == identity:
                 self.links.refuse(now, old, "replaced", f"peer {identity} has connected anew", quiet=True)
         self.path.add(Sender(session, self.store, self.links.settings_for(identity)))
         return connection

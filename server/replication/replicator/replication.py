@@ -59,6 +59,7 @@ from everwrite.server.replication.protocol.messages import (
     Receipt,
     Reconcile,
     Reconciling,
+    Refetch,
     Subscriptions,
     SubscriptionsAck,
     TenureNews,
@@ -85,6 +86,7 @@ from everwrite.server.replication.replicator.link_driver import LinkDriver
 from everwrite.server.replication.replicator.links import Links
 from everwrite.server.replication.replicator.log_order import LogOrder
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
+from everwrite.server.replication.replicator.refetch import RefetchSource
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.relays import Relays
 from everwrite.server.replication.replicator.state_gate import StateGate
@@ -159,6 +161,7 @@ class Replicator:
         self._log_order = LogOrder(store, self._backfills, self._emit, self._unsteady)
         self._state_gate = StateGate(store, self.membership, self.region, self._backfills)
         self._fill_horizon = FillHorizon(store)
+        self._refetches = RefetchSource(self.membership)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
         reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
         self.filling = Filling(
@@ -521,6 +524,8 @@ class Replicator:
             self._link_ready(link)
         elif isinstance(message, Monitor):
             self.links.accept_monitor(now, link)
+        elif isinstance(message, Refetch):
+            self.path.send(link, [link.session.encode(self._refetches.answer(link.session, message))])
         elif isinstance(message, Goodbye):
             self.links.take_goodbye(now, link, message)
         elif isinstance(message, Probe):
@@ -574,7 +579,7 @@ class Replicator:
             self.tenures.gate.link_lost(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.link_lost(link)
-        for part in (self._relays, self._backfills, self._log_order):
+        for part in (self._relays, self._backfills, self._log_order, self._refetches):
             part.link_lost(link.session.connection)
         self._state_gate.link_lost(link)
 

@@ -126,6 +126,11 @@ class Journal:
                     self._entries = self._open(folder)
             store.before_flush = self.take
 
+    @property
+    def database(self) -> Database | None:
+        """The journal's own store, while it is open."""
+        return self._entries
+
     def _open(self, folder: Path) -> Database:
         entries = everwrite.open(
             folder, "always", memtable_bytes=MEMTABLE_BYTES, block_cache_bytes=MEMTABLE_BYTES, log_keep_bytes=0,

@@ -2,6 +2,8 @@
 
 The kernel reads the blocks into its page cache and reports no completion, so a parked command is dispatched again at
 growing intervals. Like one that waits for a quorum read, its connection is `asking`, and nothing of it has run.
+
+A command that meets a damaged table waits in the same way, until the node has repaired it or another node leads.
 """
 
 cimport cython
@@ -26,8 +28,11 @@ cdef class DiskWaits:
     cdef Buffer parked                  # of ParkedCommand
     cdef int64_t due_ns                 # the earliest of them; 0: there are none
     cdef uint64_t commands_parked
+    cdef object on_damage               # see `Frontend.set_damage_handler`
 
     # Whether the parsed command has to wait. `following`: the input behind it. Needs the store's lock.
     cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil
+    # The same for a command that has failed with `reply`, and has had no effect.
+    cdef bint park_failed(self, Connection* c, Slice reply) noexcept nogil
     # Make the connections ready that are due.
     cdef void resume(self) noexcept nogil

@@ -2,6 +2,7 @@
 
 cimport cython
 from libc.stdint cimport int64_t
+from libc.string cimport memcmp, strlen
 
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Command
@@ -18,6 +19,33 @@ cdef enum DiskWaitTuning:
     DISK_WAIT_NS_MAX = 1_000_000_000
     # Shared by the parked commands. Starting a read blocks once the device's queue is full.
     DISK_READS_MAX = 64
+    DAMAGE_POLL_NS = 10_000_000
+    DAMAGE_WAIT_NS_MAX = 1_500_000_000  # below the default request timeout, so that the client learns the cause
+
+
+cdef bint _park_until(DiskWaits waits, Connection* c, int64_t due_ns) noexcept nogil:
+    cdef ParkedCommand parked = ParkedCommand(c, due_ns)
+    if put_bytes(&waits.parked, &parked, sizeof(parked)) < 0:
+        return False
+    c.asking = True
+    waits.due_ns = min(waits.due_ns, due_ns) if waits.due_ns else due_ns
+    return True
+
+
+cdef bint _is_being_repaired(DiskWaits waits) noexcept with gil:
+    return waits.on_damage is not None and waits.on_damage()
+
+
+cdef bint _park_for_repair(DiskWaits waits, Connection* c) noexcept nogil:
+    cdef int64_t now = monotonic_ns()
+    c.disk_wait_ns = c.disk_wait_ns or now
+    if now - c.disk_wait_ns > DAMAGE_WAIT_NS_MAX or not _is_being_repaired(waits):
+        return False
+    return _park_until(waits, c, now + DAMAGE_POLL_NS)
+
+
+cdef inline bint _is_reply(Slice reply, const char* start) noexcept nogil:
+    return reply.size >= strlen(start) and memcmp(reply.data, start, strlen(start)) == 0
 
 
 @cython.final
@@ -33,12 +61,11 @@ cdef class DiskWaits:
         buffer_free(&self.parked)
 
     cdef bint park(self, Connection* c, const Command* command, Slice following) noexcept nogil:
-        cdef ParkedCommand parked
         cdef int64_t now, waited, interval
         cdef int others = self.parked.size // sizeof(ParkedCommand)
         cdef int reads_max = max(DISK_READS_MAX // (others + 1), 1)
         if not self.readahead.start(command, c.parser.args, c.parser.count, reads_max):
-            return False
+            return self.readahead.damaged and _park_for_repair(self, c)
         now = monotonic_ns()
         if c.disk_wait_ns == 0:
             c.disk_wait_ns = now
@@ -47,12 +74,12 @@ cdef class DiskWaits:
                 self.readahead.start_pipeline(following.data, following.size)
         waited = now - c.disk_wait_ns
         interval = max(waited // DISK_POLL_DIVISOR, <int64_t>others * DISK_POLL_NS_EACH, <int64_t>DISK_POLL_NS_MIN)
-        parked = ParkedCommand(c, now + interval)
-        if waited > DISK_WAIT_NS_MAX or put_bytes(&self.parked, &parked, sizeof(parked)) < 0:
-            return False
-        c.asking = True
-        self.due_ns = min(self.due_ns, parked.due_ns) if self.due_ns else parked.due_ns
-        return True
+        return waited <= DISK_WAIT_NS_MAX and _park_until(self, c, now + interval)
+
+    cdef bint park_failed(self, Connection* c, Slice reply) noexcept nogil:
+        if _is_reply(reply, b"-ERR can't read stored data") or _is_reply(reply, b"-ERR stored data is damaged"):
+            return _park_for_repair(self, c)
+        return False
 
     cdef void resume(self) noexcept nogil:
         cdef ParkedCommand* parked = <ParkedCommand*>self.parked.data

@@ -119,6 +119,18 @@ cdef inline bint _waits_for_disk(
     return executor.disk_waits.park(c, command, following)
 
 
+cdef inline bint _waits_for_repair(Executor executor, Connection* c, size_t reply_at, uint64_t before) noexcept nogil:
+    """Park the connection if its command has failed on a damaged table without any effect."""
+    if reply_at >= c.output.size or c.output.data[reply_at] != c'-':
+        return False
+    if executor.store.errors.failed or executor.store.keyspace.last_timestamp() != before:
+        return False
+    if not executor.disk_waits.park_failed(c, slice_of(c.output.data + reply_at, c.output.size - reply_at)):
+        return False
+    c.credit = 0    # its quorum read is repeated
+    return True
+
+
 cdef inline bint _may_change_muting(const Connection* c, const Command* command) noexcept nogil:
     """Whether a command has to wait for held replies, since they are sent or dropped by the mode at their release."""
     if command == NULL or command.family != Family.FAMILY_CONTROL or c.transaction.results.size:
@@ -613,6 +625,7 @@ cdef class Executor:
     ) noexcept nogil:
         """Whether the command at the start of `data` may run now; else it was forwarded, refused, or has to wait."""
         cdef int asked, detour = DETOUR_NONE
+        cdef size_t start
         cdef bint leased = self.leaders.governs(level, c.flags), catching_up = False
         if c.request_id and level and (c.tenure < self.leaders.tenure or not leased):
             # Its sender takes the seal of that tenure as proof that the command will not run any more.
@@ -653,7 +666,11 @@ cdef class Executor:
                 c.deadline_ns = 0
         else:
             self._lock()
+            start = c.output.size
             asked = self.reads.ask(c, level, data, size)
+            if _waits_for_repair(self, c, start, self.store.keyspace.last_timestamp()):
+                c.output.size = start
+                return False
             if asked == ASK_MIXED:
                 self.forwarder.gather(c, data, size)
                 return False
@@ -740,7 +757,9 @@ cdef class Executor:
                 self.python.hand_up(c, HANDED_BYTES_MAX, True)
             return
         self.took_long = command.long_
-        if self.script_scope.stale and self.script_scope.fetch(c, level):
+        if (self.script_scope.stale and self.script_scope.fetch(c, level)) or (
+            not (c.ticket and self.blocking.may_block[command.index]) and _waits_for_repair(self, c, first, before)
+        ):
             c.output.size = start
             c.replies -= 1
             c.commands -= 1

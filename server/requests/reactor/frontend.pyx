@@ -442,6 +442,10 @@ cdef class Frontend:
         self.levels.watchdog = watchdog
         (<BusyReplies>self.scripts.busy_handler).answer_kills = answer_kills
 
+    def set_damage_handler(self, on_damage):
+        """Call `on_damage()` when a command meets a damaged table. If it returns True, the command is retried."""
+        self.executor.disk_waits.on_damage = on_damage
+
     def set_homes(self, homes):
         """Say which keys are written in which region; see `Levels.set_homes`."""
         self.levels.set_homes(homes)

@@ -24,6 +24,7 @@ cdef class Readahead:
     cdef Pin pin
     cdef int started                    # reads that the current probe has found under way
     cdef int reads_max
+    cdef bint damaged                   # the current probe has met a damaged block
 
     cdef inline bint has_files(self) noexcept nogil:
         """False if the store is known to be all in its active memtable."""

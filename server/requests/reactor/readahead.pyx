@@ -53,7 +53,7 @@ cdef class Readahead:
         cdef KeyWalk walk = keys_begin(command, args, count)
         cdef unsigned long long hits = self.lsm.cache.hits
         cdef Slice stored
-        self.started, self.reads_max = 0, reads_max
+        self.started, self.reads_max, self.damaged = 0, reads_max, False
         self.lsm.set_cached_only(True)
         while self.started < reads_max and walk.found < PROBED_KEYS_MAX and keys_next(&walk):
             if (
@@ -90,11 +90,12 @@ cdef class Readahead:
         pin_release(&self.pin)
 
     cdef bint _probe(self, Slice* value) noexcept nogil:
-        """Whether `name` was found in memory. Errors are left for the command to meet."""
+        """Whether `name` was found in memory."""
         cdef int status
         set_errno(0)
         status = self.lsm.get(buffer_slice(&self.name), &self.pin, value)
         self.started += _is_being_read(status)
+        self.damaged |= status == Status.ERR_CORRUPT
         return status == 1
 
     cdef void _probe_elements(self, Slice key, const Slice* names, size_t count) noexcept nogil:
@@ -133,6 +134,7 @@ cdef class Readahead:
                 set_errno(0)
                 status = self.lsm.cache.fetch(table, number, &view)
                 self.started += _is_being_read(status)
+                self.damaged |= status == Status.ERR_CORRUPT
                 if status == Status.OK:
                     counted_release(view.holder)
         self.lsm.versions.release(version)

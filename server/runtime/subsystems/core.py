@@ -10,6 +10,7 @@ from everwrite.replica.store import clock_of
 from everwrite.server.common.placement.region_paths import Topology
 from everwrite.server.common.settings.config import NodeConfig
 from everwrite.server.common.settings.version import software_version
+from everwrite.server.control.healing.healer import Healer, HealingRecord
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.peer import PeerAddress
 from everwrite.server.replication.protocol.placement_agreement import choose_placement
@@ -25,7 +26,7 @@ __all__ = ["Core"]
 class Core:
     """A node's settings, store and sans-I/O replication state."""
 
-    def __init__(self, config: NodeConfig, store: everwrite.Database) -> None:
+    def __init__(self, config: NodeConfig, store: everwrite.Database, healing: HealingRecord | None = None) -> None:
         self.config = config
         self.store = store
         self.identity = Identity(config.cluster, config.region, config.node)
@@ -52,6 +53,7 @@ class Core:
         self.replicator.peers.own_address = announced_address(config)
         self.clock.check()
         self.membership = self.replicator.membership
+        self.healer = Healer(config, store, self.replicator, healing or HealingRecord())
 
     def reachable(self, kind: int | None = None) -> dict[str, list[str]]:
         """The reachable nodes of each other region; with `kind`, only those that answer such requests."""

@@ -77,6 +77,7 @@ class Failover:
             self.auto_join = AutoJoin(routing.ring, own_ring_node(config), RingFile(config.data, "joined"))
             self.readiness.add(self.auto_join.ready_reasons)
         replicator.leases.willing = self._may_lead
+        core.healer.changed = transport.review_leases
         self.failing = Failing(
             store,
             config.data,
@@ -90,4 +91,5 @@ class Failover:
 
     def _may_lead(self) -> bool:
         unwell = self._core.clock.write_refusal() or self._core.store.read_only_because or self.health.disk_failures()
-        return self._node.state != "draining" and not unwell and not self.health.slow_disk.declines
+        bad_disk = self.health.slow_disk.declines or self._core.healer.damaged
+        return self._node.state != "draining" and not unwell and not bad_disk

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from everwrite.server.common.settings.consistency import Level
-from everwrite.server.control.rings.ring_host import LocalRepairs, LocalRing
+from everwrite.server.control.rings.ring_host import LocalRing
 from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.repair_pace import RepairPace
@@ -50,7 +50,6 @@ class Routing:
         if config.join or replicator.membership.ring is None:  # until it is told a ring, or finds a stored one
             self.coordination.without_ring(config.partitions)
         self.ring = LocalRing(store, replicator, transport)
-        self.repairs = LocalRepairs(replicator, transport)
         choice = NodeChoice(core.membership.rings, lambda: store.placement)
         self.remote = Remote(
             frontend,

@@ -9,6 +9,8 @@ from everwrite.crdt.buckets import Buckets
 from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.settings.client_tls import ClientTls
 from everwrite.server.common.util.addresses import is_loopback
+from everwrite.server.control.healing.manual_repair import ManualRepair
+from everwrite.server.control.healing.scrubber import Scrubber
 from everwrite.server.control.rings.pinning import Pinning
 from everwrite.server.replication.protocol.request_kinds import BACKUP
 from everwrite.server.requests.conflicts.lost_writes import LostWrites
@@ -73,7 +75,8 @@ class Web:
         self.config, self.store, self.replicator, self.origin_names = config, store, core.replicator, core.origin_names
         self.frontend, self.access = redis.frontend, redis.access
         self.coordination, self.remote = routing.coordination, routing.remote
-        self.ring, self.repairs = routing.ring, routing.repairs
+        self.scrubber = Scrubber(config, store, core.healer, lambda: conflicts.journal.database)
+        self.ring, self.repairs = routing.ring, ManualRepair(messaging.transport, core.healer, self.scrubber)
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
         self.standby = regions.standby
         self.policies, self.journal = conflicts.policies, conflicts.journal
@@ -91,8 +94,9 @@ class Web:
         self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
         self.inspector: Inspector = Inspector(self)
         self.monitor: Monitor = Monitor(
-            config, store, self.frontend, lambda: self.http.counters.data_responses(), messaging.transport.local_write
-        )
+            config, store, self.frontend, lambda: self.http.counters.data_responses(), messaging.transport.local_write,
+            self.scrubber,
+        )  # fmt: skip
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
         self.multi_key_traffic = MultiKeyTraffic(
@@ -113,6 +117,7 @@ class Web:
             call=self.remote.ask,
             ports=ports,
             commits=self.remote.commits,
+            healer=core.healer,
         )
         self.remote.servers[BACKUP] = self.backups.serve
         self.legacy = LegacyRequests(

@@ -13,7 +13,14 @@ from msgspec.structs import replace
 from everwrite.errors import BackupError, EverwriteError, ServerError
 from everwrite.server.services.backup.archiving import Discontinuity, LogCopier, count_keys
 from everwrite.server.services.backup.flushes import merge_flushes
-from everwrite.server.services.backup.messages import READ_BYTES_MAX, Layout, Position, ReadTable, Snapshot
+from everwrite.server.services.backup.messages import (
+    READ_BYTES_MAX,
+    UNREADABLE_TABLE,
+    Layout,
+    Position,
+    ReadTable,
+    Snapshot,
+)
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import HEADER_BYTES, Backup, Part, Repository, Source, covering
 
@@ -54,8 +61,11 @@ class Capture:
         Raises an `EverwriteError`; the next attempt reuses what this one has stored.
         """
         for _ in range(ATTEMPTS - 1):
-            with suppress(Discontinuity):
+            try:
                 return self._attempt(on_cut)
+            except (BackupError, ServerError) as error:
+                if not isinstance(error, Discontinuity) and UNREADABLE_TABLE not in str(error):
+                    raise
         return self._attempt(on_cut)
 
     def _attempt(self, on_cut: Callable[[Backup], object]) -> Backup:

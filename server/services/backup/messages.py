@@ -10,6 +10,7 @@ from everwrite.server.commands.handlers.flush_history import Flush
 
 __all__ = [
     "READ_BYTES_MAX",
+    "UNREADABLE_TABLE",
     "CloseSnapshot",
     "Layout",
     "LogPiece",
@@ -23,6 +24,8 @@ __all__ = [
     "Synchronize",
 ]
 
+# In the refusal of a node that has met damage. It then repairs the table, or declines the next snapshot.
+UNREADABLE_TABLE: Final = "a table cannot be read"
 READ_BYTES_MAX: Final = 1 << 20
 
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]

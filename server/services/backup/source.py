@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +13,7 @@ import trio
 from everwrite.bindings.access import database_key_counts
 from everwrite.bindings.frozen import FrozenStore
 from everwrite.crdt.clock import merge
-from everwrite.errors import BackupError, LogCutError, ProtocolError
+from everwrite.errors import BackupError, LogCutError, ProtocolError, StorageError
 from everwrite.integrity.backup import checkpoint_position
 from everwrite.integrity.inspection import place, table_name
 from everwrite.integrity.log_archive import read_frames
@@ -27,6 +25,7 @@ from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.replication.protocol.request_kinds import BACKUP, POSITIONS
 from everwrite.server.requests.quorum import rpc
 from everwrite.server.services.backup.messages import (
+    UNREADABLE_TABLE,
     CloseSnapshot,
     Layout,
     LogPiece,
@@ -40,11 +39,13 @@ from everwrite.server.services.backup.messages import (
     Synchronize,
 )
 from everwrite.storage import manifest as manifests
+from everwrite.storage.checked_table import CheckedTable
 from everwrite.util.checksum import checksum
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.control.healing.healer import Healer
     from everwrite.server.replication.protocol.membership import Membership
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.replication.replicator.commit_waits import CommitWaits
@@ -67,12 +68,8 @@ _POLLED: Final = msgspec.msgpack.Decoder(dict[str, dict[int, int]])
 
 @dataclass
 class _OpenTables:
-    descriptors: dict[int, int]
+    files: dict[int, CheckedTable]
     used_at: float
-
-    def close(self) -> None:
-        for descriptor in self.descriptors.values():
-            os.close(descriptor)
 
 
 class BackupSource:
@@ -89,10 +86,11 @@ class BackupSource:
         call: rpc.Call,
         ports: Mapping[str, int],
         commits: CommitWaits,
+        healer: Healer | None = None,
     ) -> None:
         self._store, self._config, self._membership, self._arrivals = store, config, membership, arrivals
         self._regions, self._call, self._ports = regions, call, ports
-        self._commits = commits
+        self._commits, self._healer = commits, healer
         self._run = secrets.token_hex(8)
         self._snapshots: dict[str, _OpenTables] = {}
 
@@ -200,57 +198,53 @@ class BackupSource:
         return Position(self._run, log_end, complete_ms, self._partitions(), sorted(missing), keys, flushes)
 
     async def _open(self) -> Snapshot:
+        if self._healer is not None:
+            with trio.move_on_after(CATCH_UP_SECONDS):
+                await self._healer.attempt()
+            if self._healer.damaged:
+                raise BackupError(self._healer.stalled or "it is repairing a damaged table")
         partitions = self._partitions()
-        snapshot, descriptors = await trio.to_thread.run_sync(self._freeze, partitions)
-        self._snapshots[snapshot.id] = _OpenTables(descriptors, trio.current_time())
+        snapshot, files = await trio.to_thread.run_sync(self._freeze, partitions)
+        self._snapshots[snapshot.id] = _OpenTables(files, trio.current_time())
         if len(self._snapshots) > SNAPSHOTS_MAX:
             self._close(min(self._snapshots, key=lambda name: self._snapshots[name].used_at))
         still_held = sorted({*partitions} & {*self._partitions()})
         return msgspec.structs.replace(snapshot, partitions=still_held)
 
-    def _freeze(self, partitions: list[int]) -> tuple[Snapshot, dict[int, int]]:
+    def _freeze(self, partitions: list[int]) -> tuple[Snapshot, dict[int, CheckedTable]]:
         """Open descriptors keep the tables readable after compaction, without pinning memtables as `frozen` does."""
         store = self._store
         frozen = FrozenStore.for_backup(store)
-        descriptors, fingerprints = {}, {}
+        files, fingerprints = {}, {}
         try:
-            with ExitStack() as opened:
-                for table in frozen.manifest.tables:
-                    descriptor = os.open(place(store.path, "tables", table_name(table.number)), os.O_RDONLY)
-                    opened.callback(os.close, descriptor)
-                    descriptors[table.number] = descriptor
-                    tail = os.pread(descriptor, FINGERPRINT_BYTES, max(0, table.size - FINGERPRINT_BYTES))
-                    fingerprints[table.number] = checksum(tail)
-                snapshot = Snapshot(
-                    secrets.token_hex(8), self._run, store.store_id, encode_identity(frozen.identity),
-                    manifests.encode(frozen.manifest), fingerprints, checkpoint_position(frozen.manifest),
-                    frozen.log_end, take_timestamp(store) >> 16, partitions,
-                )  # fmt: skip
-                opened.pop_all()
-        except OSError as error:
-            raise BackupError(f"a table cannot be read: {error}") from None
+            for table in frozen.manifest.tables:
+                path = place(store.path, "tables", table_name(table.number))
+                files[table.number] = file = CheckedTable(store.files, path, table.size)
+                tail = file.read(max(0, table.size - FINGERPRINT_BYTES), FINGERPRINT_BYTES)
+                fingerprints[table.number] = checksum(tail)
+            snapshot = Snapshot(
+                secrets.token_hex(8), self._run, store.store_id, encode_identity(frozen.identity),
+                manifests.encode(frozen.manifest), fingerprints, checkpoint_position(frozen.manifest),
+                frozen.log_end, take_timestamp(store) >> 16, partitions,
+            )  # fmt: skip
+        except StorageError as error:
+            raise BackupError(f"{UNREADABLE_TABLE}: {error}") from None
         finally:
             frozen.let_go()
-        return snapshot, descriptors
+        return snapshot, files
 
     def _close(self, name: str) -> None:
-        if (tables := self._snapshots.pop(name, None)) is not None:
-            tables.close()
+        self._snapshots.pop(name, None)
 
     async def _read_table(self, request: ReadTable) -> bytes:
         tables = self._snapshots.get(request.snapshot)
-        if tables is None or request.number not in tables.descriptors:
+        if tables is None or request.number not in tables.files:
             raise BackupError("the snapshot is gone: the node has restarted, or the backup has stalled")
         tables.used_at = trio.current_time()
         try:
-            # The snapshot may be closed during the read.
-            descriptor = os.dup(tables.descriptors[request.number])
-            try:
-                return await trio.to_thread.run_sync(os.pread, descriptor, request.size, request.offset)
-            finally:
-                os.close(descriptor)
-        except OSError as error:
-            raise BackupError(f"{table_name(request.number)} cannot be read: {error}") from None
+            return await trio.to_thread.run_sync(tables.files[request.number].read, request.offset, request.size)
+        except StorageError as error:
+            raise BackupError(f"{UNREADABLE_TABLE}: {error}") from None
 
     async def _read_log(self, request: ReadLog) -> LogPiece | None:
         if request.run != self._run:

@@ -44,6 +44,10 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit_bytes: int | None = None
     backup_at_ms: int | None = None
     backup_max_age_seconds: int = 0
+    scrubbed_at_ms: int | None = None
+    scrubbed_bytes: int = 0
+    repaired_files: int = 0
+    damage: list[str] = []
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

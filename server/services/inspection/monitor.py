@@ -1,4 +1,4 @@
-"""A node's vital signs: recent errors and hot keys, free disk space, memory, and the time of the last backup."""
+"""A node's vital signs: recent errors and hot keys, free disk space, memory, the last backup and scrub."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import shutil
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -19,6 +20,7 @@ from everwrite.util.resources import memory_capacity, private_memory
 if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.node_config import NodeConfig
+    from everwrite.server.control.healing.scrubber import Scrubber
     from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["Monitor"]
@@ -57,7 +59,9 @@ class Monitor:
         frontend: Frontend,
         http_responses: Callable[[], Mapping[int, int]],
         written: Callable[[], object],
+        scrubber: Scrubber,
     ) -> None:
+        self._scrubber = scrubber
         self.backup_max_age_seconds = config.backup_max_age_seconds
         self._directory, self._store, self._frontend = config.data, store, frontend
         self._http_responses, self._written = http_responses, written
@@ -109,6 +113,8 @@ class Monitor:
             memory_limit_bytes=memory_capacity(),
             backup_at_ms=self._backup_at_ms(),
             backup_max_age_seconds=self.backup_max_age_seconds,
+            damage=self._scrubber.problems(),
+            **asdict(self._scrubber.record),
         )
 
     def record_backup(self, at_ms: int) -> None:

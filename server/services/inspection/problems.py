@@ -22,7 +22,7 @@ EXPECTED_CODES: Final = ("NOSCRIPT", "BUSYGROUP")
 
 def problems_of(status: Any, ignored: Collection[str] = ()) -> list[str]:
     """One line per problem. `ignored` names some of `OPTIONAL_CHECKS`."""
-    checks = [_availability, *(check for name, check in OPTIONAL_CHECKS.items() if name not in ignored)]
+    checks = [_availability, _damage, *(check for name, check in OPTIONAL_CHECKS.items() if name not in ignored)]
     return [problem for check in checks for problem in check(status)]
 
 
@@ -93,6 +93,11 @@ def _disk(status: Any) -> Iterator[str]:
         free, capacity = vitals["disk_free_bytes"], vitals["disk_capacity_bytes"]
         if capacity and free < min(DISK_FREE_RATIO_MIN * capacity, DISK_FREE_BYTES_ENOUGH):
             yield f"node {node} has {free / capacity:.0%} of its disk free, and refuses writes when it is full"
+
+
+def _damage(status: Any) -> Iterator[str]:
+    for node, vitals in _vitals(status):
+        yield from (f"node {node} has damaged data: {text}" for text in vitals.get("damage", ()))
 
 
 def _memory(status: Any) -> Iterator[str]:

@@ -213,6 +213,10 @@ VITALS: Final[Mapping[str, Family]] = {
     "memory_limit_bytes": _gauge("memory_limit_bytes", "The cgroup's memory limit, or the machine's memory."),
     "backup_at_ms": _gauge("backup_timestamp_seconds", "Unix time of the cluster's last backup; absent without one."),
     "backup_max_age_seconds": _gauge("backup_max_age_seconds", "The setting of that name."),
+    "scrubbed_at_ms": _gauge("scrub_timestamp_seconds", "Unix time at which the last scrub ended; absent before one."),
+    "scrubbed_bytes": _counter("scrub_bytes", "Bytes whose checksums scrubs have verified."),
+    "repaired_files": _counter("repaired_files", "Damaged files that the node has rebuilt."),
+    "damage": _gauge("storage_damaged", "1 while the node has damage that is not repaired, else 0."),
 }
 
 # What `Store.statistics()` calls a figure.
@@ -245,6 +249,7 @@ _SCALE: Final[Mapping[str, float]] = {
     "sync_nanoseconds": 1e-9,
     "collection_behind_ms": 1e-3,
     "backup_at_ms": 1e-3,
+    "scrubbed_at_ms": 1e-3,
     "clock_ahead_ms": 1e-3,
     "clock_step_ms": 1e-3,
     "expiry_delay_ms": 1e-3,
@@ -634,7 +639,7 @@ def _monitor(monitor: MeasuredMonitor) -> Iterator[Metric]:
     (replies, errors), vitals = monitor.totals(), monitor.vitals()
     yield from _labelled(REPLIES, [((), replies)])
     yield from _labelled(ERRORS, (((code,), count) for code, count in errors.items()))
-    yield from _plain(VITALS, {name: getattr(vitals, name) for name in VITALS})
+    yield from _plain(VITALS, {name: getattr(vitals, name) for name in VITALS} | {"damage": bool(vitals.damage)})
 
 
 def _http(statistics: HttpStatistics) -> Iterator[Metric]:

@@ -528,6 +528,39 @@ def kill(ctx: click.Context, node: str, data: Path | None) -> None:
 
 @lab.command()
 @click.argument("node", metavar="REGION[/NODE]")
+@click.option("--no-scrub", is_flag=True, help="Leave the damage for a read or the background scrub to find.")
+@data_option
+@click.pass_context
+def corrupt(ctx: click.Context, node: str, no_scrub: bool, data: Path | None) -> None:
+    """Flip a bit on a node's disk, and watch the repair.
+
+    The node first writes its data to a table file and deletes its log, so that it needs another replica. Nodes are
+    numbered from 0, which is the default.
+    """
+    from everwrite.client import Client
+    from everwrite.server.tools.cmdline.repair import check_undamaged, run_repair
+    from everwrite.server.tools.labs.corruption import find_node, flip_table_bit
+
+    status = _call(ctx, data, "status").status
+    assert status is not None
+    target = find_node(status, node)
+    folder = _folder(data or ctx.obj) / target.node
+    with Client(regions={target.region: [f"127.0.0.1:{target.redis_port}"]}, timeout=LAB_START_SECONDS_MAX) as client:
+        client.execute("EW.COMPACT", "TRUNCATE")
+    with (folder / "node.log").open(errors="replace") as log:
+        log.seek(0, 2)
+        path, offset = flip_table_bit(folder / "data")
+        click.echo(f"flipped a bit at byte offset {offset} of {path}")
+        if no_scrub:
+            return
+        found = run_repair(f"127.0.0.1:{target.http_port}", dry_run=True, thorough=True)
+        click.echo("".join(line for line in log if "[event=table_" in line), nl=False)
+    check_undamaged(found)
+    click.echo(f"{target.node} is intact again")
+
+
+@lab.command()
+@click.argument("node", metavar="REGION[/NODE]")
 @data_option
 @click.pass_context
 def start(ctx: click.Context, node: str, data: Path | None) -> None:

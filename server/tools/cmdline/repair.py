@@ -8,12 +8,13 @@ from typing import Any
 
 import click
 
+from everwrite.errors import CorruptionError
 from everwrite.server.tools.cmdline.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.options import output_option
 from everwrite.util.quantities import plural
 from everwrite.util.terminal import escape
 
-__all__ = ["repair"]
+__all__ = ["check_undamaged", "repair", "run_repair"]
 
 LOOK_SECONDS = 0.2
 
@@ -21,7 +22,7 @@ LOOK_SECONDS = 0.2
 @click.command()
 @node_option
 @click.option("--dry-run", is_flag=True, help="Only report the differences.")
-@click.option("--thorough", is_flag=True, help="Also compare tombstones, which reads every key.")
+@click.option("--thorough", is_flag=True, help="Also verify all files and compare tombstones.")
 @output_option
 def repair(address: str, output: str, dry_run: bool, thorough: bool) -> None:
     """Run anti-entropy on a node now.
@@ -29,24 +30,39 @@ def repair(address: str, output: str, dry_run: bool, thorough: bool) -> None:
     Compares its data with all other replicas, and repairs the differences. Nodes also do this every few minutes.
     Concurrent writes may count as differences, so a few keys in a dry run are normal. In a sharded region, run it on
     each node.
+
+    Damaged files are repaired first, also in a dry run. Exits with an error if damage remains.
     """
+    found = run_repair(address, dry_run=dry_run, thorough=thorough)
+    click.echo(json.dumps(found, indent=2) if output == "json" else _text(found))
+    check_undamaged(found)
+
+
+def check_undamaged(found: Any) -> None:
+    """Raise `CorruptionError` if the result of a repair names damage that is left."""
+    if damage := found.get("damage"):
+        raise CorruptionError(f"the node has damaged data: {'; '.join(damage)}")
+
+
+def run_repair(address: str, *, dry_run: bool, thorough: bool) -> Any:
+    """Start a repair at the node with this HTTP address, show its progress, and return its result."""
     found = call_node(address, "POST", "/v1/repair", json.dumps({"dry_run": dry_run, "thorough": thorough}).encode())
     shown = None
     while found["state"] == "running":
         left = sum(node["partitions_left"] for node in found["nodes"].values())
-        if left != shown:
+        if left and left != shown:
             click.echo(f"{plural(left, 'partition comparison')} left", err=True)
             shown = left
         time.sleep(LOOK_SECONDS)
         found = call_node(address, "GET", "/v1/repair")
-    click.echo(json.dumps(found, indent=2) if output == "json" else _text(found))
+    return found
 
 
 def _text(found: Any) -> str:
     from everwrite.server.tools.labs.view import columns
 
     rows = [("node", "partitions", "keys that differed", "only here", "only there", "taken", "given")]
-    notes = []
+    notes = [f"repaired {plural(count, 'damaged file')}"] if (count := found.get("repaired_files")) else []
     for name, node in found["nodes"].items():
         figures = ("partitions", "keys_differed", "only_here", "only_there", "taken", "given")
         rows.append((name, *(str(node[figure]) for figure in figures)))

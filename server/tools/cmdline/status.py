@@ -86,8 +86,9 @@ def _show(found: Any) -> None:
     header = ("node", "address", "state", "version", "uptime", "keys", "disk", "clients", "partitions", "leads")
     echo_line(f"cluster {found['cluster']}, as seen by {found['node']}")
     click.echo(f"\n{columns(regions)}\n\n{columns([header, *map(_node_row, nodes)])}\n")
-    if rows := [_vitals_row(node["node"], node["vitals"]) for node in nodes if node.get("vitals")]:
-        click.echo(columns([("node", "disk free", "memory", "replies/s", "errors in the last minute"), *rows]))
+    if rows := [_vitals_row(node["node"], node["vitals"], found["at_ms"]) for node in nodes if node.get("vitals")]:
+        titles = ("node", "last scrub", "repairs", "disk free", "memory", "replies/s", "errors in the last minute")
+        click.echo(columns([titles, *rows]))
         age = backup_age_seconds(found)
         click.echo(f"\nlast backup: {'none recorded' if age is None else f'{rough_duration(age)} ago'}\n")
     for problem in found["problems"] or ["no problems"]:
@@ -110,7 +111,7 @@ def _node_row(node: Any) -> tuple[str, ...]:
     return tuple("-" if cell is None else str(cell) for cell in cells)
 
 
-def _vitals_row(name: str, vitals: Any) -> tuple[str, ...]:
+def _vitals_row(name: str, vitals: Any, at_ms: int) -> tuple[str, ...]:
     from rich.filesize import decimal
 
     def share(part: int | None, whole: int | None) -> str:
@@ -118,8 +119,11 @@ def _vitals_row(name: str, vitals: Any) -> tuple[str, ...]:
 
     ratio, errors = failures(vitals)
     codes = ", ".join(f"{count:,} {code}" for code, count in errors.most_common(5))
+    scrubbed_ms = vitals.get("scrubbed_at_ms")
     return (
         name,
+        f"{rough_duration(max(0, at_ms - scrubbed_ms) / 1000)} ago" if scrubbed_ms else "-",
+        str(vitals.get("repaired_files", "-")),
         share(vitals["disk_free_bytes"], vitals["disk_capacity_bytes"]),
         share(vitals["memory_bytes"], vitals["memory_limit_bytes"]),
         f"{vitals['replies'] / max(vitals['window_seconds'], 1):,.0f}",

@@ -7,6 +7,7 @@ import shutil
 import signal
 from collections.abc import Callable
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 from everwrite.fs.files import PosixFiles
@@ -14,7 +15,7 @@ from tests.combination.connection import Connection, Failed
 from tests.combination.findings import Stuck
 from tests.combination.network import SLOW
 from tests.combination.tables.clusters import REPLICAS
-from tests.simulation.storage_faults import FILE_KINDS, REAL_FAULTS, damage, paths_of
+from tests.simulation.storage_faults import FILE_KINDS, REAL_FAULTS, damage, paths_of, table_paths
 
 
 class Target(NamedTuple):
@@ -154,3 +155,26 @@ def long_outage(cluster, victims, rng):
         with suppress(Failed), Connection(node) as connection:
             connection.call("EW.COMPACT", "TRUNCATE")
     cluster.start(victims)
+
+
+def table_fault(kind, cluster, victims, rng):
+    """Damages a table of one victim, which is running or has been killed. It must end up intact."""
+    node, files, running = rng.choice(victims), PosixFiles(), rng.random() < 0.6
+    with suppress(Failed), Connection(node) as connection:
+        connection.call("EW.COMPACT")
+    cluster.signal([node], signal.SIGSTOP) if running else cluster.kill([node])
+    for path in table_paths(files, str(node.folder / "data"))[:1]:
+        cluster.note(f"{kind} in {path}")
+        damage(files, path, kind, rng)
+    cluster.signal([node], signal.SIGCONT) if running else cluster.start([node])
+    yield
+    if node in cluster.nodes:
+        cluster.must("repair", "--thorough", "--dry-run", at=node)
+
+
+def _has_table_copies(shape, target):
+    return not shape.mixed and (target in ("leader", "follower") or (shape.regions > 1 and shape.direct))
+
+
+for _kind in REAL_FAULTS:
+    fault(f"table {_kind}", _has_table_copies)(partial(table_fault, _kind))

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import msgspec
@@ -344,5 +345,34 @@ def test_who_looks_after_a_node_gets_in_when_its_http_connections_are_used_up(tm
             for path in ("/livez", "/readyz", "/metrics", "/v1/status", "/v1/keys/k/why"):
                 assert await status(node, path) == 200
             assert await status(node, "/v1/keys/k") == 503
+
+    run(test)
+
+
+def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(tmp_path, certificates) -> None:
+    value = Random(0).randbytes(5000)
+
+    async def table_of(node: Node) -> Path:
+        await execute(node, "EW.COMPACT", "TRUNCATE")
+        return max((node.config.data / "tables").glob("*.table"))
+
+    async def test() -> None:
+        us, eu = pair(tmp_path, certificates)
+        async with serving(eu) as (source,):
+            async with serving(us) as (node,):
+                await connected(node, source)
+                await execute(node, "SET", "key", value)
+                with (await table_of(node)).open("r+b") as file:
+                    file.seek(file.read().index(value))
+                    file.write(bytes(100))
+                await node.web.scrubber.scrub(1e12)
+                while node.core.healer.damaged:
+                    await node.core.healer.attempt()
+                assert node.web.monitor.vitals().repaired_files == 1
+                assert await execute(node, "GET", "key") == value
+                table = await table_of(node)
+            table.unlink()
+            async with serving(us) as (node,):
+                assert node.store[b"key"] == value
 
     run(test)

@@ -23,6 +23,12 @@ function partitions({ partitions: held, partitions_filled: filled }) {
   return [h("progress", { value: filled, max: held }), ` ${count(filled)} of ${count(held)}`];
 }
 
+function scrub({ vitals, at_ms: now }) {
+  if (!vitals) return DASH;
+  const age = vitals.scrubbed_at_ms ? `${duration(Math.max(0, now - vitals.scrubbed_at_ms) / 1000)} ago` : DASH;
+  return [vitals.damage.length > 0 ? pill("bad", "damaged") : age, h("small", {}, plural(vitals.repaired_files, "repair"))];
+}
+
 function rebalancing(ring) {
   if (!ring?.change) return null;
   const { partitions_left: left, moving, leaving } = ring.change;
@@ -46,14 +52,14 @@ function regionCard(region, nodes, rates) {
     h("h2", {}, region.region, pill(healthTone(state), state), h("small", {}, about)),
     warnings.filter(Boolean).map((text) => h("p", { class: "notice" }, text)),
     rebalancing(ring),
-    table(["Node", "State", "Role", ">Partitions", ">Keys", ">Disk", ">Memory", ">Clients", ">Commands/s", ">Uptime",
-      ">Version"],
+    table(["Node", "State", "Role", ">Partitions", ">Keys", ">Disk", ">Memory", ">Last scrub", ">Clients",
+      ">Commands/s", ">Uptime", ">Version"],
       nodes.map((node) => [
         [h("b", {}, node.node), h("small", {}, node.address)], nodeState(node), role(node, ring), partitions(node),
         count(node.keys),
         [size(node.disk_bytes), node.vitals && h("small", {}, `${size(node.vitals.disk_free_bytes)} free`)],
         [size(node.vitals?.memory_bytes), node.vitals && h("small", {}, `of ${size(node.vitals.memory_limit_bytes)}`)],
-        count(node.clients), count(rates?.get(`${node.region}/${node.node}`)),
+        scrub(node), count(node.clients), count(rates?.get(`${node.region}/${node.node}`)),
         duration(node.uptime_seconds), node.version ?? DASH,
       ])));
 }

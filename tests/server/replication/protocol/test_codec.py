@@ -42,6 +42,8 @@ from everwrite.server.replication.protocol.messages import (
     Receipt,
     Reconcile,
     Reconciling,
+    Refetch,
+    Refetched,
     Relayed,
     Reroute,
     Resync,
@@ -276,6 +278,8 @@ EXAMPLES: list[Message] = [
     TenureNews([(Tenure(8, 2, "b", False, (Seal(1, 2, 5, 8),)), b"\5")], [], True),
     Commits([(2, 9, b"\5")]),
     Monitor(),
+    Refetch(b"\x02a", b"\x02b", b"\x05", b""),
+    Refetched(False, b"\x01\x02", b"\x05", {65537: 9}),
 ]
 
 

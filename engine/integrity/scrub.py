@@ -1,0 +1,92 @@
+"""Verifies the checksums of an open store's files in small steps, which the caller paces."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from everwrite.errors import CorruptionError, LogCutError, StorageError
+from everwrite.fs.files import Files
+from everwrite.integrity.inspection import fault_of, place, table_name
+from everwrite.integrity.invariants import skip_frames
+from everwrite.integrity.table_patch import LiveTables
+from everwrite.replica.identity import decode_identity
+from everwrite.replica.store import Store
+from everwrite.storage import manifest as manifests
+from everwrite.storage.checked_table import CheckedTable, is_damage
+from everwrite.wal.reader import WalReader
+
+__all__ = ["Finding", "finding_of", "scrub_store", "scrub_table"]
+
+STEP_BYTES: Final = 1 << 20
+
+
+class Finding(NamedTuple):
+    """A damaged file, and its first fault."""
+
+    path: str
+    fault: str
+
+    def __str__(self) -> str:
+        return f"{self.path}: {self.fault}"
+
+
+def finding_of(path: str, error: StorageError) -> Finding:
+    """Describe the damage that `error` reports. Raises it if it has another cause."""
+    if not is_damage(error):
+        raise error
+    if isinstance(error, CorruptionError):
+        return Finding(path, f"{fault_of(error)} (byte offset {error.offset})")
+    return Finding(path, str(error.strerror))
+
+
+def scrub_store(store: Store) -> Iterator[int | Finding]:
+    """Read the tables, the log, the manifest and the identity. Yields each step's bytes, and each damaged file.
+
+    Files that are written meanwhile are left to the next pass. Raises `StorageError` for other causes than damage.
+    """
+    live = LiveTables(store)
+    for info in live.manifest.tables:
+        for step in scrub_table(store.files, place(store.path, "tables", table_name(info.number)), info.size):
+            if info not in live.manifest.tables:
+                break  # a compaction has read and replaced it
+            yield step
+    yield from _scrub_log(store)
+    for name, decode in ("tables/manifest", manifests.decode), ("IDENTITY", decode_identity):
+        path = place(store.path, name)
+        yield _scrub_file(store.files, path, decode)
+
+
+def scrub_table(files: Files, path: str, size: int) -> Iterator[int | Finding]:
+    """As `scrub_store`, for one table file that must have `size` bytes."""
+    try:
+        table = CheckedTable(files, path, size)
+        for offset in range(0, size, STEP_BYTES):
+            yield len(table.read(offset, STEP_BYTES))
+    except StorageError as error:
+        yield finding_of(path, error)
+
+
+def _scrub_file(files: Files, path: str, decode: Callable[[bytes, str], object]) -> int | Finding:
+    """One step for a small file. `decode` gets its content and path, and raises `CorruptionError`."""
+    try:
+        data = bytes(files.read_file(path))
+        decode(data, path)
+    except StorageError as error:
+        return finding_of(path, error)
+    return len(data)
+
+
+def _scrub_log(store: Store) -> Iterator[int | Finding]:
+    folder, end, position = place(store.path, "wal"), store.statistics()["log_durable"], 0
+    while (position := max(position, store.statistics()["log_start"])) < end:
+        try:
+            reached = skip_frames(WalReader(store.files, folder, position), end, STEP_BYTES)
+        except (StorageError, LogCutError) as error:
+            store.applied_dict()  # waits for a truncation that is under way
+            if store.statistics()["log_start"] > position:
+                continue
+            yield finding_of(folder, error) if isinstance(error, StorageError) else Finding(folder, "a file is missing")
+            return
+        yield reached - position
+        position = reached

@@ -1,0 +1,327 @@
+"""The native steps of a table repair. table_repair.py has their order."""
+
+cimport cython
+from libc.stdint cimport uint64_t
+
+import os
+from contextlib import contextmanager
+
+import msgpack
+
+from everwrite.crdt.change cimport Change, change_parse
+from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load, vector_raise
+from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.crdt.partitions cimport PartitionSet
+from everwrite.crdt.placement cimport PlacementRule
+from everwrite.crdt.state cimport SPACE_USER
+from everwrite.crdt.write_ranges cimport WriteRanges
+from everwrite.integrity.lost_keys cimport KeyRanges, LostKeyFilter, MergedTables
+from everwrite.keys.change_log cimport FRAME_CHANGES, FRAME_CLAIM, FRAME_JOIN, FRAME_PIECE, FRAME_STATE
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.checkpoint cimport encode_checkpoint, restore_checkpoint
+from everwrite.replica.frames cimport Pieces, pieces_add, pieces_free, pieces_init, pieces_joined, replay_frame
+from everwrite.replica.holdings cimport forget_key
+from everwrite.replica.horizon cimport Settling
+from everwrite.replica.log_reader cimport LogReader
+from everwrite.replica.recovery cimport rebuild_memory
+from everwrite.replica.store cimport Store
+from everwrite.storage.block_cache cimport BlockCache
+from everwrite.storage.compaction cimport merge_to_table
+from everwrite.storage.lsm cimport Lsm
+from everwrite.storage.versions cimport Exchange
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
+from everwrite.util.coding cimport (
+    Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, get_u8, get_u64, get_varint, put_slice,
+    put_u8, reader_left, reader_of, slice_of,
+)
+from everwrite.util.status cimport Status, check, fault_corrupt
+
+from everwrite.storage import manifest as manifests
+
+__all__ = ["LiveTables", "TablePatch", "changed_keys"]
+
+
+@cython.final
+cdef class _LostFrames:
+    """Iterates over a log's frames without the changes of other keys, whose dots only raise the applied vector."""
+
+    cdef LogReader reader
+    cdef Keyspace keys
+    cdef KeyRanges lost
+    cdef PartitionSet scope
+    cdef uint64_t end
+    cdef Pieces pieces
+    cdef Buffer frame
+    cdef Vector seen
+
+    def __cinit__(self):
+        pieces_init(&self.pieces)
+        buffer_init(&self.frame)
+        vector_init(&self.seen)
+
+    def __dealloc__(self):
+        pieces_free(&self.pieces)
+        buffer_free(&self.frame)
+        vector_free(&self.seen)
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        cdef Slice payload
+        cdef int status
+        with nogil:
+            while True:
+                status = self.reader.next(self.end, &payload)
+                if status != 1:
+                    break
+                status = self._select(&payload)
+                if status != 0:
+                    break
+        if status == Status.ERR_DECODE:
+            status = fault_corrupt(b"log", 0, b"a frame of the log can't be decoded")
+        if check(status) == 0:
+            raise StopIteration
+        return slice_bytes(payload)
+
+    @property
+    def position(self):
+        return self.reader.position
+
+    @property
+    def applied(self):
+        return vector_dict(&self.seen)
+
+    cdef int _select(self, Slice* payload) noexcept nogil:
+        """Reduce a frame: 1 if anything is left of it, 0, or an error."""
+        cdef Reader r = reader_of(payload[0]), states
+        cdef int kind = get_u8(&r), status
+        cdef uint64_t origin, _
+        self.frame.size = 0
+        status = put_u8(&self.frame, FRAME_CHANGES)
+        if kind == FRAME_PIECE:
+            return pieces_add(&self.pieces, &r)
+        if kind == FRAME_STATE:
+            status = status or self._add(slice_of(r.at, reader_left(&r)))
+        elif kind == FRAME_JOIN:
+            status = status or pieces_joined(&self.pieces, &r, &states) or self._add_all(&states) or self._add_all(&r)
+        elif kind == FRAME_CHANGES:
+            status = status or self._add_all(&r)
+        else:
+            for _ in range(get_varint(&r) if kind == FRAME_CLAIM else 0):
+                origin = get_u64(&r)
+                if vector_raise(&self.seen, origin, get_u64(&r)) < 0 or r.failed:
+                    return Status.ERR_DECODE
+            return 1
+        payload[0] = buffer_slice(&self.frame)
+        return status if status < 0 else <int>(self.frame.size > 1)
+
+    cdef int _add_all(self, Reader* r) noexcept nogil:
+        cdef int status = Status.OK
+        while status == Status.OK and reader_left(r):
+            status = self._add(get_slice(r))
+        return status
+
+    cdef int _add(self, Slice body) noexcept nogil:
+        cdef Change change
+        if change_parse(body, &change) < 0:
+            return Status.ERR_DECODE
+        if vector_raise(&self.seen, change.dot.origin, change.dot.timestamp) < 0:
+            return Status.ERR_MEMORY
+        if self.lost.has(change.key) and (self.scope is None or self.scope.has_entry(change.key)):
+            return put_slice(&self.frame, body)
+        return min(vector_raise(&self.keys.applied, change.dot.origin, change.dot.timestamp), 0)
+
+
+def changed_keys(bytes frame not None):
+    """The user keys that a frame of `TablePatch.frames` changes."""
+    cdef Reader r = reader_of(bytes_slice(frame))
+    cdef Change change
+    found = []
+    if get_u8(&r) == FRAME_CHANGES:
+        while reader_left(&r):
+            check(change_parse(get_slice(&r), &change))
+            if change.key.data[0] == SPACE_USER:
+                found.append(change.key.data[1 : change.key.size])
+    return found
+
+
+@cython.final
+cdef class TablePatch:
+    """Rebuilds the `lost` keys of the store in the directory `path`, in the empty store `scratch`.
+
+    `live` is the damaged store if it is open. Methods raise `StorageError`. Only `cancel` is thread-safe.
+    """
+
+    cdef Store scratch
+    cdef Keyspace keys
+    cdef Keyspace voiding               # knows which writes of the log were rolled back
+    cdef LostKeyFilter survivors
+    cdef str log_folder
+
+    def __cinit__(self, Store scratch not None, str path, dict checkpoint, KeyRanges holes, KeyRanges lost, Store live):
+        self.scratch, self.keys, self.log_folder = scratch, scratch.keyspace, os.path.join(path, "wal")
+        self.survivors = LostKeyFilter(holes, lost, self.keys)
+        self.voiding = self.keys if live is None else live.keyspace
+        self.keys.placement = PlacementRule.decode(checkpoint.get("placement", [b""])[0])
+        scratch.expiry_conflicts.enabled = False
+        if "rolled_back" in checkpoint:
+            self.keys.rolled_back_end, bits, ranges = checkpoint["rolled_back"]
+            self.keys.rolled_back = WriteRanges(ranges, bits)
+
+    def cancel(self):
+        """Make `merge_survivors` raise `ClosedError`."""
+        self.survivors.cancelled = True
+
+    def leaf_of(self, bytes key not None):
+        """The Merkle leaf of a user key."""
+        return self.keys.placement.leaf(bytes_slice(key))
+
+    def frames(self, uint64_t start, uint64_t end, bytes leaves=None):
+        """An iterator over the log between two positions, with only the changes of lost keys in `leaves` (a bitmap)."""
+        cdef _LostFrames frames = _LostFrames()
+        frames.reader = LogReader(self.scratch.files, self.log_folder, start)
+        frames.reader.keys = self.voiding
+        frames.keys, frames.lost, frames.end = self.keys, self.survivors.lost, end
+        if leaves is not None:
+            frames.scope = PartitionSet(leaves, LEAF_BITS, self.keys.placement)
+        return frames
+
+    def note_absent(self, bytes key not None, dict horizon not None):
+        """If a user key has no state, give it the empty state that it has at a replica with this horizon."""
+        cdef Settling settled
+        if horizon and not check(self.keys.load(SPACE_USER, bytes_slice(key))):
+            settled = Settling(horizon, None)
+            check(self.keys.lsm.put(buffer_slice(&self.keys.key), buffer_slice(&settled.empty)))
+
+    def replay(self, frames, applied, *, bint changes_only):
+        """Apply `frames`, which begin at the vector `applied`. `changes_only` skips horizons, gaps and purges."""
+        self.keys.applied.size = 0
+        vector_load(&self.keys.applied, applied)
+        for frame in frames:
+            if not changes_only or frame[0] in (FRAME_CHANGES, FRAME_CLAIM):
+                self._apply(frame)
+            if self.keys.lsm.wants_freeze():
+                self.flush()
+
+    def rehearse(self, frames, dict checkpoint not None):
+        """Apply `frames` as a recovery from `checkpoint` will, in memory only. Raises what that would raise."""
+        restore_checkpoint(self.keys, checkpoint)
+        for frame in frames:
+            self._apply(frame)
+
+    cdef int _apply(self, bytes frame) except -1:
+        cdef Pieces pieces
+        pieces_init(&pieces)
+        return check(replay_frame(self.keys, &pieces, bytes_slice(frame)))
+
+    def retain(self, wanted):
+        """Remove the user keys for which `wanted(key)` is false."""
+        for name, _ in self.keys.lsm.items(bytes([SPACE_USER])):
+            if name[0] != SPACE_USER:
+                break
+            key = name[1:]
+            if not wanted(key):
+                check(forget_key(self.keys, bytes_slice(key)))
+
+    def merge_survivors(self, MergedTables tables not None, str path not None, uint64_t number):
+        """Write all but the lost keys of `tables` to one file. Returns its `TableInfo`, or None if it has no entry."""
+        cache = BlockCache(tables.files, 0, bypass=True)
+        return merge_to_table(tables.files, cache, path, number, (0, number), &tables.merge, True, self.survivors)
+
+    def flush(self):
+        """Write the rebuilt keys to table files, and return the scratch store's `Manifest`."""
+        self.scratch._checkpoint()
+        return self.keys.lsm.manifest
+
+    def summary(self):
+        """A checkpoint of the scratch store. After `merge_survivors`, its digest and counts cover all keys."""
+        return msgpack.unpackb(encode_checkpoint(self.keys, 0), strict_map_key=False)
+
+
+@cython.final
+cdef class LiveTables:
+    """The table files of an open store. Methods may be called from any thread, and raise `StorageError`."""
+
+    cdef Store store
+    cdef Lsm lsm
+
+    def __cinit__(self, Store store not None):
+        self.store, self.lsm = store, store.keyspace.lsm
+
+    @property
+    def manifest(self):
+        """The current `Manifest`."""
+        return self.lsm.manifest
+
+    def log_end(self):
+        """Write the log's buffer to its file, and return where the file ends."""
+        cdef int status
+        with nogil:
+            status = self.store.keyspace.write_log(False)
+        self.store.errors.check(status)
+        return self.store.log.wal.written
+
+    def rewrite(self):
+        """Merge all tables through their open descriptors, which outlive deleted files."""
+        self.lsm._compact(lambda tables: (0, len(tables)) if tables else None, tuple, None)
+
+    def rewrite_metadata(self):
+        """Write the manifest and the identity file again, from memory."""
+        with self.unchanged(), self.locked():
+            manifests.save(self.lsm.files, os.path.join(self.lsm.folder, "manifest"), self.lsm.manifest)
+            identity = self.store.identity
+            self.store.identity_file.record_placement(identity.placement, identity.placement_state)
+
+    @contextmanager
+    def unmerged(self):
+        """Hold back compactions, so that no table file goes away."""
+        with self.lsm.compact_lock:
+            yield
+
+    @contextmanager
+    def unchanged(self):
+        """Hold back flushes, compactions and truncation of the log. Yields the next unused file number."""
+        with self.lsm.flush_lock, self.lsm.compact_lock:
+            self.store.errors.check_usable()
+            yield self.lsm.next_number
+
+    @contextmanager
+    def locked(self):
+        """Within `unchanged`: also hold back reads and writes."""
+        with self.lsm.manifest_lock:
+            self._lock()
+            try:
+                self.store.errors.check_usable()
+                yield
+            finally:
+                self.store.unlock()
+
+    cdef void _lock(self) noexcept:
+        with nogil:
+            self.store.lock()
+
+    def install(self, manifest, uint64_t clock, dict positions not None):
+        """Within `locked`: replace all tables, and replay the log on the new ones. An error fails the store.
+
+        `clock` and `positions` bound the timestamps and the updates in these tables.
+        """
+        cdef Exchange change = Exchange(frozen=NULL, flushed=0, first=0, merged=0, table=NULL)
+        try:
+            manifests.save(self.lsm.files, os.path.join(self.lsm.folder, "manifest"), manifest)
+            change.merged = len(self.lsm.manifest.tables)
+            check(self.lsm.versions.exchange(&change))
+            for i, info in enumerate(manifest.tables):
+                change = Exchange(frozen=NULL, flushed=0, first=i, merged=0, table=self.lsm._open_table(info))
+                check(self.lsm.versions.exchange(&change))
+            self.lsm.manifest, self.lsm.checkpoint = manifest, manifest.checkpoint
+            self.lsm.next_number, self.lsm.collected = manifest.next_number, ()
+            self.store.clock.last = max(self.store.clock.last, clock)
+            self.store.log.transactions.assume(positions)
+            rebuild_memory(self.store.keyspace)
+            # The discarded memtables may have had the only checkpoint that records a rollback.
+            self.store.maintenance.freeze()
+        except BaseException as error:
+            self.store.errors.stop_writing(error)
+            self.store.errors.fail(Status.ERR_FAILED)
+            raise

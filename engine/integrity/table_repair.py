@@ -1,0 +1,403 @@
+"""Rebuilds the keys that damaged table files have lost, from another replica's states and the store's own log.
+
+One change of the manifest replaces the damaged tables by complete ones. Until then reads of the lost keys fail, so
+these never look deleted, and a crash leaves the store as it was. docs/internals/protocols/repair.md has the argument.
+"""
+
+from __future__ import annotations
+
+import shutil
+from bisect import bisect
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, nullcontext, suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgpack
+import zstandard
+
+from everwrite.crdt.batch import STATES, decode_batch
+from everwrite.crdt.clock import covers, merge
+from everwrite.errors import ClosedError, CorruptionError, LogCutError, ProtocolError, StorageError, shown_key
+from everwrite.fs.files import Files, PosixFiles
+from everwrite.integrity.inspection import place, table_name
+from everwrite.integrity.lost_keys import KeyRanges, MergedTables, lost_ranges
+from everwrite.integrity.salvage import Absences, write_table
+from everwrite.integrity.scrub import Finding, scrub_table
+from everwrite.integrity.table_patch import LiveTables, TablePatch, changed_keys
+from everwrite.integrity.table_salvage import readable_blocks
+from everwrite.replica.store import Store
+from everwrite.storage import manifest as manifests
+from everwrite.storage.checked_table import is_damage
+
+__all__ = ["ALL_LEAVES", "Copy", "TableRepair", "leaf_bitmap", "leaves_of", "remove_scratch"]
+
+LEAVES: Final = 1 << 14
+ALL_LEAVES: Final = (1 << LEAVES) - 1
+RANGES_NAMED: Final = 3
+_SCRATCH: Final = "repair.tmp"
+_USER: Final = b"\x02"
+_ENDLESS: Final = (1 << 63) - 1
+
+Range = tuple[bytes, bytes]
+T = TypeVar("T")
+
+
+def leaves_of(partitions: Iterable[int], bits: int) -> int:
+    """The Merkle leaves of some of 2 ** `bits` partitions, as a bit mask."""
+    width = LEAVES >> bits
+    return sum(((1 << width) - 1) << partition * width for partition in partitions)
+
+
+def leaf_bitmap(leaves: int) -> bytes:
+    """A bit mask of leaves as a bitmap."""
+    return leaves.to_bytes(LEAVES // 8, "little")
+
+
+class Copy(NamedTuple):
+    """The `leaves` (a bit mask) of which a replica has sent all keys in a range, and its vectors at that time."""
+
+    leaves: int
+    applied: dict[int, int]
+    horizon: dict[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class _Tail:
+    """The log after the checkpoint: its end, the lost keys that it changes, and the state after it."""
+
+    end: int
+    keys: set[bytes]
+    unfilled: int
+    applied: dict[int, int]
+
+
+class TableRepair:
+    """One repair of the store in the directory `path`: `diagnose`, `plan`, `add_states` and `add_copy`, `install`.
+
+    Call `close` at the end, also after an error. Methods raise `StorageError`. Only `cancel` is thread-safe.
+
+    Args:
+        store: The store if it is open. Otherwise the repair locks the directory.
+        held: Returns the leaves that the node has to store, as a bit mask.
+        now_ms: A simulated wall clock; 0: the system's.
+
+    Attributes:
+        findings: What is wrong with each damaged file.
+        required: The vector that a replica must have applied. The log has all later updates.
+    """
+
+    def __init__(
+        self,
+        files: Files,
+        path: str,
+        store: Store | None = None,
+        *,
+        held: Callable[[], int] = lambda: ALL_LEAVES,
+        max_clock_drift_ms: int = 500,
+        now_ms: int = 0,
+    ) -> None:
+        self.findings: list[Finding] = []
+        self.required: dict[int, int] = {}
+        self._files, self._path, self._store, self._held = files, path, store, held
+        self._drift_ms, self._now_ms = max_clock_drift_ms, now_ms
+        self._live = LiveTables(store) if store is not None else None
+        self._salvaged: dict[int, manifests.TableInfo | None] = {}
+        self._copies: dict[Range, list[Copy]] = {}
+        self._patches: list[TablePatch] = []
+        self._cancelled = False
+        self._cleanup = ExitStack()
+        if store is None:
+            self._cleanup.callback(files.lock(place(path, "LOCK")).release)
+        self._cleanup.callback(remove_scratch, files, path)
+
+    def close(self) -> None:
+        """Remove the temporary files."""
+        with suppress(StorageError):  # the next repair removes what is left
+            self._cleanup.close()
+
+    def cancel(self) -> None:
+        """Make a step that runs in another thread raise `ClosedError` soon."""
+        self._cancelled = True
+        for patch in self._patches:
+            patch.cancel()
+
+    def diagnose(self) -> bool:
+        """Read all tables and find the lost keys. Returns whether `install` is needed."""
+        holes: list[Range] = []
+        remove_scratch(self._files, self._path)
+        self._rescue_deleted()
+        with self._live.unmerged() if self._live else nullcontext():
+            self._read_manifest()
+            for info in self._manifest.tables:
+                steps = self._until_cancelled(scrub_table(self._files, self._table_path(info.number), info.size))
+                if finding := next((step for step in steps if isinstance(step, Finding)), None):
+                    self.findings.append(finding)
+                    self._salvaged[info.number] = self._salvage(info, holes)
+            if not self._salvaged:
+                return False
+            self._holes = KeyRanges(holes)
+            self._copies = {each: [] for each in lost_ranges(self._readable_tables(), self._holes)}
+        self._begin_patch()
+        return True
+
+    @property
+    def placement(self) -> bytes:
+        """The encoded rule that maps keys to the leaves in `missing`."""
+        return self._scratch.placement.encode()
+
+    def plan(self) -> None:
+        """Read the log, to bring `required` and `missing` up to date."""
+        self._read_manifest()
+        self._start, self._start_vector = self._readable_log()
+        self.required = merge(self._start_vector, self._checkpoint["horizon"])
+        for copies in self._copies.values():
+            copies[:] = [copy for copy in copies if covers(copy.applied, self.required)]
+        self._read_tail()
+
+    def missing(self) -> dict[Range, int]:
+        """For each range of entry keys that lacks a copy, the leaves that do, as a bit mask."""
+        found = {}
+        for keys, copies in self._copies.items():
+            leaves = self._wanted if keys[0] >= _USER else ALL_LEAVES
+            for copy in copies:
+                leaves &= ~copy.leaves
+            if leaves:
+                found[keys] = leaves
+        return found
+
+    def describe(self) -> str:
+        """The lost key ranges, for a message. While some lack a copy, only those."""
+        ranges = list(self.missing() or self._copies)
+        named = [_describe(*each) for each in ranges[:RANGES_NAMED]]
+        more = f" and {len(ranges) - RANGES_NAMED} more ranges" if len(ranges) > RANGES_NAMED else ""
+        return ", ".join(named) + more if ranges else "no keys"
+
+    def add_states(self, batch: bytes) -> None:
+        """Take a batch of a replica's committed states. Raises `ProtocolError` and `ClockDriftError`."""
+        if decode_batch(batch).kind != STATES:
+            raise ProtocolError("a repair takes only batches of key states")
+        self._scratch.apply_batch(batch)
+        self._scratch.commit_log()
+
+    def accepts(self, copy: Copy) -> bool:
+        """Whether a replica with these vectors can replace lost keys."""
+        if "partitions" in self._checkpoint:
+            # Otherwise a log may yet bring a write whose tombstone was lost here and collected there.
+            applied = self._store.applied_dict() if self._store is not None else self._tail.applied
+            if not covers(merge(applied, self._checkpoint["horizon"]), copy.horizon):
+                return False
+        return covers(copy.applied, self.required)
+
+    def add_copy(self, keys: Range, copy: Copy) -> None:
+        """Note that all states of an accepted copy of a range in `missing` have been added."""
+        self._copies[keys].append(copy)
+
+    @property
+    def ready(self) -> bool:
+        """Whether all lost keys have a copy, or else the log reaches back to the store's creation."""
+        return not self.missing() or not (self._start or self._start_vector)
+
+    @property
+    def positions(self) -> dict[int, int]:
+        """A vector that covers the copies."""
+        return merge(*(copy.applied for copies in self._copies.values() for copy in copies))
+
+    def install(self) -> None:
+        """Replace the tables. Raises `CorruptionError`, with nothing changed, if the copies do not suffice."""
+        with self._live.unchanged() if self._live else nullcontext(0) as unused:
+            self.plan()
+            if not self.ready or self._checkpoint.get("placement", [b""])[0] != self.placement:
+                raise self._insufficient()
+            from_log = bool(self.missing())
+            if from_log:
+                self._replay_whole_log()
+            else:
+                self._replay_on_copies()
+            number, merged = max(unused, self._manifest.next_number), place(self._path, _SCRATCH, "survivors")
+            survivors = self._patch.merge_survivors(self._readable_tables(), merged, number)
+            if from_log and _digest(self._patch.summary()) != _digest(self._checkpoint):
+                raise self._insufficient()
+            self._patch.flush()
+            with self._live.locked() if self._live else nullcontext():
+                self._read_tail()
+                if not from_log:
+                    self._fit_to_tail()
+                self._switch([(merged, survivors)] if survivors else [], number)
+
+    def _switch(self, tables: list[tuple[str, manifests.TableInfo]], number: int) -> None:
+        """Add the rebuilt keys to `tables`, check that the log replays on them, and change the manifest."""
+        rebuilt, summary = self._patch.flush(), self._patch.summary()
+        checkpoint = {name: value for name, value in self._checkpoint.items() if name != "reserved_keys"}
+        checkpoint |= {name: summary[name] for name in ("digest", "live_keys", "reserved_keys") if name in summary}
+        checkpoint["clock"] = max(checkpoint["clock"], summary["clock"])
+        if "placement" in checkpoint:
+            checkpoint["placement"] = [self.placement, checkpoint["placement"][1] or summary["placement"][1]]
+        self._patch.rehearse(self._patch.frames(checkpoint["position"], self._tail.end), checkpoint)
+        tables[:0] = [
+            (place(self._scratch.path, "tables", table_name(info.number)), replace(info, number=number + info.number))
+            for info in rebuilt.tables
+        ]
+        for path, info in tables:
+            self._files.rename_file(path, self._table_path(info.number))
+        self._files.sync_folder(place(self._path, "tables"))
+        infos = tuple(info for _, info in tables)
+        manifest = manifests.Manifest(infos, number + rebuilt.next_number, msgpack.packb(checkpoint))
+        if self._live:
+            self._live.install(manifest, checkpoint["clock"], self.positions)
+        else:
+            manifests.save(self._files, place(self._path, "tables", "manifest"), manifest)
+
+    def _insufficient(self) -> CorruptionError:
+        return CorruptionError(f"the available copies of {self.describe()} are incomplete", path=self.findings[0].path)
+
+    def _until_cancelled(self, steps: Iterable[T]) -> Iterator[T]:
+        for step in steps:
+            if self._cancelled:
+                raise ClosedError("the repair was cancelled")
+            yield step
+
+    # ---- tables ----
+
+    def _table_path(self, number: int, folder: str = "tables") -> str:
+        return place(self._path, folder, table_name(number))
+
+    def _read_manifest(self) -> None:
+        path = place(self._path, "tables", "manifest")
+        found = self._live.manifest if self._live else manifests.load(self._files, path)
+        self._manifest = found or manifests.Manifest()
+        stored = self._manifest.checkpoint
+        self._checkpoint: dict[str, Any] = msgpack.unpackb(stored, strict_map_key=False) if stored else {}
+
+    def _rescue_deleted(self) -> None:
+        if self._live is None:
+            return
+        with self._live.unmerged():
+            paths = [self._table_path(info.number) for info in self._live.manifest.tables]
+            deleted = [path for path in paths if not self._files.exists(path)]
+        if deleted:
+            with suppress(StorageError):  # other damage: the files are repaired with it
+                self._live.rewrite()
+                self.findings += [Finding(path, "the file was deleted") for path in deleted]
+
+    def _salvage(self, info: manifests.TableInfo, holes: list[Range]) -> manifests.TableInfo | None:
+        def lose(_place: str, first: bytes, stop: bytes | None) -> None:
+            holes.append((first, stop or b"\xff"))
+
+        self._files.mkdir(place(self._path, _SCRATCH))
+        blocks = self._until_cancelled(readable_blocks(self._files, self._table_path(info.number), info, lose))
+        entries = (entry for block in blocks for entry in block)
+        return write_table(self._files, self._table_path(info.number, _SCRATCH), info.number, (0, 0), entries)
+
+    def _readable_tables(self) -> MergedTables:
+        tables = [
+            (self._table_path(info.number, "tables" if readable is info else _SCRATCH), readable.size)
+            for info in self._manifest.tables
+            if (readable := self._salvaged.get(info.number, info))
+        ]
+        return MergedTables(self._files, tables)
+
+    def _begin_patch(self) -> None:
+        # `Files` cannot remove directories, so those of earlier repairs may be left.
+        number = 0
+        while self._files.exists(path := place(self._path, _SCRATCH, f"store-{number}")):
+            number += 1
+        self._scratch = Store(
+            path, "os", files=self._files, background=False,
+            max_clock_drift_ms=self._drift_ms, now_ms=self._now_ms, store_id=1, block_cache_bytes=16 << 20,
+            mapped_reads=False, log_keep_bytes=0, segment_bytes=1 << 20,
+        )  # fmt: skip
+        self._cleanup.callback(self._scratch.close)
+        self._cleanup.callback(self._scratch.stop_writing, ClosedError("nothing of it has to be flushed"))
+        lost = KeyRanges(self._copies)
+        self._patch = TablePatch(self._scratch, self._path, self._checkpoint, self._holes, lost, self._store)
+        self._patches.append(self._patch)
+
+    # ---- the log ----
+
+    def _readable_log(self) -> tuple[int, dict[int, int]]:
+        """The earliest position from which the log is intact up to the checkpoint, and the applied vector there."""
+        found = self._checkpoint["position"], self._checkpoint["applied"]
+        for position, applied in self._until_cancelled(reversed(self._checkpoint["index"])):
+            if position >= found[0]:
+                continue
+            try:
+                for _ in self._patch.frames(position, found[0], leaf_bitmap(0)):
+                    pass
+            except (StorageError, LogCutError):
+                break
+            found = position, applied
+        return found
+
+    def _read_tail(self) -> None:
+        position, keys = self._checkpoint["position"], set[bytes]()
+        absences = Absences(position, self._checkpoint.get("partitions", [b""])[0])
+        frames = self._patch.frames(position, self._live.log_end() if self._live else _ENDLESS)
+        try:
+            for frame in frames:
+                keys.update(changed_keys(frame))
+                absences.feed(position, frame)
+        except StorageError as error:
+            # The log of a closed store ends at its first invalid frame, which recovery judges.
+            if self._live or not is_damage(error):
+                raise
+        applied = merge(self._checkpoint["applied"], frames.applied)
+        self._tail = _Tail(frames.position, keys, int.from_bytes(absences.unfilled, "little"), applied)
+        # Partitions that the node has yet to hand off are not held, but have data.
+        digest = _digest(self._checkpoint)
+        used = sum(1 << leaf for leaf in range(LEAVES) if digest[16 * leaf : 16 * leaf + 16] != bytes(16))
+        changed = sum(1 << leaf for leaf in {self._patch.leaf_of(key) for key in keys})
+        self._wanted = self._held() | changed | (used & ~self._tail.unfilled)
+
+    def _replay_whole_log(self) -> None:
+        self._begin_patch()
+        self._copies = {each: [] for each in self._copies}
+        frames = self._patch.frames(0, self._checkpoint["position"])
+        self._patch.replay(self._until_cancelled(frames), {}, changes_only=False)
+
+    def _replay_on_copies(self) -> None:
+        span = self._start, self._checkpoint["position"], leaf_bitmap(self._wanted)
+        for frame in self._until_cancelled(self._patch.frames(*span)):
+            self._note_absent(changed_keys(frame))
+        self._patch.replay(self._until_cancelled(self._patch.frames(*span)), self._start_vector, changes_only=True)
+
+    def _fit_to_tail(self) -> None:
+        if self.missing():
+            raise self._insufficient()
+        self._note_absent(self._tail.keys)
+        # A purge in the log removes only the keys that it has found here.
+        if purged := self._tail.unfilled & ~self._held():
+            self._patch.retain(lambda key: key in self._tail.keys or not purged >> self._patch.leaf_of(key) & 1)
+
+    def _note_absent(self, keys: Iterable[bytes]) -> None:
+        """Keep the log from resurrecting keys whose tombstones their source has collected."""
+        ranges = list(self._copies)
+        for key in keys:
+            leaf, copies = self._patch.leaf_of(key), self._copies[ranges[bisect(ranges, (_USER + key, b"\xff")) - 1]]
+            self._patch.note_absent(key, next(copy.horizon for copy in copies if copy.leaves >> leaf & 1))
+
+
+def remove_scratch(files: Files, path: str) -> None:
+    """Remove the temporary files of a repair from the locked store directory `path`."""
+    scratch = place(path, _SCRATCH)
+    if isinstance(files, PosixFiles):
+        with suppress(FileNotFoundError):
+            shutil.rmtree(scratch)
+        return
+    pending = [scratch] if files.exists(scratch) else []
+    while pending:
+        each = pending.pop()
+        try:
+            pending += [place(each, name) for name in files.listdir(each)]
+        except StorageError:
+            files.remove(each)
+
+
+def _digest(checkpoint: dict[str, Any]) -> bytes:
+    return zstandard.ZstdDecompressor().decompress(checkpoint["digest"])
+
+
+def _describe(first: bytes, stop: bytes) -> str:
+    what = "keys" if first >= _USER else "system entries"
+    end = f"before {shown_key(stop[1:])}" if stop[0] == first[0] else "the last"
+    return f"the {what} from {shown_key(first[1:]) if first[1:] else 'the first'} to {end}"

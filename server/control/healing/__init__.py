@@ -1,0 +1,1 @@
+"""Finding damaged files by a background scrub, and repairing them."""

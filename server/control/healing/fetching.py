@@ -1,0 +1,180 @@
+"""Runs a table repair under trio: its steps in worker threads, and its connections to other replicas."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, TypeVar
+
+import trio
+
+from everwrite.errors import ClosedError, EverwriteError, PeerError, StorageError
+from everwrite.integrity.scrub import Finding
+from everwrite.integrity.table_repair import TableRepair
+from everwrite.server.common.settings import certs
+from everwrite.server.common.settings.node_config import NodeConfig
+from everwrite.server.common.util.addresses import split_address
+from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
+from everwrite.server.replication.protocol.messages import Message, Refetch
+from everwrite.server.replication.protocol.peer import PeerAddress
+from everwrite.server.replication.replicator.connection import CONNECTION_ERRORS
+from everwrite.server.replication.replicator.refetch import refetch
+from everwrite.server.replication.replicator.tls_socket import TlsSocket
+
+__all__ = ["RepairRun"]
+
+logger = logging.getLogger("everwrite.healing")
+
+DIAL_SECONDS: Final = 3.0
+SILENCE_SECONDS: Final = 15.0
+READ_BYTES: Final = 1 << 18
+RETRY_SECONDS: Final = (0.25, 30.0)
+NEXT_STEP: Final = (
+    "start or reconnect a replica that has them, and the repair goes on by itself; if there is none, restore a backup, "
+    "or stop the node and save the other keys with `everwrite doctor DIRECTORY --salvage NEW`"
+)
+
+T = TypeVar("T")
+
+
+@dataclass
+class RepairRun:
+    """Repairs all damaged tables of one store, with retries.
+
+    Args:
+        begin: Makes the `TableRepair` of an attempt.
+        sources: The peers that may be asked.
+        stalled: Gets why an attempt has failed, and the seconds to wait. Returns whether to go on.
+        before_install: Gets a vector that covers the fetched states.
+    """
+
+    config: NodeConfig
+    begin: Callable[[], TableRepair]
+    sources: Callable[[], Sequence[PeerAddress]]
+    stalled: Callable[[str, float], Awaitable[bool]]
+    before_install: Callable[[dict[int, int]], Awaitable[object]] | None = None
+
+    def __post_init__(self) -> None:
+        self._delay, self._logged = RETRY_SECONDS[0], ""
+
+    async def run(self) -> list[Finding] | None:
+        """Returns the files that were repaired, or None if `stalled` has given up."""
+        for attempt in itertools.count():
+            repair, lost = self.begin(), "its keys"
+            try:
+                if not await _in_thread(repair, repair.diagnose):
+                    return repair.findings
+                await _in_thread(repair, repair.plan)
+                lost, damage = repair.describe(), "; ".join(map(str, repair.findings))
+                if attempt == 0:
+                    logger.error("%s; rebuilding %s [event=table_damaged]", damage, lost)
+                while refusals := await self._fetch(repair, attempt):
+                    if not await self._stall(
+                        f"{damage}; no good copy of {repair.describe()} ({refusals}): {NEXT_STEP}"
+                    ):
+                        return None
+                    await _in_thread(repair, repair.plan)
+                if self.before_install is not None:
+                    await self.before_install(repair.positions)
+                await _in_thread(repair, repair.install)
+            except (StorageError, ClosedError) as error:
+                problem = f"a table is damaged, and rebuilding {lost} has failed ({error}): fix that, or {NEXT_STEP}"
+            else:
+                logger.warning("rebuilt %s [event=table_repaired]", lost)
+                return repair.findings
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(repair.close)
+            if not await self._stall(problem):
+                break
+        return None
+
+    async def _stall(self, problem: str) -> bool:
+        if problem != self._logged:
+            logger.error("%s [event=repair_stalled]", problem)
+        self._delay, self._logged = min(2 * self._delay, RETRY_SECONDS[1]), problem
+        return await self.stalled(problem, self._delay)
+
+    async def _fetch(self, repair: TableRepair, attempt: int) -> str:
+        """Ask the peers until nothing is missing, the own region first. Returns their refusals if that fails."""
+        sources = sorted(self.sources(), key=lambda peer: peer.region != self.config.region)
+        # The log may not have fitted the copy of the previous attempt.
+        first, refusals = attempt % max(len(sources), 1), []
+        for peer in sources[first:] + sources[:first]:
+            if not repair.missing():
+                break
+            try:
+                reason = await self._ask(repair, peer)
+            except StorageError:
+                raise  # an OSError, but a local one
+            except (*CONNECTION_ERRORS, trio.TooSlowError):
+                reason = "it is unreachable"
+            except EverwriteError as error:
+                reason = str(error)
+            refusals.append(f"{peer.node or peer.address}: {reason}")
+        return "" if repair.ready else "; ".join(refusals) or "no other replica can be asked"
+
+    async def _ask(self, repair: TableRepair, peer: PeerAddress) -> str:
+        assert self.config.certs is not None, "a node with peers has certificates"
+        context = certs.client_context(self.config.certs)
+        with trio.fail_after(DIAL_SECONDS) as timeout:
+            with closing(TlsSocket(await trio.open_tcp_stream(*split_address(peer.address)), context)) as tls:
+                await tls.handshake()
+                cluster, region, node = certs.peer_identity(tls)
+                if (cluster, region, node) != (self.config.cluster, peer.region, peer.node or node):
+                    raise PeerError(f"{peer.address} has another node's certificate", cause="identity")
+                timeout.deadline = math.inf
+                exchange, decoder = refetch(repair), FrameDecoder(FRAME_BYTES_MAX)
+                request: Refetch | str = next(exchange)
+                while isinstance(request, Refetch):
+                    tls.write(encode_frame(request))
+                    request = await trio.to_thread.run_sync(partial(_step, exchange, await _answer(tls, decoder)))
+                return request
+
+
+async def _answer(tls: TlsSocket, decoder: FrameDecoder) -> Message:
+    while (message := decoder.next_message()) is None:
+        with trio.fail_after(SILENCE_SECONDS):
+            await tls.flush()
+            while (data := tls.read_now(READ_BYTES)) is None:
+                await tls.readable()
+        if not data:
+            raise ConnectionError("closed by the peer")
+        decoder.feed(data)
+    return message
+
+
+def _step(exchange: Generator[Refetch, Message, str], answer: Message) -> Refetch | str:
+    try:
+        return exchange.send(answer)
+    except StopIteration as end:
+        return str(end.value)
+
+
+async def _in_thread(repair: TableRepair, step: Callable[[], T]) -> T:
+    """Run a step in a thread. A cancellation interrupts it, so that a stopping node does not wait for a merge."""
+    results: list[T | EverwriteError] = []
+    done = trio.Event()
+
+    async def work() -> None:
+        try:
+            results.append(await trio.to_thread.run_sync(step))
+        except EverwriteError as error:
+            results.append(error)
+        done.set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(work)
+        try:
+            await done.wait()
+        except trio.Cancelled:
+            repair.cancel()
+            raise
+    if isinstance(result := results[0], EverwriteError):
+        raise result
+    return result

@@ -1,0 +1,117 @@
+"""Both sides of fetching the key ranges that a node's damaged tables have lost. Sans-I/O.
+
+The exchange has a connection of its own without a `Hello`, because the damaged store may not open.
+docs/internals/protocols/repair.md has the protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass
+
+from everwrite.bindings.committed_view import CommittedView
+from everwrite.errors import LogCutError, PeerError, StorageError, TooLargeError
+from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
+from everwrite.server.common.placement.ring import Ring
+from everwrite.server.replication.protocol.membership import Membership
+from everwrite.server.replication.protocol.messages import Goodbye, Message, Refetch, Refetched
+from everwrite.server.replication.protocol.session import Session
+
+__all__ = ["RefetchSource", "held_leaves", "refetch"]
+
+_FIRST_USER_KEY = b"\x02"
+
+
+def held_leaves(ring: Ring | None, node: str) -> int:
+    """The leaves that a node has to store, as a bit mask."""
+    return ALL_LEAVES if ring is None else leaves_of(ring.holdings(node), ring.bits)
+
+
+def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
+    """Ask one peer for all that `repair` misses: yields requests, and is sent their answers.
+
+    Returns why the peer has left something out. Raises `PeerError`, and what `TableRepair.add_states` raises.
+    """
+    reason = "it does not hold all of these partitions"
+    for keys, leaves in repair.missing().items():
+        while True:
+            answer = yield Refetch(*keys, leaf_bitmap(leaves), repair.placement)
+            if not isinstance(answer, Refetched):
+                text = answer.message if isinstance(answer, Goodbye) else "it sent an unexpected message"
+                raise PeerError(text, cause="illegal_message")
+            if answer.refused:
+                reason = answer.refused
+                break
+            if answer.more and not answer.batch:
+                continue
+            copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, answer.horizon)
+            if not repair.accepts(copy):
+                return "this node's log does not bridge the difference between the two replicas"
+            repair.add_states(answer.batch)
+            if not answer.more:
+                repair.add_copy(keys, copy)
+                break
+    return reason
+
+
+@dataclass(slots=True)
+class _Transfer:
+    """One connection's view, the leaves that were complete when it began, and the range that is being sent."""
+
+    view: CommittedView
+    replay: Iterator[bytes]
+    leaves: int
+    request: Refetch | None = None
+    answers: Iterator[Refetched] | None = None
+
+
+class RefetchSource:
+    """Answers `Refetch` messages from a committed view of this node's store."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self._transfers: dict[int, _Transfer] = {}
+
+    def answer(self, session: Session, request: Refetch) -> Refetched:
+        """The next answer on a connection. Raises `PeerError` if the peer is of another cluster."""
+        membership, peer = self._membership, session.identity
+        if peer is None or peer.cluster != membership.identity.cluster:
+            raise PeerError(f"{session.who} has a certificate of another cluster", cause="wrong_cluster")
+        if membership.database is None or membership.ring is None or not membership.stores:
+            return Refetched(False, refused="it stores no data")
+        if (transfer := self._transfers.get(session.connection)) is None:
+            # Until its survey ends, a node may lack keys of other regions although its vector covers them.
+            trusted = membership.vouches or peer.region == membership.identity.region
+            leaves = leaves_of(membership.filled - membership.unverified if trusted else (), membership.ring.bits)
+            view = CommittedView(membership.database, b"")
+            transfer = self._transfers[session.connection] = _Transfer(view, view.catch_up(), leaves)
+        if transfer.answers is None or transfer.request != request:
+            transfer.request, transfer.answers = request, self._answers(transfer, request)
+        try:
+            return next(transfer.answers, Refetched(False, refused="it has sent that range already"))
+        except (StorageError, LogCutError, TooLargeError) as error:
+            self.link_lost(session.connection)
+            return Refetched(False, refused=f"it cannot read them either ({str(error).partition(';')[0][:900]})")
+
+    def _answers(self, transfer: _Transfer, request: Refetch) -> Iterator[Refetched]:
+        for _ in transfer.replay:
+            yield Refetched(True)
+        applied, horizon, unfilled = transfer.view.extent()
+        leaves = int.from_bytes(request.leaves, "little")
+        if request.stop > _FIRST_USER_KEY:
+            leaves &= transfer.leaves & ~unfilled
+        if not leaves or (leaves != ALL_LEAVES and request.placement != self._membership.placement.encode()):
+            yield Refetched(False, refused="it has no complete copy of these partitions")
+            return
+        bitmap = leaf_bitmap(leaves)
+        batches = transfer.view.range_batches(request.first, request.stop, bitmap)
+        batch = next(batches)
+        for following in batches:
+            yield Refetched(True, batch, bitmap, applied, horizon)
+            batch = following
+        yield Refetched(False, batch, bitmap, applied, horizon)
+
+    def link_lost(self, connection: int) -> None:
+        """Release the view of a connection."""
+        if (transfer := self._transfers.pop(connection, None)) is not None:
+            transfer.view.close()

@@ -1,0 +1,222 @@
+"""Real nodes repair their table files, whatever meets the damage."""
+
+from __future__ import annotations
+
+import json
+import signal
+from random import Random
+
+import pytest
+import redis
+
+from tests.cluster.leader_faults import leader_of
+from tests.cluster.processes import HOST, REGIONS, everwrite, http_get, running_lab, running_node, running_region
+from tests.support import eventually
+
+VALUES = {b"key:%04d" % number: Random(number).randbytes(200) for number in range(600)}
+FIELDS = {b"field:%04d" % number: Random(f"field {number}").randbytes(200) for number in range(200)}
+# A table that fits into the cache is loaded ahead of its reads.
+SMALL_CACHE = "--block-cache-bytes=1048576"
+BALLAST = Random("ballast").randbytes(1 << 20)
+
+
+def fill(node):
+    with node.client() as client:
+        client.mset({**VALUES, b"key:0300 deleted": b"old", b"large": BALLAST})
+        client.hset("hash", mapping=FIELDS)
+        client.delete("key:0300 deleted")
+
+
+def only_table(node):
+    """Leave the node's data in one table file that is not cached, and not in its log."""
+    with node.client() as client:
+        client.execute_command("EW.COMPACT", "TRUNCATE")
+    return max((node.folder / "data" / "tables").glob("*.table"))
+
+
+def flip(table, content):
+    with table.open("r+b") as file:
+        file.seek(file.read().index(content))
+        file.write(bytes([content[0] ^ 1]))
+
+
+def metric(node, name):
+    lines = http_get(node.http_port, "/metrics")[1].decode().splitlines()
+    return next((float(line.split()[1]) for line in lines if line.startswith(f"everwrite_{name} ")), None)
+
+
+def wait_repaired(node, count=1):
+    eventually(lambda: metric(node, "repaired_files_total") == count, what="the node has repaired its table")
+    assert metric(node, "storage_damaged") == 0
+
+
+def assert_whole(node):
+    with node.client() as client:
+        client.execute_command("EW.CONSISTENCY", "ONE")
+        assert client.mget([*VALUES, b"key:0300 deleted"]) == [*VALUES.values(), None]
+        assert client.hgetall("hash") == FIELDS
+
+
+def command(node, *arguments, check=True):
+    return everwrite(*arguments, f"--node={HOST}:{node.http_port}", cwd=node.folder, check=check)
+
+
+@pytest.fixture
+def region(tmp_path):
+    with running_region(tmp_path, 3, SMALL_CACHE, "--request-timeout-ms=10000") as region:
+        region.wait_leaders()
+        fill(region.nodes[0])
+        eventually(region.quiet)
+        yield region
+
+
+@pytest.mark.slow
+def test_clients_read_on_while_the_leader_heals_and_a_lost_file_is_fetched_at_the_start(region):
+    leader = leader_of(region, "key:0300")
+    other = next(node for node in region.nodes if node is not leader)
+    flip(only_table(leader), VALUES[b"key:0300"])
+    with other.client() as client:
+        assert client.get("key:0300") == VALUES[b"key:0300"]
+    assert command(leader, "repair", "--thorough").returncode == 0
+    wait_repaired(leader)
+    assert_whole(leader)
+
+    table = only_table(other)
+    other.end()
+    table.unlink()
+    wait_repaired(other.start())
+    assert_whole(other)
+
+
+@pytest.mark.soak
+def test_a_script_that_meets_damage_runs_once(region):
+    leader = leader_of(region, "key:0300")
+    flip(only_table(leader), VALUES[b"key:0300"])
+    with leader.client() as client:
+        script = "return {redis.call('INCR', KEYS[1]), redis.call('GET', 'key:0300')}"
+        assert client.eval(script, 1, "count") == [1, VALUES[b"key:0300"]]
+    wait_repaired(leader)
+
+
+@pytest.mark.soak
+def test_every_node_has_another_bad_block(region):
+    for node, key in zip(region.nodes, (b"key:0100", b"key:0300", b"key:0500"), strict=True):
+        flip(only_table(node), VALUES[key])
+    assert "repaired 1 damaged file" in command(region.nodes[0], "repair", "--thorough").stdout
+    for node in region.nodes:
+        wait_repaired(node)
+        assert_whole(node)
+
+
+@pytest.mark.soak
+def test_a_replicated_write_meets_damaged_elements(region):
+    leader = leader_of(region, "hash")
+    follower = next(node for node in region.nodes if node is not leader)
+    flip(only_table(follower), FIELDS[b"field:0100"])
+    with leader.client() as client:
+        client.hset("hash", "field:0100", FIELDS[b"field:0100"])
+    wait_repaired(follower)
+    assert_whole(follower)
+    region.wait_whole()
+    assert follower.background.stop(signal.SIGTERM) == 0
+
+
+@pytest.mark.soak
+def test_a_bootstrap_meets_damage_at_both_sources(region):
+    first, second, new = region.nodes
+    flip(only_table(first), VALUES[b"key:0100"])
+    flip(only_table(second), VALUES[b"key:0500"])
+    new.end()
+    (new.folder / "data").rename(new.folder / "lost")
+    new.start()
+    region.wait_whole()
+    assert_whole(new)
+
+
+@pytest.mark.soak
+def test_a_backup_meets_damage(region, tmp_path):
+    node = region.nodes[0]
+    flip(only_table(node), VALUES[b"key:0300"])
+    command(node, "backup", str(tmp_path / "backups"))
+    wait_repaired(node)
+    everwrite("backups", "verify", str(tmp_path / "backups"), cwd=tmp_path)
+
+
+@pytest.mark.soak
+def test_a_compaction_meets_damage(tmp_path):
+    with running_region(tmp_path, 3, "--memtable-bytes=1048576") as region:
+        node = region.nodes[0]
+        fill(node)
+        eventually(region.quiet)
+        flip(only_table(node), VALUES[b"key:0300"])
+        with node.client() as client:
+            for number in range(30):
+                client.set(f"more:{number}", Random(number).randbytes(100_000))
+            wait_repaired(node)
+            assert client.ping()
+        assert "event=restarting" not in node.background.output()
+        assert_whole(node)
+
+
+@pytest.mark.soak
+def test_a_sharded_node_fetches_from_several_replicas(tmp_path):
+    with running_region(tmp_path, 4, "--scrub-interval-seconds=1") as region:
+        region.wait_leaders()
+        node = region.nodes[0]
+        fill(node)
+        eventually(region.quiet)
+        keys = metric(node, "keys")
+        with only_table(node).open("r+b") as file:
+            file.truncate(20_000)
+        eventually(lambda: metric(node, "repaired_files_total"))
+        assert metric(node, "keys") == keys < len(VALUES)
+        assert "nothing differed" in command(node, "repair").stdout
+        assert_whole(node)
+
+
+@pytest.mark.slow
+def test_without_a_good_copy_the_scrub_names_the_range_and_the_next_step(tmp_path):
+    with running_node(tmp_path, "--scrub-interval-seconds=1", SMALL_CACHE) as node:
+        fill(node)
+        flip(only_table(node), VALUES[b"key:0300"])
+
+        def problems():
+            return json.loads(http_get(node.http_port, "/v1/cluster")[1])["nodes"][0]["vitals"]["damage"]
+
+        eventually(lambda: "no good copy of the keys from 'key:0" in str(problems()))
+        eventually(lambda: metric(node, "scrub_timestamp_seconds"))
+        repair = command(node, "repair", check=False)
+        assert repair.returncode != 0
+        assert "--salvage" in repair.stderr
+        with node.client() as client:
+            assert client.get("key:0100") == VALUES[b"key:0100"]
+            with pytest.raises(redis.ResponseError, match="stored data is damaged"):
+                client.get("key:0300")
+            with pytest.raises(redis.ResponseError, match="stored data is damaged"):
+                client.pipeline().incr("count").get("key:0300").execute()
+            with pytest.raises(redis.ResponseError, match="stored data is damaged"):
+                client.eval("redis.call('INCR', 'count'); redis.pcall('GET', 'key:0300'); return 1", 0)
+            assert client.get("count") is None
+
+
+@pytest.mark.soak
+def test_the_scrub_replaces_a_damaged_log_and_manifest(tmp_path):
+    with running_node(tmp_path, "--scrub-interval-seconds=1") as node:
+        fill(node)
+        flip(min((tmp_path / "data" / "wal").glob("*.log")), VALUES[b"key:0300"])
+        wait_repaired(node)
+        flip(tmp_path / "data" / "tables" / "manifest", b"digest")
+        wait_repaired(node, 2)
+        assert_whole(node.start())
+
+
+@pytest.mark.soak
+def test_the_lab_shows_a_repair_from_another_region(tmp_path):
+    with running_lab(tmp_path, regions=2) as lab:
+        client = lab.client(REGIONS[0])
+        client.mset(VALUES)
+        eventually(lambda: client.wait(1, 1000) == 1)
+        shown = lab.command("corrupt", REGIONS[0]).stdout
+        assert "rebuilt the keys from 'key:0" in shown
+        assert client.mget(list(VALUES)) == list(VALUES.values())
+        assert "there is no node" in lab.command("corrupt", "nowhere", check=False).stderr

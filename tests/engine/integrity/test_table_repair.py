@@ -1,0 +1,276 @@
+"""A store with damaged tables ends up equal to an undamaged twin, whether it is open or closed."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import closing, suppress
+from random import Random
+
+import pytest
+
+import everwrite
+from everwrite.bindings import access
+from everwrite.bindings.committed_view import CommittedView
+from everwrite.errors import CorruptionError, StorageError
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.watched_files import WatchedFiles
+from everwrite.integrity.scrub import Finding, scrub_store
+from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
+from tests.simulation.storage_faults import FAULTS, damage, table_paths
+from tests.support.kinds import SAMPLES
+from tests.support.sampling import sized
+
+NOW_MS = 1_700_000_000_000
+
+
+def open_store(files, store_id):
+    return everwrite.open(
+        "/data", files=files, background=False, store_id=store_id, now_ms=NOW_MS, segment_bytes=1 << 16,
+        mapped_reads=False, block_cache_bytes=0,
+    )  # fmt: skip
+
+
+def follow(target, *sources):
+    for source in sources:
+        for batch in source.changes(target.applied):
+            target.apply(batch)
+
+
+def write(db, random, count):
+    for _ in range(count):
+        kind = random.choice([*SAMPLES, *["plain"] * 5])
+        key = b"%d %s" % (random.randrange(60 if kind == "plain" else 6), kind.encode())
+        if random.random() < 0.15:
+            access.delete(db, key)
+        elif kind == "plain":
+            db[key] = random.randbytes(300)
+        else:
+            SAMPLES[kind].write(db, key, random.randrange(1, 50))
+        if random.random() < 0.3:
+            access.expire_at(db, key, NOW_MS + random.randrange(10**6, 10**7))
+
+
+def collect(db, *members):
+    """Drop the tombstones of `db`, which all members have seen."""
+    for member in members:
+        follow(member, db)
+    db.raise_horizon(db.applied_dict())
+    db.compact_all(True)
+
+
+def copy_from(source, repair):
+    size = 0
+    with closing(CommittedView(source, b"")) as view:
+        list(view.catch_up())
+        for keys, leaves in repair.missing().items():
+            if repair.accepts(copy := Copy(leaves, *view.extent()[:2])):
+                for batch in view.range_batches(*keys, leaf_bitmap(leaves)):
+                    repair.add_states(batch)
+                    size += len(batch)
+                repair.add_copy(keys, copy)
+    return size
+
+
+def heal(files, db, *sources, held=ALL_LEAVES):
+    """Returns the bytes fetched."""
+    with closing(TableRepair(files, "/data", db, now_ms=NOW_MS, held=lambda: held)) as repair:
+        if not repair.diagnose():
+            return 0
+        repair.plan()
+        size = sum(copy_from(source, repair) for source in sources)
+        repair.install()
+        return size
+
+
+def findings(db):
+    return [step for step in scrub_store(db) if isinstance(step, Finding)]
+
+
+def assert_equal(db, twin):
+    assert findings(db) == []
+    assert db.verify().damages == []
+    assert db.digest() == twin.digest()
+    assert access.keys(db, b"", 10**6) == access.keys(twin, b"", 10**6)
+    assert list(db.system_items(b"")) == list(twin.system_items(b""))
+
+
+def flip_at(files, path, content):
+    offset = files.read_file(path).index(content)
+    with files.open_file(path, "write") as file:
+        file.write(offset, bytes([content[0] ^ 1]))
+
+
+@pytest.fixture
+def files():
+    return MemoryFiles()
+
+
+@pytest.fixture
+def peer():
+    with open_store(MemoryFiles(), 2) as db:
+        yield db
+
+
+@pytest.mark.parametrize("seed", range(sized(1, 20)))
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("state", ["open", pytest.param("closed", marks=pytest.mark.slow)])
+def test_random_damage_heals(files, peer, state, fault, seed):
+    random = Random(f"{state} {fault} {seed}")
+    with open_store(MemoryFiles(), 3) as twin:
+        db = open_store(files, 1)
+        for step in range(4):
+            write(db, random, 50 if step else 300)
+            db.system_set(b"entry %d" % random.randrange(3), b"%d" % step)
+            follow(twin, db)
+            if step == 0 or random.random() < 0.5:
+                follow(peer, db)
+                write(peer, random, 40)
+                collect(peer, db, twin)
+            if step == 0:
+                db.compact_all()
+            elif step < 3:
+                db._checkpoint()
+        follow(twin, db)
+        peer[b"3 plain"] = b"ahead of the log"
+        if state == "closed":
+            files.crash("all")
+        paths = table_paths(files)
+        for path in random.sample(paths, min(len(paths), random.choice((1, 2)))):
+            damage(files, path, fault, random)
+        assert state == "closed" or findings(db)
+        heal(files, db if state == "open" else None, peer)
+        follow(twin, peer)
+        if state == "open":
+            follow(db, peer)
+            assert_equal(db, twin)
+            files.crash(random)
+        with open_store(files, 1) as db:
+            follow(db, peer)
+            assert_equal(db, twin)
+
+
+def fill(db, peer, count=1000):
+    values = {b"key %04d" % n: Random(n).randbytes(200) for n in range(count)}
+    db.update(values)
+    follow(peer, db)
+    db.compact_all()
+    return values
+
+
+def test_only_the_damaged_block_is_fetched(files, peer):
+    with open_store(files, 1) as db:
+        values = fill(db, peer)
+        flip_at(files, table_paths(files)[0], values[b"key 0500"])
+        assert 3000 < heal(files, db, peer) < 6000
+        assert dict(db) == values
+
+
+def test_a_lost_tombstone_does_not_uncover_the_older_value(files, peer):
+    with open_store(files, 1) as db:
+        fill(db, peer, 100)
+        db.set(b"set").add(b"old")
+        follow(peer, db)
+        db.compact_all()
+        del db[b"key 0050"], db[b"set"]
+        follow(peer, db)
+        collect(peer)
+        db._checkpoint()
+        damage(files, table_paths(files)[-1], "read error", Random(0))
+        heal(files, db, peer)
+        assert_equal(db, peer)
+        assert b"key 0050" not in db
+
+
+def test_a_lost_expiry_index_needs_no_replica(files, peer):
+    with open_store(files, 1) as db:
+        keys = [Random(n).randbytes(100) for n in range(300)]
+        for number, key in enumerate(keys):
+            access.put(db, key, b"", NOW_MS + 1000 + number)
+        db.compact_all()
+        flip_at(files, table_paths(files)[0], (NOW_MS + 1150).to_bytes(8, "big") + keys[150])
+        heal(files, db)
+        assert db.verify().damages == []
+        db.set_time(NOW_MS + 2000)
+        assert db.reap_expired() == 300
+
+
+def test_a_complete_log_needs_no_replica(files, peer):
+    with open_store(files, 1) as db:
+        write(db, Random(0), 300)
+        follow(peer, db)
+        collect(db)
+        damage(files, table_paths(files)[0], "read error", Random(0))
+        heal(files, db)
+        assert_equal(db, peer)
+
+
+def test_a_replica_that_is_behind_the_log_is_no_copy(files, peer):
+    with open_store(files, 1) as db:
+        fill(db, peer, 100)
+        db[b"key 0050"] = newer = Random(-1000).randbytes(200)
+        db.compact_all()
+        flip_at(files, table_paths(files)[0], newer)
+        with pytest.raises(CorruptionError, match=r"the keys from 'key 00\d+' to before 'key 00\d+'"):
+            heal(files, db, peer)
+        with pytest.raises(CorruptionError):
+            db.get(b"key 0050")
+        assert db[b"key 0000"] == peer[b"key 0000"]
+
+
+def test_purged_partitions_stay_purged(files, peer):
+    with open_store(files, 1) as db:
+        for key in list(fill(db, peer, 200))[::3]:
+            db[key] = b"changed after the checkpoint"
+        while db.purge(b"\x02", 1):
+            pass
+        expected = dict(db)
+        damage(files, table_paths(files)[0], "read error", Random(0))
+        heal(files, db, peer, held=leaves_of([0], 1))
+        assert dict(db) == expected
+        assert db.verify().damages == []
+
+
+def test_a_crash_at_any_step_leaves_the_damage_or_the_repair(files, peer):
+    with open_store(files, 1) as db:
+        values = fill(db, peer, 60)
+    flip_at(files, table_paths(files)[0], values[b"key 0030"])
+    moments = []
+
+    def watch(operation, _path, _size):
+        if operation in ("sync", "rename", "sync_dir", "unlink"):
+            moments.append(files.copy())
+
+    heal(WatchedFiles(files, watch), None, peer)
+    repaired = set()
+    for seed, crashed in enumerate(moments[:: sized(3, 1)]):
+        crashed.crash(Random(seed))
+        with open_store(crashed, 1) as db:
+            with suppress(CorruptionError):
+                assert db.get(b"key 0030") == values[b"key 0030"]
+            repaired.add(heal(crashed, db, peer) == 0)
+            assert dict(db) == values
+    assert repaired == {False, True}
+
+
+def test_a_full_disk_leaves_the_store_as_it_was(files, peer):
+    with open_store(files, 1) as db:
+        values = fill(db, peer, 100)
+        flip_at(files, table_paths(files)[0], values[b"key 0050"])
+        files.fail("write", errno.ENOSPC, path=b"survivors")
+        with pytest.raises(StorageError, match="space"):
+            heal(files, db, peer)
+        db[b"new"] = b"write"
+        heal(files, db, peer)
+        assert dict(db) == {**values, b"new": b"write"}
+
+
+@pytest.mark.parametrize("name", ["wal", "tables/manifest", "IDENTITY"])
+def test_a_scrub_reads_the_other_files(files, name):
+    with open_store(files, 1) as db:
+        db[b"key"] = b"value"
+        assert findings(db) == []
+        if name == "wal":
+            flip_at(files, "/data/wal/0000000000000000.log", b"value")
+        else:
+            flip_at(files, f"/data/{name}", files.read_file(f"/data/{name}")[-12:])
+        assert [each.path for each in findings(db)] == [f"/data/{name}"]
