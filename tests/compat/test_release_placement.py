@@ -17,7 +17,7 @@ from everwrite.reconcile import Initiator, Responder
 from tests.cluster.processes import Region, http_get
 from tests.cluster.processes import everwrite as run_cli
 from tests.cluster.stopped import check_stopped
-from tests.compat.rolling_upgrade import FIRST_RELEASE, RELEASES, build_release
+from tests.compat.rolling_upgrade import FIRST_RELEASE, build_release
 from tests.support import eventually
 
 pytestmark = [pytest.mark.soak, pytest.mark.xdist_group("cluster")]
@@ -132,7 +132,7 @@ def test_an_existing_region_of_six_keeps_its_first_ring(tmp_path: Path) -> None:
     current, pairs = upgraded.python, {f"key:{n}": b"%d" % n for n in range(100)}
     try:
         for node in region.nodes:
-            node.python = str(build_release(RELEASES[-1]))
+            node.python = str(build_release("0.2"))
         region.start()
         with upgraded.client() as client:
             client.mset(pairs)
