@@ -67,7 +67,7 @@ cdef class Page:
     cdef int add_remainder(self, remainder) except -1
 
     cdef int _load(self, Slice key) except -1
-    cdef int _note_preview(self) except -1
+    cdef int _note_preview(self, uint64_t limit=*) except -1
     cdef bint _is_later(self, Dot dot) noexcept
     cdef bint _key_changes_later(self) noexcept
     cdef bint _string_changes_later(self) noexcept

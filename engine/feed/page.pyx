@@ -181,10 +181,10 @@ cdef class Page:
             check(vector_raise(&self.included, head.rows[i].origin, head.rows[i].context))
         return head_kind(head)
 
-    cdef int _note_preview(self) except -1:
-        """The loaded key is about to be shown as it is now."""
-        cdef uint64_t newest = _newest_ahead(&self.keys.head, &self.position)
-        if newest <= self.previewed.get(cursor.ALL_KEYS, 0):
+    cdef int _note_preview(self, uint64_t limit=INT64_MAX) except -1:
+        """The loaded key is about to be shown with its changes up to the timestamp `limit`."""
+        cdef uint64_t newest = min(_newest_ahead(&self.keys.head, &self.position), limit)
+        if newest <= max(self.previewed.get(cursor.ALL_KEYS, 0), self.previewed.get(crc32(self.key), 0)):
             return 0
         self.previewed[crc32(self.key)] = newest
         if len(self.previewed) >= cursor.PREVIEWED_MAX:
@@ -337,6 +337,8 @@ cdef class Page:
         cdef Part part
         cdef dict elements = {}
         cdef dict ttls = {}
+        if change.dot.timestamp <= self.floor:
+            self._note_preview(self.floor)
         while part_next(&r, &part) == 1:
             if part.tag != PART_ELEMENT or _type_of(part.kind) != kind or not _is_shown(kind, part.name):
                 continue
