@@ -178,7 +178,7 @@ class ConfigAgent:
         return {"configuration": self.document.version, "configuration_changeable": self._changeable()}
 
     def problem(self) -> str:
-        """Why no change can succeed with all nodes up, or after the loss of one of three regions; else empty."""
+        """Why no change can succeed with all nodes up, or after one failure that it should survive; else empty."""
         lost = self._lost_quorum(self._former_voters())
         if not lost and (leader := self.document.leader) in self.rings()[1]:
             return f"its leader {leader} was expelled; run `everwrite config lead {self._region}`"
@@ -433,8 +433,16 @@ class ConfigAgent:
         )
 
     def _outdated_voters(self) -> str:
-        """The explanation if the regions could lose one of them, but the voters could not; else an empty text."""
+        """The explanation if the voters have yet to follow the members, and one failure would be too many for them."""
         voting, regions = {region_of(name) for name in self.document.voters}, {self._region, *self._regions()}
+        former, settles = self._former_voters(), self._council.could_settle
+        if former and any(
+            settles(voting, [each]) and not settles(voting, [each, *former]) for each in self.document.voters
+        ):
+            return (
+                f"if another node fails now, too few of its voters are left, since {former[0].split('/')[1]} lost its "
+                "vote; they follow replaced and removed nodes after about ten seconds"
+            )
         if not voting or len(regions) < 3 or 2 * (len(voting & regions) - 1) > len(voting):
             return ""
         return (

@@ -411,8 +411,8 @@ def test_the_loss_of_most_votes_is_reported_with_its_remedy() -> None:
     async def main(world: World) -> None:
         agent = world.agents["ap/a"]
         await agent.change(weight(0.5))
-        for store_id, place in enumerate(("eu/c", "us/e"), 20):
-            assert agent.problem() == ""
+        for store_id, place, warning in ((20, "eu/c", ""), (21, "us/e", "if another node fails now")):
+            assert agent.problem().partition(",")[0] == warning
             world.voters[place] = voter(*place.split("/"), store_id)
             world.roll = Roll(tuple(sorted(world.voters.values())))
         with pytest.raises(Unavailable, match=r"c, e lost their votes .* `everwrite config lead ap --force`") as raised:
