@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, is_regional_id, without_generation
-from everwrite.errors import BackupError, shown_key
+from everwrite.errors import BackupError, EverwriteError, shown_key
 from everwrite.server.commands.handlers.flush_history import Flush
 from everwrite.server.common.settings.global_settings import regional_in
 from everwrite.server.common.settings.instance_settings import instances_in
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Restore",
     "Result",
+    "catch_up",
     "choose",
     "describe_flush",
     "flushed_instances",
@@ -133,11 +135,23 @@ def last_time_before(entries: Sequence[Entry], flush: Flush) -> int:
     return min(flush.at_ms - 1, max(each.archive.until_ms for each in entries if each.backup.cut_ms < flush.at_ms))
 
 
+def catch_up(nodes: Nodes, target: Layout) -> list[str]:
+    """Have the target region apply the other regions' writes, which would otherwise merge with the restored values.
+
+    Returns the regions whose latest writes it may still lack.
+    """
+    others, answers = {*target.regions} - {target.region}, []
+    for node in target.holdings if others else ():
+        with suppress(EverwriteError):  # a node that is down executes none of the writes
+            answers.append(nodes.synchronize(node))
+    return sorted({region for each in answers for region in each.missing} if answers else others)
+
+
 @dataclass
 class Result:
     """What a restore has written. `users_kept`: the cluster has other users of these names.
 
-    `other_regions`: by regional database, the regions whose keys the backup also has.
+    `other_regions`: by regional database, the regions whose keys the backup also has. `lagging`: see `catch_up`.
     """
 
     keys: Counts
@@ -147,6 +161,7 @@ class Result:
     users: list[bytes] = field(default_factory=list)
     users_kept: list[bytes] = field(default_factory=list)
     other_regions: dict[int, list[str]] = field(default_factory=dict)
+    lagging: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -181,6 +196,7 @@ class Restore:
                     f"{each.holder} serves {each} as database {each.alias}, so nothing was restored: hand it back "
                     "first, or choose other databases with --database"
                 )
+        lagging = [] if self.dry_run else catch_up(nodes, target)
         writer = KeyWriter(client_of, self.scope, progress)
         # Also tries the connection before the download.
         if (found := writer.first_existing()) is not None and self.existing == "refuse":
@@ -193,7 +209,7 @@ class Restore:
         if config is None:
             whole = not self.scope.prefix and len(self.scope.databases) == DATABASES
             config = whole and not is_source(target, [self.entry])
-        result = Result(writer.counts)
+        result = Result(writer.counts, lagging=lagging)
         with rebuilt(repository, self.entry, self.at_ms, self.scratch, progress) as image:
             if found and self.existing == "replace" and not self.allow_empty and not writer.has_live_keys(image):
                 raise BackupError(

@@ -416,6 +416,9 @@ def restore(
             f"database {number} is regional, and the backup also has the keys of {', '.join(regions)}: restore "
             f"them with --database {number} at a node of each region, or choose one with --from-region"
         )
+    if result.lagging:
+        regions_text = ", ".join(result.lagging)
+        reporter.warning(f"writes of {regions_text} that have not arrived yet will merge with the restored keys")
     if not (result.keys.restored or result.keys.kept or result.keys.expired):
         which = " with this prefix (which is not a pattern)" if prefix else ""
         reporter.warning(f"the backup has no keys{which} at that time; --at chooses another")

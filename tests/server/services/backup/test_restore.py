@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import pairwise
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -19,6 +20,7 @@ from everwrite.server.services.backup.destinations import Directory
 from everwrite.server.services.backup.key_writer import run_retried
 from everwrite.server.services.backup.nodes import Nodes
 from everwrite.server.services.backup.repository import Repository
+from everwrite.server.services.backup.restoring import catch_up
 from everwrite.server.tools.cmdline.backup import _parse_time
 from everwrite.server.tools.cmdline.node_api import node_session
 from tests.server.services.backup.conftest import moment, serving
@@ -408,3 +410,17 @@ def test_a_malformed_payload_changes_nothing(shared_server, payload):
 )  # fmt: skip
 def test_times(text):
     assert _parse_time(None, None, text) == 1798137000123
+
+
+def test_a_restore_waits_for_other_regions_at_every_node_that_is_up():
+    missing = {"n0": ["c"], "n2": []}
+
+    def synchronize(node):
+        if node not in missing:
+            raise BackupError("no answer")
+        return SimpleNamespace(missing=missing.pop(node))
+
+    nodes = SimpleNamespace(synchronize=synchronize)
+    target = SimpleNamespace(region="a", regions=["a", "b", "c"], holdings=["n0", "n1", "n2"])
+    assert (catch_up(nodes, target), missing) == (["c"], {})
+    assert catch_up(nodes, target) == ["b", "c"]
