@@ -88,7 +88,7 @@ def new_plans(options):
 def execute(plan, options, *, final):
     """Run a plan. Returns the run and its directory, which is kept only after a failure."""
     folder, started = Path(tempfile.mkdtemp(prefix=f"{plan.seed}-", dir=options.results)).resolve(), time.monotonic()
-    *_, last_release = RELEASES.values()
+    *_, last_release = RELEASES
     old_python = options.old_python or (str(build_release(last_release)) if plan.release == "mixed" else None)
 
     def progress(phase):
