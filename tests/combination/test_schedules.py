@@ -1,0 +1,33 @@
+"""Short drawn plans on real processes. They are saved as files, so that new rows in the tables do not change them."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from tests.combination.checks import FINAL
+from tests.combination.findings import summary
+from tests.combination.plan import Plan
+from tests.combination.run import Run
+from tests.support.sampling import sized
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cluster")]
+SCHEDULES = Path(__file__).parent / "schedules"
+
+
+@pytest.mark.parametrize(
+    ("seed", "final"),
+    [
+        (1643, []),  # undoing a flush beside another region's regional database
+        (4769, ["restart", "final backup"]),  # a leader's crash
+        pytest.param(634, [], marks=pytest.mark.soak),  # strong reads at a deposed home
+        pytest.param(2551, [], marks=pytest.mark.soak),  # a homed and a global key together; a replaced region's vote
+    ],
+)
+def test_the_guarantees_hold(seed, final, tmp_path):
+    plan = msgspec.json.decode((SCHEDULES / f"seed-{seed}.json").read_bytes(), type=Plan)
+    run = Run(plan, tmp_path).execute({name: FINAL[name] for name in sized(final, FINAL)})
+    assert not run.findings, f"{plan}\n{summary(run.findings)}"
+    assert run.steps_finished == len(plan.steps)
+    assert all(run.written[lane] for lane in plan.lanes)
+    assert run.heard
