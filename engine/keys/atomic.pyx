@@ -72,6 +72,7 @@ cdef int atomic_rewind(Keyspace keys, const Savepoint* savepoint) noexcept nogil
 
 cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
     counts.live_keys = keys.live_keys
+    counts.expired = keys.tally.totals
     counts.reserved_keys = keys.reserved_keys
     counts.local_changes = keys.local_changes
     counts.applied_changes = keys.applied_changes
@@ -86,6 +87,7 @@ cdef void _save_counts(Keyspace keys, Counts* counts) noexcept nogil:
 
 cdef void _restore_counts(Keyspace keys, const Counts* counts) noexcept nogil:
     keys.live_keys = counts.live_keys
+    keys.tally.totals = counts.expired
     keys.reserved_keys = counts.reserved_keys
     keys.local_changes = counts.local_changes
     keys.applied_changes = counts.applied_changes

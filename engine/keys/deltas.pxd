@@ -45,3 +45,5 @@ cdef int next_total(const Row* row, bint anew, int64_t amount, int64_t* total) n
 cdef inline uint64_t kept_fraction(const Row* row, bint anew) noexcept nogil:
     """The fraction of the running total after an integer increment."""
     return 0 if row == NULL or anew else row.fraction
+# Whether the loaded key can be updated in place: anything but a string that is not a number.
+cdef bint takes_updates(Keyspace keys) noexcept nogil

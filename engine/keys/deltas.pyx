@@ -246,8 +246,7 @@ cdef int put_element(
     return failed
 
 
-cdef bint _takes_updates(Keyspace keys) noexcept nogil:
-    """Whether the loaded key can be updated in place: anything but a string that is not a number."""
+cdef bint takes_updates(Keyspace keys) noexcept nogil:
     cdef fixed_t number
     return (
         not keys.head.has_register
@@ -259,7 +258,7 @@ cdef bint _takes_updates(Keyspace keys) noexcept nogil:
 
 cdef int put_tombstone(Keyspace keys) noexcept nogil:
     # Concurrent updates survive a delete, and must still expire.
-    cdef int64_t deadline = head_deadline(&keys.head) if _takes_updates(keys) else 0
+    cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) else 0
     cdef int status = delta_begin(keys)
     if status == Status.OK:
         status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
@@ -277,7 +276,7 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
     if keys.absent:
         status = status or put_removals(keys, Kind.KIND_NONE)
     elif status == Status.OK:
-        if head_deadline(&keys.head) and not _takes_updates(keys):
+        if head_deadline(&keys.head) and not takes_updates(keys):
             # No concurrent update can need this TTL, and it would keep the tombstone until its time.
             status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
         if keys.head.has_register and not keys.head.tombstone:

@@ -1,9 +1,10 @@
 """The removal of expired keys."""
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Vector
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Buffer, Slice
 
 
 cdef struct ReapBound:
@@ -16,6 +17,14 @@ cdef struct ReapBound:
 # With `defer_foreign`, a key whose TTL another store set is left to that store for a minute.
 # Returns the work done; less than `limit` means that nothing else can be removed now.
 cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_foreign) noexcept nogil
+# As `op_reap`, for the strings that this store created with their TTL after the timestamp `created_after`. It goes on
+# at the index entry `cursor`, which is empty at first, and returns the number of entries that it passed.
+cdef int op_reap_created(
+    Keyspace keys, int limit, const ReapBound* bound, uint64_t created_after, Buffer* cursor
+) noexcept nogil
+# The expiry time of an entry of the expiry index, or 0 for any other entry; and its key.
+cdef int64_t indexed_expiry(Slice stored) noexcept nogil
+cdef Slice indexed_key(Slice stored) noexcept nogil
 cdef bint reap_due(Keyspace keys) noexcept nogil
 # The earliest expiry time after `after_ms`; 0 when there is none, or a negative error.
 cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil

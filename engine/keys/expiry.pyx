@@ -1,17 +1,17 @@
 """The removal of expired keys and fields; see expiry.pxd."""
 
-from libc.stdint cimport INT64_MAX, int64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.clock cimport Dot, vector_covers
 from everwrite.crdt.field_expiry cimport next_indexed, walk_field_index
 from everwrite.crdt.state cimport SPACE_EXPIRY, Kind, head_deadline, put_expiry_key
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_removals, reset_increments, takes_updates
 from everwrite.keys.field_ttls cimport put_field_end
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, put_bytes, slice_of,
+    Buffer, Slice, buffer_free, buffer_init, buffer_slice, empty_slice, load_u64, put_bytes, slice_of,
 )
 from everwrite.util.status cimport Status, fault_corrupt
 
@@ -26,8 +26,7 @@ cdef bint reap_due(Keyspace keys) noexcept nogil:
     return keys.next_deadline <= keys.clock.now_ms()
 
 
-cdef int64_t _indexed_expiry(Slice stored) noexcept nogil:
-    """The expiry time of an entry of the expiry index; 0 for any other entry."""
+cdef int64_t indexed_expiry(Slice stored) noexcept nogil:
     cdef int64_t deadline = 0
     cdef int i
     if stored.size < 9 or stored.data[0] != SPACE_EXPIRY:
@@ -35,6 +34,10 @@ cdef int64_t _indexed_expiry(Slice stored) noexcept nogil:
     for i in range(1, 9):
         deadline = (deadline << 8) | stored.data[i]
     return deadline
+
+
+cdef Slice indexed_key(Slice stored) noexcept nogil:
+    return slice_of(stored.data + 9, stored.size - 9)
 
 
 cdef bint _is_stable(Keyspace keys, const ReapBound* bound, Dot ttl) noexcept nogil:
@@ -124,7 +127,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
         status = keys.lsm.seek(it, buffer_slice(&due))
     while status > 0:
         stored = keys.lsm.key(it)
-        deadline = _indexed_expiry(stored)
+        deadline = indexed_expiry(stored)
         if deadline == 0:
             break
         if deadline > before or removed >= limit:
@@ -140,7 +143,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
         due.size = 0
         status = put_bytes(&due, stored.data, stored.size)
         if status == 0:
-            status = keys.begin(slice_of(due.data + 9, due.size - 9))
+            status = keys.begin(indexed_key(buffer_slice(&due)))
         if status < 0:
             break
         if head_deadline(&keys.head) != deadline and keys.head.field_deadline == deadline:
@@ -164,7 +167,7 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
                 removed += <int>min(keys.head.collections[i].count, 1 << 20)
             status = _remove(keys, bound != NULL)
             if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
-                status = reset_increments(keys, slice_of(due.data + 9, due.size - 9)) or _remove(keys, bound != NULL)
+                status = reset_increments(keys, indexed_key(buffer_slice(&due))) or _remove(keys, bound != NULL)
         if status >= 0:
             status = keys.lsm.next(it)
     keys.lsm.iterator_free(it)
@@ -175,6 +178,48 @@ cdef int op_reap(Keyspace keys, int limit, const ReapBound* bound, bint defer_fo
     keys.first_deadline = first_left
     # Keys that wait for the bound are looked at again on every call, so they must not count as work.
     return max(looked, removed) if bound == NULL else removed
+
+
+cdef int op_reap_created(
+    Keyspace keys, int limit, const ReapBound* bound, uint64_t created_after, Buffer* cursor
+) noexcept nogil:
+    cdef LsmIterator* it
+    cdef Slice stored
+    cdef int64_t deadline, before = min(keys.clock.now_ms(), bound.before_ms)
+    cdef int status, passed = 0
+    if keys.errors.failed:
+        return Status.ERR_FAILED
+    if cursor.size == 0 and put_expiry_key(cursor, keys.first_deadline, empty_slice()):
+        return Status.ERR_MEMORY
+    it = keys.lsm.iterator()
+    if it == NULL:
+        return Status.ERR_MEMORY
+    status = keys.lsm.seek(it, buffer_slice(cursor))
+    while status > 0:
+        stored = keys.lsm.key(it)
+        deadline = indexed_expiry(stored)
+        if not 0 < deadline <= before:
+            status = put_expiry_key(cursor, before + 1, empty_slice())
+            break
+        cursor.size = 0
+        status = put_bytes(cursor, stored.data, stored.size)
+        if status < 0 or passed >= limit:
+            break
+        stored = keys.lsm.value(it)
+        if stored.size == 8 and load_u64(stored.data) > created_after:
+            status = keys.begin(indexed_key(buffer_slice(cursor)))
+            # Another store's concurrent increments or elements would need the TTL that the removal ends.
+            if status >= 0 and head_deadline(&keys.head) == deadline and not takes_updates(keys):
+                if not keys.expired or not _is_stable(keys, bound, keys.head.expiry_dot):
+                    break
+                status = _remove(keys, False)
+        passed += 1
+        if status >= 0:
+            status = keys.lsm.next(it)
+            if status == 0:
+                status = put_expiry_key(cursor, before + 1, empty_slice())
+    keys.lsm.iterator_free(it)
+    return status if status < 0 else passed
 
 
 cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil:
@@ -191,7 +236,7 @@ cdef int64_t op_next_expiry(Keyspace keys, int64_t after_ms) noexcept nogil:
     if found == 0:
         found = keys.lsm.seek(it, buffer_slice(&start))
     if found > 0:
-        found = _indexed_expiry(keys.lsm.key(it))
+        found = indexed_expiry(keys.lsm.key(it))
     keys.lsm.iterator_free(it)
     buffer_free(&start)
     return found

@@ -43,6 +43,22 @@ cdef enum Policy:
     POLICY_CUSTOM = 3      # so they do, and whoever reads them makes one value of them
 
 
+cdef struct ExpiredTotals:
+    # See expired_tally.pxd.
+    int64_t keys[16]       # by database
+    int64_t bytes          # of their names and string values
+    int64_t elements
+
+
+cdef struct ExpiredTally:
+    ExpiredTotals totals
+    # The totals cover the expiry index before this time and key.
+    int64_t next_ms
+    Buffer next_key
+    double element_bytes   # the mean size of the sampled elements, weighted by the size of their collections
+    double sampled
+
+
 cdef struct Counts:
     # What a keyspace counts beside its entries.
     uint64_t live_keys
@@ -56,6 +72,7 @@ cdef struct Counts:
     uint64_t conflicts_add_remove
     uint64_t timestamp                 # the newest of this store's own updates
     size_t size_log_bytes
+    ExpiredTotals expired
 
 
 cdef struct Notes:
@@ -190,6 +207,7 @@ cdef class Keyspace:
     cdef Claims claims                  # None: races are not detected
     cdef OrderState order
     cdef SizeLog sizes
+    cdef ExpiredTally tally
     cdef bint atomic                   # a group is open
     cdef Undo undo
     cdef Counts counts

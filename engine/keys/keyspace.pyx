@@ -203,6 +203,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.element_key)
     action(&keys.creation_key)
     action(&keys.expiry_key)
+    action(&keys.tally.next_key)
     action(&keys.encoded)
     action(&keys.encoded_old)
     action(&keys.delta)

@@ -3,7 +3,7 @@
 Thread safety: needs the lock.
 """
 
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.keys.keyspace cimport Keyspace
@@ -21,4 +21,5 @@ cdef bint lacks_base(Keyspace keys, const Change* change) noexcept nogil
 cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil
 cdef int apply_change(Keyspace keys, Slice body) noexcept nogil  # load, guard, merge; no logging
 # Move the loaded key in the index of expiries, from and to Unix ms; 0: no deadline.
-cdef int index_expiry(Keyspace keys, int64_t before, int64_t after) noexcept nogil
+# `created`: the timestamp of the update, if this store is creating the key with that TTL; otherwise 0.
+cdef int index_expiry(Keyspace keys, int64_t before, int64_t after, uint64_t created) noexcept nogil

@@ -24,6 +24,7 @@ from everwrite.keys.conflicts cimport (
     Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
+from everwrite.keys.expired_tally cimport tally_head
 from everwrite.keys.freeing cimport defer_resets
 from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
@@ -32,7 +33,7 @@ from everwrite.keys.order_index cimport make_order_key
 from everwrite.keys.replacements cimport discard_replacement
 from everwrite.keys.size_log cimport SizeFlag, SizeRecord, describe_head, log_size
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
-from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of
+from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status
 
@@ -103,10 +104,12 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     cdef bint known
     cdef DigestKey place = digest_key(buffer_slice(&keys.key))
     cdef Sum item = head_item(&keys.head, place), sum_before = keys.head.sum
-    cdef uint64_t hinted_before = hinted_elements(keys)
+    cdef uint64_t hinted_before = hinted_elements(keys), created = 0
     cdef Row* row
     cdef int status
     keys.sizes.growth = keys.sizes.cleared = 0
+    if deadline_before:
+        tally_head(keys, -1)
     if change.flags & CHANGE_FULL_STATE:
         status = _merge_full(keys, change)
     else:
@@ -134,10 +137,14 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
         if keys.sizes.databases:
             _log_merged_size(keys, change, kind_before != 0)
     status = _find_field_deadline(keys) if keys.order.earliest_removed else Status.OK
+    if keys.head.has_expiry:
+        tally_head(keys, 1)
+    if not kind_before and change.dot.origin == keys.own_origin and not change.flags & CHANGE_FULL_STATE:
+        created = change.dot.timestamp
     if status >= 0:
-        status = _store_head(keys, kind_before, deadline_before, place, item)
+        status = _store_head(keys, kind_before, deadline_before, place, item, created)
     if status >= 0 and keys.head.field_deadline != field_deadline_before and keys.key.data[0] == SPACE_USER:
-        status = _move_expiry(keys, field_deadline_before, keys.head.field_deadline, head_deadline(&keys.head))
+        status = _move_expiry(keys, field_deadline_before, keys.head.field_deadline, head_deadline(&keys.head), 0)
     return keys.errors.fail(status) if status < 0 else Status.OK
 
 
@@ -403,7 +410,9 @@ cdef int _note_lost(Keyspace keys, const Written* held, const Written* came) noe
     return note_register(&keys.notes, buffer_slice(&keys.key), keys.clock.now_ms(), &keys.head, held, came)
 
 
-cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, DigestKey place, Sum item) noexcept nogil:
+cdef int _store_head(
+    Keyspace keys, int kind_before, int64_t deadline_before, DigestKey place, Sum item, uint64_t created
+) noexcept nogil:
     cdef int status
     cdef int kind = head_kind(&keys.head)
     cdef int64_t deadline
@@ -431,7 +440,7 @@ cdef int _store_head(Keyspace keys, int kind_before, int64_t deadline_before, Di
         keys.expired_keys += deadline_before <= keys.clock.now_ms() and reserved_range_of(keys.loaded_key()) != 0
     # Empty keys are indexed, too, so that their TTL is removed in the end. Release 0.1.0 left them out.
     if deadline != deadline_before or (deadline and kind and not kind_before):
-        return _move_expiry(keys, deadline_before, deadline, keys.head.field_deadline)
+        return _move_expiry(keys, deadline_before, deadline, keys.head.field_deadline, created)
     return Status.OK
 
 
@@ -446,12 +455,13 @@ cdef int _find_field_deadline(Keyspace keys) noexcept nogil:
     return Status.OK
 
 
-cdef int _move_expiry(Keyspace keys, int64_t before, int64_t after, int64_t other) noexcept nogil:
+cdef int _move_expiry(Keyspace keys, int64_t before, int64_t after, int64_t other, uint64_t created) noexcept nogil:
     """A key is indexed under its own expiry time and under its fields' earliest. Equal times share one entry."""
-    return index_expiry(keys, 0 if before == other else before, after)
+    return index_expiry(keys, 0 if before == other else before, after, created)
 
 
-cdef int index_expiry(Keyspace keys, int64_t before, int64_t after) noexcept nogil:
+cdef int index_expiry(Keyspace keys, int64_t before, int64_t after, uint64_t created) noexcept nogil:
+    cdef uint8_t stamp[8]
     cdef int status = Status.OK
     if before:
         status = put_expiry_key(&keys.expiry_key, before, keys.loaded_key())
@@ -460,7 +470,8 @@ cdef int index_expiry(Keyspace keys, int64_t before, int64_t after) noexcept nog
     if status >= 0 and after:
         status = put_expiry_key(&keys.expiry_key, after, keys.loaded_key())
         if status == 0:
-            status = keys.lsm.put(buffer_slice(&keys.expiry_key), slice_of(NULL, 0))
+            store_u64(stamp, created)
+            status = keys.lsm.put(buffer_slice(&keys.expiry_key), slice_of(stamp, 8 if created else 0))
         keys.next_deadline = min(keys.next_deadline, after)
         keys.first_deadline = min(keys.first_deadline, after)
     return status

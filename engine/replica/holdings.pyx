@@ -14,6 +14,7 @@ from everwrite.crdt.partitions cimport PartitionSet, leaf_set_has, leaf_set_put
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_USER, collection_key, head_deadline, head_kind,
 )
+from everwrite.keys.expired_tally cimport tally_head
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport index_expiry
 from everwrite.keys.size_log cimport SizeRecord, log_size
@@ -82,9 +83,9 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
     deadline = head_deadline(&keys.head)
     place = digest_key(buffer_slice(&keys.key))
     if deadline:
-        status = index_expiry(keys, deadline, 0)
+        status = index_expiry(keys, deadline, 0, 0)
     if status >= 0 and keys.head.field_deadline:
-        status = index_expiry(keys, keys.head.field_deadline, 0)
+        status = index_expiry(keys, keys.head.field_deadline, 0, 0)
     buffer_init(&prefix)
     for space in range(SPACE_ELEMENT, SPACE_FIELD_EXPIRY + 1):
         # Of a head without collections nothing else has entries.
@@ -99,6 +100,7 @@ cdef int forget_key(Keyspace keys, Slice key) noexcept nogil:
         return keys.errors.fail(status)
     leaf_replace(&keys.leaves[keys.placement.leaf(key)], head_item(&keys.head, place), no_sum())
     keys.live_keys -= kind != 0
+    tally_head(keys, -1)
     count_reserved(keys.reserved_keys, key, -1 if kind else 0)
     log_size(keys, key, &gone)
     return 1

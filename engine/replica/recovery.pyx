@@ -11,6 +11,7 @@ from everwrite.crdt.partitions cimport leaf_set_free
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_SYSTEM, Sum
 from everwrite.crdt.visibility cimport Visibility
+from everwrite.keys.expired_tally cimport tally_reset
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.checkpoint cimport INDEX_EVERY, encode_checkpoint, flushed_checkpoint, restore_checkpoint
 from everwrite.replica.frames cimport Pieces, pieces_free, pieces_init, replay_frame
@@ -84,7 +85,7 @@ cdef object recover(
     )
     keys.own_origin = identity_file.identity.origin
     keys.commits_unknown = _has_ledger(keys, identity_file.identity.store_id)
-    keys.local_changes = keys.applied_changes = keys.user_change_count = 0
+    keys.local_changes = keys.applied_changes = keys.user_change_count = keys.expired_keys = 0
     identity_file.extend_bound()
     marker = os.path.join(path, "BACKUP")
     if files.exists(marker):
@@ -106,6 +107,7 @@ cdef int rebuild_memory(Keyspace keys) except -1:
         keys.applied.size = keys.horizon.size = keys.live_keys = keys.next_deadline = keys.first_deadline = 0
         keys.all_freed, keys.sizes.lost = False, True
         keys.conflicts_lww = keys.conflicts_type = keys.conflicts_add_remove = keys.selective = 0
+        tally_reset(keys)
         memset(keys.reserved_keys, 0, sizeof(keys.reserved_keys))
         memset(keys.leaves, 0, LEAVES * sizeof(Sum))
         leaf_set_free(&keys.unfilled)

@@ -5,6 +5,7 @@ from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport DATABASES, database_of, is_instance, reserved_range_of, without_database
 from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
 from everwrite.keys.generic cimport op_delete, op_type
 from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
 from everwrite.replica.rewriting cimport op_copy
@@ -139,7 +140,9 @@ cdef void run_dbsize(Store store, Call* call) noexcept nogil:
     cdef int64_t found = 0
     cdef int kind = 0, status
     if not is_instance(call.database):
-        reply_integer(call.reply, <int64_t>keys_in(store.keyspace, call.database))
+        tally_advance(store.keyspace, TALLY_STEP)
+        found = <int64_t>keys_in(store.keyspace, call.database) - store.keyspace.tally.totals.keys[call.database]
+        reply_integer(call.reply, found)
         return
     # The store's count includes the standby copies of other regions.
     status = _open(store, &listing, call.database, empty_slice(), NULL, 0, False)
@@ -562,7 +565,7 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
         if status >= 0:
             status = _delete_listed(store, call, database, False)
         if status >= 0:
-            # DBSIZE would go on counting them.
+            # They would go on taking space.
             status = _delete_listed(store, call, database, True)
     _finish(call, status)
     if status >= 0:

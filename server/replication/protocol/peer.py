@@ -70,6 +70,7 @@ class Peer:
         self.last_heard: float | None = None
         self.level = 0  # see `Receiver`
         self.connections = 0
+        self.retired = 0  # connections that have ended, in either direction
         self.errors: Counter[str] = Counter()
         self.last_error: tuple[str, str] | None = None
         self._logged: dict[str, float] = {}
@@ -159,6 +160,7 @@ class Peer:
             self._past["received_bytes"] += self.receiver.session.bytes_received
             self.level = self.receiver.level
             self.receiver = None
+            self.retired += 1
 
     def retire_sender(self, local_changes: int) -> None:
         """The accepted connection is over: keep its figures and positions. `local_changes`: made so far here."""
@@ -170,6 +172,7 @@ class Peer:
             self._past["sent_bytes"] += self.sender.session.bytes_sent
             self.sender.close()
             self.sender = None
+            self.retired += 1
 
     def totals(self) -> Counter[str]:
         """Figures over all connections since the node started."""

@@ -70,6 +70,7 @@ class Reporter:
         self.uncommitted = False  # it waits for a commit, which must not block the caller
         self.clock_ms = 0  # the wall clock in the newest report
         self.wanted_ms = 0  # the clock that this node asks the others to report
+        self.absent: Callable[[], dict[str, int]] = dict
         self._clock_owed = False
         self._store = store
         self._interval = interval
@@ -132,7 +133,9 @@ class Reporter:
         name = report_name(store.store_id)
         old = store.system_get(name)
         unsynced = {origin: stamp for origin, stamp in store.applied.items() if stamp > durable.get(origin, 0)}
-        report = ReportEntry(durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms)
+        report = ReportEntry(
+            durable, self._rings(), unsynced, store.now_ms(), self.wanted_ms, self.absent() or msgspec.UNSET
+        )
         before = None if old is None else msgspec.msgpack.decode(old, type=ReportEntry)
         written = before is None or self._clock_owed or (before.applied, before.rings) != (durable, report.rings)
         if written:

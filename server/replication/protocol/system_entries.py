@@ -18,6 +18,7 @@ class ReportEntry(msgspec.Struct):
     """How far a store has come, durably, and by which rings (region: epoch) it says so, for garbage collection.
 
     The other fields are for the removal of expired keys: see `everwrite.crdt.expiry_bound.ClockReport`.
+    `absent` has, by REGION/NODE, the timestamp since which the store has had no connection with a node.
     """
 
     applied: dict[int, int]
@@ -25,6 +26,7 @@ class ReportEntry(msgspec.Struct):
     unsynced: dict[int, int] = {}
     clock_ms: int = 0
     wanted_ms: int = 0
+    absent: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Expelled(msgspec.Struct, frozen=True):

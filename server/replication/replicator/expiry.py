@@ -1,35 +1,43 @@
 """When a node removes expired keys. Sans-I/O.
 
 Removal waits until every member has reported a clock past the key's expiry time (`everwrite.crdt.expiry_bound`).
-Busy nodes report anyway; an idle one does when another node's report asks for it.
+Busy nodes report anyway; an idle one does when another node's report asks for it. Keys that an absent member
+cannot have do not wait for it (absence.py).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
 
 from everwrite.api.database import Database
+from everwrite.bindings.expired_keys import count_expired, reap_created
 from everwrite.crdt.expiry_bound import ClockReport, ExpiryBound, decode_clock_report, expiry_bound
 from everwrite.crdt.stability import report_name
+from everwrite.replica.store import clock_of
 from everwrite.server.replication.protocol.reports import Reporter
+from everwrite.server.replication.replicator.absence import Absence, Unseen
+from everwrite.server.replication.replicator.garbage_collection import Collection
 
 __all__ = ["Expiry"]
 
 _REPAIR_REQUEST_MS = 1000
+# With all members present, removal takes less.
+_OVERDUE_MS = 5000
 
 
 class Expiry:
     """Removes expired keys and repairs expiry conflicts, and exchanges the reports that removal needs.
 
-    `members` returns the store ids of the other nodes that hold keys, or None while these are not all known or their
-    reports do not count. Reports are read every `interval` seconds.
+    Reports are read every `interval` seconds.
     """
 
-    def __init__(self, reporter: Reporter, members: Callable[[], Collection[int] | None], interval: float) -> None:
+    def __init__(self, reporter: Reporter, collection: Collection, absence: Absence, interval: float) -> None:
         self.uncommitted = False  # its updates wait for a commit, which must not block the caller
         self._reporter = reporter
-        self._members = members
+        self._collection, self._absence = collection, absence
+        self._unseen: Unseen | None = None
+        self._unseen_cursor = b""
+        reporter.absent = self._absent_to_report
         self._interval = interval
         self._next_at = -math.inf
         self._read_for: dict[int, int] = {}
@@ -41,6 +49,15 @@ class Expiry:
     def statistics(self) -> dict[str, int]:
         """Flat counters."""
         return {"expiry_delay_ms": self._delay_ms, "expiry_repairs": self._repairs}
+
+    def waits_for(self, database: Database) -> list[str]:
+        """The nodes, as REGION/NODE, for whose reports overdue keys wait. Raises StorageError."""
+        if self._delay_ms < _OVERDUE_MS:
+            return []
+        clocks, oldest_ms = self._clocks(database), database.next_expiry_ms(0) or 0
+        # A node may have passed the oldest key's expiry time without knowing that key.
+        limit_ms = max(oldest_ms, self._reporter.wanted_ms - _OVERDUE_MS)
+        return sorted(node for node, clock_ms in clocks.items() if clock_ms < limit_ms)
 
     def step(self, now: float, database: Database, limit: int, until_ms: float = math.inf) -> int:
         """Do about `limit` units of work, and return how many were done. `now`: steady time in seconds.
@@ -56,20 +73,58 @@ class Expiry:
         if now >= self._next_at or (due and alone):
             self._next_at = now + self._interval
             self._read_reports(database, due=due)
+            self._follow_absence(database)
         bound, commit = self._bound if due else None, database.durability != "always"
         if bound is not None and until_ms < bound.before_ms:
             bound = bound._replace(before_ms=int(until_ms))
         removed = 0 if bound is None else database.reap_expired(limit, bound=bound, commit=commit)
         self.uncommitted |= removed > 0 and not commit
         self._exchange_reports(database, waiting=removed < limit and database.reap_due)
-        return repairs + removed
+        if self._unseen is not None:
+            removed += self._reap_unseen(database, self._unseen, limit, until_ms)
+        # Ahead of DBSIZE, which counts only a few keys itself.
+        uncounted = self._delay_ms >= _OVERDUE_MS and count_expired(database, limit)[2]
+        return repairs + removed + limit * uncounted
+
+    def _reap_unseen(self, database: Database, unseen: Unseen, limit: int, until_ms: float) -> int:
+        bound = unseen.bound._replace(before_ms=int(min(unseen.bound.before_ms, until_ms)))
+        done, self._unseen_cursor = reap_created(database, limit, bound, unseen.created_after, self._unseen_cursor)
+        self.uncommitted |= done > 0
+        return done
+
+    def _clocks(self, database: Database) -> dict[str, int]:
+        clocks = {}
+        for node, store in self._collection.reporters().items():
+            written = None if store is None else database.system_write(report_name(store))
+            report = None if written is None else decode_clock_report(written[2])
+            clocks[node] = 0 if report is None else report.clock_ms
+        return clocks
+
+    def _absent_to_report(self) -> dict[str, int]:
+        return (
+            self._absence.current() if self._reporter.wanted_ms or any(each.wanted_ms for each in self._reports) else {}
+        )
+
+    def _follow_absence(self, database: Database) -> None:
+        self._absence.observe(database)
+        absent = self._absence.current()
+        if not absent or (database.next_expiry_ms(0) or math.inf) > database.wall_ms():
+            self._unseen, self._unseen_cursor = None, b""
+            return
+        self._unseen = self._absence.unseen(database, self._collection.reporters())
+        # The absent nodes leave the last request open. The others are asked again when more keys have expired.
+        wanted_ms, now_ms, drift_ms = self._reporter.wanted_ms, database.wall_ms(), clock_of(database).drift_ms_max
+        present = [clock_ms for node, clock_ms in self._clocks(database).items() if node not in absent]
+        next_ms = database.next_expiry_ms(max(wanted_ms - drift_ms, 0))
+        if present and min(present) >= wanted_ms and next_ms is not None and next_ms <= now_ms - drift_ms:
+            self._reporter.report_clock(wanted_ms=now_ms)
 
     def _read_reports(self, database: Database, *, due: bool) -> None:
         applied = database.applied_dict()
         if not due and applied == self._read_for:
             return
         self._read_for = applied
-        members = self._members()
+        members = self._collection.other_members()
         # Requests are answered also while this node's own bound is unknown.
         stores = {origin >> 16 for origin in applied} - {database.store_id} if members is None else members
         written = {store: database.system_write(report_name(store)) for store in stores}

@@ -84,6 +84,15 @@ class Collection:
         counted = {store for store in stores if store is not None and self._counts(store, epochs)}
         return counted - {self._store.store_id} if epochs and len(counted) == len(stores) else None
 
+    def reporters(self) -> dict[str, int | None]:
+        """The store id of each other node that holds keys, by REGION/NODE; None if its report does not count."""
+        epochs = self.epochs()
+        return {
+            "/".join(place): store if epochs and store is not None and self._counts(store, epochs) else None
+            for place, store in self._members().items()
+            if store != self._store.store_id
+        }
+
     def due_at(self) -> float | None:
         """When `tick` has something to do; None: never."""
         return self._next_at if self._membership.database is not None else None

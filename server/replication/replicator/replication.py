@@ -73,6 +73,7 @@ from everwrite.server.replication.protocol.reports import Reporter, announce_ori
 from everwrite.server.replication.protocol.rollback_guard import OwnLog
 from everwrite.server.replication.protocol.sender import Sender
 from everwrite.server.replication.protocol.settings import ReplicationSettings
+from everwrite.server.replication.replicator.absence import Absence
 from everwrite.server.replication.replicator.backfills import Backfills
 from everwrite.server.replication.replicator.bootstrap import Filling
 from everwrite.server.replication.replicator.data_path import DataPath
@@ -151,7 +152,9 @@ class Replicator:
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
         self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
-        self._expiry = Expiry(self._reporter, self._collection.other_members, self.settings.report_interval / 4)
+        self.expiry = Expiry(
+            self._reporter, self._collection, Absence(self.membership, self.peers), self.settings.report_interval / 4
+        )
         self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
         self.watching = Watching(self.membership, self.peers, path.links, self._emit)
         self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
@@ -194,7 +197,7 @@ class Replicator:
             reconciliations,
             self._collection,
             self._reporter,
-            self._expiry,
+            self.expiry,
             *([self.tenures] if self.tenures is not None else []),
         )
         self._dialler = Dialler(self.peers, self.settings, rng, self._gateways.follows)
@@ -303,9 +306,9 @@ class Replicator:
         if database is None or self.path.failed or self._stopping:
             return 0, []
         report_at = self._reporter.due_at()
-        done = self._expiry.step(now, database, limit, until_ms)
+        done = self.expiry.step(now, database, limit, until_ms)
         effects = self.local_write(now) if done else []
-        if self._expiry.uncommitted or self._reporter.due_at() != report_at:
+        if self.expiry.uncommitted or self._reporter.due_at() != report_at:
             effects += self.finish(now, stirred=False)
         return done, effects
 
@@ -449,7 +452,7 @@ class Replicator:
             **self.region.statistics(),
             **self.filling.statistics(),
             **self._collection.statistics(),
-            **self._expiry.statistics(),
+            **self.expiry.statistics(),
             **self._relays.statistics(),
             "backfills": self._backfills.served,
             "dependency_waits": self._log_order.waits,

@@ -94,9 +94,14 @@ class Web:
         self.lost_writes = LostWrites(self.journal, (config.cluster, config.region, config.node), self._alert)
         self.inspector: Inspector = Inspector(self)
         self.monitor: Monitor = Monitor(
-            config, store, self.frontend, lambda: self.http.counters.data_responses(), messaging.transport.local_write,
+            config,
+            store,
+            self.frontend,
+            core.replicator.expiry,
+            lambda: self.http.counters.data_responses(),
+            messaging.transport.local_write,
             self.scrubber,
-        )  # fmt: skip
+        )
         self.big_keys = BigKeys(store)
         self.workload = Workload(self.inspector, self.monitor, self.big_keys, redis.control.slow_commands)
         self.multi_key_traffic = MultiKeyTraffic(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings.access import database_key_counts
 from everwrite.bindings.census import count_expiring
+from everwrite.bindings.expired_keys import count_expired
 from everwrite.crdt.database_keys import database_number, database_prefix, is_instance
 from everwrite.errors import EverwriteError
 
@@ -25,6 +26,10 @@ PAUSE_SECONDS: Final = 1.0
 Counts = tuple[int, int, float]
 
 
+def _live_counts(store: Database) -> list[int]:
+    return [held - expired for held, expired in zip(database_key_counts(store), count_expired(store)[0], strict=True)]
+
+
 class _Census:
     """Counts the stored keys that begin with a prefix, by database number, a part of them on each call."""
 
@@ -33,7 +38,7 @@ class _Census:
         self._resume = b""
         self._partial: list[Counts] = []
         self._whole: list[Counts] = []
-        self._sizes: list[int] = []  # `database_key_counts` at the end of the whole scan
+        self._sizes: list[int] = []  # `_live_counts` at the end of the whole scan
         self._next_scan = 0.0
 
     def advance(self) -> None:
@@ -48,7 +53,7 @@ class _Census:
                 self._next_scan = time.monotonic() + PAUSE_SECONDS
             self._partial, self._resume = counts, resume or b""
             if resume is None:
-                self._whole, self._sizes = counts, database_key_counts(self._store)
+                self._whole, self._sizes = counts, _live_counts(self._store)
 
     def sample(self, number: int) -> Counts:
         samples = (scan[number] for scan in (self._whole, self._partial) if scan and scan[number][0])
@@ -73,7 +78,7 @@ class KeyspaceInfo:
 
     def fields(self) -> dict[str, str]:
         """A line for each database that has keys on this node."""
-        ids, sizes, lines = self._databases(), database_key_counts(self._store), {}
+        ids, sizes, lines = self._databases(), _live_counts(self._store), {}
         self._instances = {
             each: self._instances.get(each) or _Census(self._store, database_prefix(each))
             for each in filter(is_instance, ids)

@@ -40,6 +40,9 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     errors: dict[str, int] = {}
     disk_free_bytes: int | None = None
     disk_capacity_bytes: int | None = None
+    disk_full_seconds: float | None = None  # at the recent rate; None: the disk is not filling
+    expired_bytes: int = 0  # of the keys whose removal waits for the nodes `expiry_waits_for`
+    expiry_waits_for: list[str] = []
     memory_bytes: int | None = None
     memory_limit_bytes: int | None = None
     backup_at_ms: int | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 import trio
 
+from everwrite.bindings.expired_keys import count_expired
 from everwrite.errors import StorageError
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.services.inspection.cluster_status import Vitals
@@ -21,12 +22,15 @@ if TYPE_CHECKING:
     from everwrite.api.database import Database
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.control.healing.scrubber import Scrubber
+    from everwrite.server.replication.replicator.expiry import Expiry
     from everwrite.server.requests.reactor.frontend import Frontend
 
 __all__ = ["Monitor"]
 
 SAMPLE_SECONDS: Final = 5.0
 WINDOW_SAMPLES: Final = 12
+# Ten minutes, which evens out compactions.
+DISK_SAMPLES: Final = 120
 HOT_KEYS_MAX: Final = 20
 # In a partial sample, a key that was drawn less often is probably noise.
 HOT_DRAWS_MIN: Final = 3
@@ -44,6 +48,14 @@ class _Sample(NamedTuple):
     accesses: dict[bytes, float]
 
 
+def seconds_until_full(samples: Sequence[tuple[float, int]]) -> float | None:
+    """Extrapolate samples of (seconds, free bytes), oldest first. None if the free space is not shrinking."""
+    if not samples:
+        return None
+    (began, before), (ended, free) = samples[0], samples[-1]
+    return free * (ended - began) / (before - free) if free < before else None
+
+
 class Monitor:
     """Keeps a minute of samples.
 
@@ -57,6 +69,7 @@ class Monitor:
         config: NodeConfig,
         store: Database,
         frontend: Frontend,
+        expiry: Expiry,
         http_responses: Callable[[], Mapping[int, int]],
         written: Callable[[], object],
         scrubber: Scrubber,
@@ -65,6 +78,8 @@ class Monitor:
         self.backup_max_age_seconds = config.backup_max_age_seconds
         self._directory, self._store, self._frontend = config.data, store, frontend
         self._http_responses, self._written = http_responses, written
+        self._expiry = expiry
+        self._free_bytes: deque[tuple[float, int]] = deque(maxlen=DISK_SAMPLES)
         self._samples = deque([_Sample(trio.current_time(), 0, Counter(), {})], maxlen=WINDOW_SAMPLES + 1)
 
     async def run(self) -> None:
@@ -80,6 +95,8 @@ class Monitor:
         drawn = Counter(keys).most_common(2 * HOT_KEYS_MAX)
         hot = {key: draws * accesses / len(keys) for key, draws in drawn if draws >= least}
         self._samples.append(_Sample(trio.current_time(), *self.totals(), hot))
+        with suppress(OSError):
+            self._free_bytes.append((trio.current_time(), shutil.disk_usage(self._directory)[2]))
 
     def totals(self) -> tuple[int, Counter[str]]:
         """The replies to this node's Redis and HTTP clients since its start, and the errors by code."""
@@ -103,12 +120,18 @@ class Monitor:
         capacity = free = None
         with suppress(OSError):
             capacity, _, free = shutil.disk_usage(self._directory)
+        waits_for: list[str] = []
+        with suppress(StorageError):
+            waits_for = self._expiry.waits_for(self._store)
         return Vitals(
             window_seconds=trio.current_time() - first.at,
             replies=replies - first.replies,
             errors=dict(errors - first.errors),
             disk_free_bytes=free,
             disk_capacity_bytes=capacity,
+            disk_full_seconds=seconds_until_full(self._free_bytes),
+            expired_bytes=count_expired(self._store, 0)[1] if waits_for else 0,
+            expiry_waits_for=waits_for,
             memory_bytes=private_memory(),
             memory_limit_bytes=memory_capacity(),
             backup_at_ms=self._backup_at_ms(),

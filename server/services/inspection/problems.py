@@ -16,6 +16,8 @@ ERRORS_MIN: Final = 10
 DISK_FREE_RATIO_MIN: Final = 0.1
 DISK_FREE_BYTES_ENOUGH: Final = 20 * 10**9
 MEMORY_RATIO_MAX: Final = 0.9
+# Less than this is not worth a line beside the one about the absent node.
+EXPIRED_BYTES_MIN: Final = 10**6
 # Clients provoke these to find out whether a script or a consumer group exists.
 EXPECTED_CODES: Final = ("NOSCRIPT", "BUSYGROUP")
 
@@ -93,6 +95,13 @@ def _disk(status: Any) -> Iterator[str]:
         free, capacity = vitals["disk_free_bytes"], vitals["disk_capacity_bytes"]
         if capacity and free < min(DISK_FREE_RATIO_MIN * capacity, DISK_FREE_BYTES_ENOUGH):
             yield f"node {node} has {free / capacity:.0%} of its disk free, and refuses writes when it is full"
+        if vitals.get("expired_bytes", 0) >= EXPIRED_BYTES_MIN:
+            seconds = vitals["disk_full_seconds"]
+            outlook = "is not filling" if seconds is None else f"will be full in {rough_duration(seconds)} at this rate"
+            yield (
+                f"node {node} has {vitals['expired_bytes'] / 1e6:,.0f} MB of expired data that waits for the return or "
+                f"removal of {', '.join(vitals['expiry_waits_for'])}; its disk {outlook}"
+            )
 
 
 def _damage(status: Any) -> Iterator[str]:

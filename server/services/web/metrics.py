@@ -209,6 +209,7 @@ ERRORS = _counter("client_errors", "Errors in those replies, by Redis error code
 VITALS: Final[Mapping[str, Family]] = {
     "disk_free_bytes": _gauge("disk_free_bytes", "Available space on the file system of the data directory."),
     "disk_capacity_bytes": _gauge("disk_capacity_bytes", "Size of the file system of the data directory."),
+    "expired_bytes": _gauge("expired_bytes", "Estimated size of the expired keys that wait for an absent node."),
     "memory_bytes": _gauge("memory_bytes", "Resident memory, without mapped files."),
     "memory_limit_bytes": _gauge("memory_limit_bytes", "The cgroup's memory limit, or the machine's memory."),
     "backup_at_ms": _gauge("backup_timestamp_seconds", "Unix time of the cluster's last backup; absent without one."),

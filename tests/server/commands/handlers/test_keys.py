@@ -218,11 +218,14 @@ def test_concurrent_writes_survive_a_rename_under_the_name_that_they_used(pair: 
         assert region.run("smembers from / smembers to") == [[b"b"], [b"a", b"c"]]
 
 
-def test_a_flush_also_removes_expired_keys_that_dbsize_counts(pair: list[Region]) -> None:
+def test_a_flush_also_removes_expired_keys(pair: list[Region]) -> None:
     region = pair[0]
     region("set", "brief", 1, "px", 1)
     eventually(lambda: region("keys", "*") == [])
+    assert (region("dbsize"), region.host.store.key_count()) == (0, 1)
+    assert b"db0" not in region("info", "keyspace")
     assert region.run("flushdb / dbsize") == [b"OK", 0]
+    assert region.host.store.key_count() == 0
 
 
 def test_large_databases_are_listed_and_flushed_in_steps(pair: list[Region]) -> None:

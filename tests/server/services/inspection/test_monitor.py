@@ -5,7 +5,7 @@ import json
 import pytest
 import redis
 
-from everwrite.server.services.inspection.monitor import WINDOW_SAMPLES
+from everwrite.server.services.inspection.monitor import WINDOW_SAMPLES, seconds_until_full
 from tests.server.commands.auth.conftest import PASSWORD, running
 from tests.support import eventually
 from tests.support.browser import browser_page, expect
@@ -43,6 +43,11 @@ def get(server, path="", user="admin", method="GET"):
 def counts(server):
     vitals = server.call(server.node.web.monitor.vitals)
     return vitals.replies, vitals.errors
+
+
+def test_the_time_until_the_disk_is_full():
+    histories = [], [(0, 90)], [(0, 80), (5, 90)], [(0, 100), (5, 20), (10, 80)]
+    assert list(map(seconds_until_full, histories)) == [None, None, None, 40]
 
 
 def pipeline(server, commands):

@@ -96,6 +96,11 @@ def test_waiting_outlasts_a_node_that_is_starting(run):
         ("errors", Vitals(replies=10_000, errors={"ERR": 100, "NOSCRIPT": 5000}), None),
         ("disk", Vitals(disk_free_bytes=0, disk_capacity_bytes=10**12), "has 0% of its disk free"),
         ("disk", Vitals(disk_free_bytes=10**11, disk_capacity_bytes=10**13), None),
+        (
+            "disk",
+            Vitals(expired_bytes=10**7, expiry_waits_for=["us/c"], disk_full_seconds=9000),
+            "10 MB of expired data that waits for the return or removal of us/c; its disk will be full in 2 h",
+        ),
         ("memory", Vitals(memory_bytes=95, memory_limit_bytes=100), "uses 95% of its memory limit"),
         ("memory", Vitals(memory_bytes=80, memory_limit_bytes=100), None),
         ("backup", Vitals(backup_at_ms=1, backup_max_age_seconds=60), "the last backup is 11 d old"),

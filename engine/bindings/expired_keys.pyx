@@ -1,0 +1,54 @@
+"""Counting and freeing the expired keys whose removal waits for another replica."""
+
+from libc.stdint cimport uint8_t, uint64_t
+
+from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
+from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
+from everwrite.keys.expiry cimport ReapBound, op_reap_created
+from everwrite.keys.keyspace cimport ExpiredTotals
+from everwrite.replica.store cimport Store
+from everwrite.util.coding cimport Buffer, buffer_free, buffer_init, put_bytes
+
+
+def count_expired(Store store not None, int limit=TALLY_STEP):
+    """Add up to `limit` newly expired keys to the tally of those that are not removed yet.
+
+    Returns their number in each of the 16 databases, their estimated uncompressed bytes, and whether more are left.
+    """
+    cdef ExpiredTotals totals
+    cdef double element_bytes
+    cdef int looked
+    with nogil:
+        store.lock()
+        looked = 0 if store.errors.closed else tally_advance(store.keyspace, limit)
+        totals, element_bytes = store.keyspace.tally.totals, store.keyspace.tally.element_bytes
+        store.unlock()
+    cdef list counts = totals.keys
+    return counts, totals.bytes + int(totals.elements * element_bytes), looked >= limit
+
+
+def reap_created(Store store not None, int limit, bound, uint64_t created_after, bytes cursor not None):
+    """Remove the expired strings that the store created, with their TTL, after the timestamp `created_after`.
+
+    `bound` is the `ExpiryBound` of the replicas that may have them. Looks at up to `limit` keys from `cursor`, which is
+    empty at first, and returns their number and the next cursor. The caller commits. Raises StorageError.
+    """
+    cdef Vector seen
+    cdef ReapBound native = ReapBound(bound.before_ms, &seen)
+    cdef Buffer position
+    cdef int status
+    store.errors.check_usable()
+    vector_init(&seen)
+    buffer_init(&position)
+    try:
+        vector_load(&seen, bound.seen)
+        store._check(put_bytes(&position, <const uint8_t*>cursor, len(cursor)))
+        with nogil:
+            store.lock()
+            status = op_reap_created(store.keyspace, limit, &native, created_after, &position)
+            store.unlock()
+        store._check(status)
+        return status, position.data[: position.size]
+    finally:
+        vector_free(&seen)
+        buffer_free(&position)
