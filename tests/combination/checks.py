@@ -23,7 +23,7 @@ def checkpoint(run):
     run.load.pause()
     cluster.wait_ready()
     _await_writes(run.load.writers, HANG_SECONDS)
-    await_replication(cluster)
+    _await_replication(cluster)
     started = changed = time.monotonic()
     last = None
     while True:
@@ -48,7 +48,7 @@ def _await_writes(writers, seconds):
         until(partial(writer.attempt, writer.probe), f"{writer.region} writes ({writer.lane})", seconds)
 
 
-def await_replication(cluster):
+def _await_replication(cluster):
     """Wait until every node has a mark from every log. Unlike `region converged`, this repairs nothing."""
     keys = [f"mark:{node.name}:{time.monotonic_ns()}" for node in cluster.nodes]
 

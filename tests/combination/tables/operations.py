@@ -267,7 +267,6 @@ def _restore(run, *options, at):
             run.cluster.must("config", "set", f"databases.{lane.database}.maxmemory=0", at=FIRST_REGION)
     for region in at[:-1]:
         run.cluster.tool("restore", *options, at=region)
-        checks.await_replication(run.cluster)  # or the restores would merge as concurrent writes
     run.cluster.must("restore", *options, at=at[-1])
 
 
