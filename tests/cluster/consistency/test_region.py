@@ -40,9 +40,15 @@ def test_a_quorum_carries_reads_and_writes_from_any_node_to_any(tmp_path: Path) 
         assert "required 3, alive 2" in refused_all(clients[0])
         # Two are gone.
         region.nodes[2].end()
+
+        def refusal(key: str) -> str:
+            # A node without a majority may close a connection after an error.
+            with region.nodes[0].client() as client:
+                return refused(client, "SET", key, "refused")
+
         # A leader that has not noticed yet writes, and reports an unknown outcome.
-        eventually(lambda: "required 2, alive 1" in refused(clients[0], "SET", "probe", "unknown"))
-        assert "required 2, alive 1" in refused(clients[0], "SET", "k", "not applied")
+        eventually(lambda: "required 2, alive 1" in refusal("probe"))
+        assert "required 2, alive 1" in refusal("k")
         assert clients[0].execute_command("EW.CONSISTENCY", "ONE") == b"OK"
         assert clients[0].get("k") == b"without one"
         for client in clients:
