@@ -33,6 +33,7 @@ cdef enum:
     ID_TEXT_MAX = 41           # of a formatted ID
     ID_ARGUMENT_MAX = 127
     TRIM_LIMIT_DEFAULT = 100 * TRIM_BLOCK
+    ADD_RECORD_UNFETCHED = 100  # beside the values of `AddOutcome`
 
 
 # ---- IDs ----
@@ -240,6 +241,11 @@ cdef void _notify_trimmed(Call* call) noexcept with gil:
     (<object>call.host).pubsub.notify("t", "xtrim", (<const char*>call.args[1].data)[: call.args[1].size])
 
 
+cdef bint _is_record_current(Call* call) noexcept with gil:
+    """Whether `message_lookup`, which leaves the record's name in `call.scratch`, has seen what a quorum has."""
+    return (<object>call.host).frontend.use_undeclared((<const char*>call.scratch.data)[: call.scratch.size])
+
+
 cdef int _append_entry(
     Store store, Call* call, const AppendOptions* options, size_t at, int mode, StreamId* entry
 ) noexcept nogil:
@@ -253,6 +259,8 @@ cdef int _append_entry(
         status = message_lookup(store.keyspace, call, &message, entry)
         if status:
             return min(status, 0) or AddOutcome.ADD_DONE
+        if call.leased and call.host != NULL and not _is_record_current(call):
+            return ADD_RECORD_UNFETCHED
     cdef bint notifies = plain.rule != TrimRule.TRIM_NONE and call.observe != NULL and call.host != NULL
     cdef uint64_t before = _stream_length(store, call.args[1]) if notifies else 0
     if options.references > REFERENCES_KEPT:
@@ -303,6 +311,10 @@ cdef void run_xadd(Store store, Call* call) noexcept nogil:
         reply_error(call.reply, b"ERR The ID specified in XADD is equal or smaller than the target stream top item")
     elif status == AddOutcome.ADD_IDS_EXHAUSTED:
         reply_error(call.reply, b"ERR The stream has exhausted the last possible ID, unable to add more items")
+    elif status == ADD_RECORD_UNFETCHED:
+        call.aborted = True
+        reply_error(call.reply, b"TRYAGAIN the leader is catching up and could not check whether the message is a "
+                    b"duplicate; nothing was done")
     else:
         reply_status(call.reply, status)
 

@@ -13,7 +13,7 @@ ROWS: tuple[Row, ...] = (
         run=Native("bitmap_commands")),
     Row("bitpos", -3, "readonly", "@bitmap", "2.8.7", "Find the first set or clear bit of a string",
         keys=(key(1, "RO access"),), run=Native("bitmap_commands")),
-    Row("bitop", -4, "write denyoom", "@bitmap", "2.6.0", "Store the AND, OR, XOR or NOT of strings",
+    Row("bitop", -4, "write denyoom", "@bitmap", "2.6.0", "Store a bitwise combination of strings",
         keys=(key(2, "OW update"), key_range(3, -1, 1, "RO access")), run=Native("bitmap_commands"),
         merge=merges.LAST_WRITER),
     Row("bitfield", -2, "write denyoom", "@bitmap", "3.2.0", "Get, set and increment integers within a string",

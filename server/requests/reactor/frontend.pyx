@@ -404,6 +404,13 @@ cdef class Frontend:
     def resolves(self, bint resolves):
         self.executor.resolves = resolves
 
+    def use_undeclared(self, key):
+        """Whether the handler that is running at the leader may rely on a stored key that its command does not name.
+
+        If not, it has to abort. The key is then read from a quorum, and the command starts again.
+        """
+        return self.executor.script_scope.use_undeclared(key)
+
     def set_host(self, host):
         """Give command handlers the node's services, as `StoreCall.host`."""
         self.executor.host = host

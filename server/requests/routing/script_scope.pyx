@@ -9,7 +9,7 @@ from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
 from everwrite.server.requests.routing.quorums cimport Placement
-from everwrite.util.arguments cimport slice_bytes
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Slice, slice_equal
 
 from typing import NamedTuple
@@ -90,6 +90,12 @@ cdef class ScriptScope(KeyScope):
         if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
             return b"OOM out of memory"
         return NULL
+
+    def use_undeclared(self, bytes key not None):
+        """See `Frontend.use_undeclared`."""
+        if self.leaders.roles[self.quorums.ring_partition(bytes_slice(key))] != ROLE_CATCHING_UP:
+            return True
+        return self._note_use(bytes_slice(key)) and not self.stale
 
     cdef bint _note_use(self, Slice key) noexcept with gil:
         """Make the run stale unless the key was fetched. It goes on, to find further keys. False: out of memory."""

@@ -100,6 +100,38 @@ def test_a_leader_that_is_catching_up_fetches_undeclared_keys(node: Leased, peer
     assert node.host.store.get(b"runs") == (b"12" if in_transaction else b"11")
 
 
+@pytest.mark.parametrize("repeated", [True, False])
+@pytest.mark.parametrize("form", ["plain", "transaction", "script", "once"])
+def test_a_leader_that_is_catching_up_fetches_the_record_of_a_message(node, peer, form, repeated):
+    store, add = node.host.store, ("XADD", "x", "IDMP", "producer", "message", "*", "f", "v")
+    node.acknowledge(HELD)
+    first = ask(node.host, *add)
+    [record] = (key for key in store if key != b"x")
+    value = store.get(record)
+    store.delete(record)  # as if only the stream had been fetched
+
+    node.lead(catching_up=ALL)
+    commands = {
+        "plain": [add],
+        "transaction": [("MULTI",), ("INCR", "runs"), add, ("EXEC",)],
+        "script": [("EVAL", "return redis.pcall(unpack(ARGV))", 1, "x", *add)],
+        "once": [("EW.ONCE", "i" * 16, *add)],
+    }[form]
+    peer.send(b"".join(request(*words) for words in commands))
+    node.tick(lambda: node.asked)
+    node.answer_all()
+    node.tick(lambda: node.asked)
+    assert any(record in question for _, _, question in node.asked[0][2])
+    if repeated:
+        store.put(record, value)
+    node.answer_all()
+    node.tick()
+    *_, reply = (decode(peer.reply()) for _ in commands)
+    assert (reply == ([1, first] if form == "transaction" else first)) == repeated
+    node.lead()
+    assert ask(node.host, "XLEN", "x") == (1 if repeated else 2)
+
+
 def test_a_script_whose_keys_cannot_be_fetched_does_nothing(node: Leased, peer: Peer) -> None:
     node.lead(catching_up=ALL)
     node.acknowledge(HELD)
