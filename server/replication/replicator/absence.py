@@ -18,6 +18,7 @@ from everwrite.replica.store import clock_of, take_timestamp
 from everwrite.server.common.placement.ring import Ring
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.peer import PeerTable
+from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.system_entries import ReportEntry
 
 __all__ = ["Absence", "Unseen"]
@@ -54,6 +55,11 @@ class Absence:
     def observe(self, database: Database) -> None:
         """Note the absences that have begun or ended."""
         self._since = {each: self._since.get(each) or take_timestamp(database) for each in self._unlinked()}
+
+    def interrupt(self, node: Identity | None) -> None:
+        """Note that a node is given keys outside a replication link."""
+        name = node and f"{node.region}/{node.node}"
+        self._since = {each: since for each, since in self._since.items() if each[0] != name}
 
     def current(self) -> dict[str, int]:
         """For each absent node, a timestamp above all that this node has sent it."""

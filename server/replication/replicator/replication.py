@@ -152,9 +152,8 @@ class Replicator:
         self.membership.start()
         self._collection = Collection(store, self.membership, self.peers, self.settings.collection_interval)
         self._reporter = Reporter(store, self.settings.report_interval, self._collection.epochs)
-        self.expiry = Expiry(
-            self._reporter, self._collection, Absence(self.membership, self.peers), self.settings.report_interval / 4
-        )
+        self._absence = Absence(self.membership, self.peers)
+        self.expiry = Expiry(self._reporter, self._collection, self._absence, self.settings.report_interval / 4)
         self.forwards = Forwards(identity.region, self.peers, path.links, self._emit)
         self.watching = Watching(self.membership, self.peers, path.links, self._emit)
         self.waits = RegionWaits(lambda: self.peers.region_positions(store.origin, self.membership.ring_of), self._emit)
@@ -528,6 +527,7 @@ class Replicator:
         elif isinstance(message, Monitor):
             self.links.accept_monitor(now, link)
         elif isinstance(message, Refetch):
+            self._absence.interrupt(link.session.identity)
             self.path.send(link, [link.session.encode(self._refetches.answer(link.session, message))])
         elif isinstance(message, Goodbye):
             self.links.take_goodbye(now, link, message)

@@ -6,6 +6,9 @@ import pytest
 
 from everwrite.bindings import access
 from everwrite.bindings.expired_keys import count_expired
+from everwrite.integrity.table_repair import ALL_LEAVES, leaf_bitmap
+from everwrite.server.replication.protocol.codec import encode_frame
+from everwrite.server.replication.protocol.messages import Refetch
 from everwrite.server.replication.replicator.absence import Absence
 from tests.support.bootstrap import FillingNetwork
 from tests.support.sampling import seeds
@@ -79,13 +82,16 @@ def test_only_keys_that_the_absent_node_never_had_are_freed():
     assert (a.store.key_count(), count_expired(a.store)[1], a.replicator.expiry.waits_for(a.store)) == (3, 0, [])
 
 
-@pytest.mark.parametrize("reason", ["linked to another node", "not a minority", "an older release"])
+@pytest.mark.parametrize("reason", ["linked to another node", "not a minority", "an older release", "a restart"])
 def test_nothing_is_freed_without_proof(reason):
     network, a, b, *away = region(4 if reason == "not a minority" else 3)
     if reason == "an older release":
         b.replicator._reporter.absent = dict
     for node in away:
         cut(network, node, *([a] if reason == "linked to another node" else [a, b]))
+    if reason == "a restart":
+        b.restart(crash=False)
+        network.run(2)
     put(a, b"key", 1)
     for _ in range(12):
         network.run(0.5)
@@ -101,6 +107,15 @@ def test_a_connection_between_two_observations_ends_an_absence():
     keys_after_healing(network)
     cut(network, c, a, b)
     assert absence.current() == {}
+
+
+def test_a_refetch_ends_an_absence():
+    network, a, b, c = region()
+    cut(network, c, a, b)
+    assert a.replicator._absence.current()
+    connection, _ = a.replicator.accepted(network.now, c.identity)
+    a.replicator.received(network.now, connection, encode_frame(Refetch(b"", b"\xff", leaf_bitmap(ALL_LEAVES), b"")))
+    assert not a.replicator._absence.current()
 
 
 @pytest.mark.parametrize("seed", seeds(200, 2))
