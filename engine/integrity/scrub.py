@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Final, NamedTuple
 
 from everwrite.errors import CorruptionError, LogCutError, StorageError
@@ -47,7 +48,12 @@ def scrub_store(store: Store) -> Iterator[int | Finding]:
     """
     live = LiveTables(store)
     for info in live.manifest.tables:
-        for step in scrub_table(store.files, place(store.path, "tables", table_name(info.number)), info.size):
+        steps = scrub_table(store.files, place(store.path, "tables", table_name(info.number)), info.size)
+        with live.manifest_lock:  # failing to open a table that was just merged would count as damage
+            if info not in live.manifest.tables:
+                continue
+            opened = next(steps)
+        for step in chain([opened], steps):
             if info not in live.manifest.tables:
                 break  # a compaction has read and replaced it
             yield step
@@ -58,9 +64,10 @@ def scrub_store(store: Store) -> Iterator[int | Finding]:
 
 
 def scrub_table(files: Files, path: str, size: int) -> Iterator[int | Finding]:
-    """As `scrub_store`, for one table file that must have `size` bytes."""
+    """As `scrub_store`, for one table file that must have `size` bytes. The first step only opens it."""
     try:
         table = CheckedTable(files, path, size)
+        yield 0
         for offset in range(0, size, STEP_BYTES):
             yield len(table.read(offset, STEP_BYTES))
     except StorageError as error:

@@ -254,6 +254,11 @@ cdef class LiveTables:
         """The current `Manifest`."""
         return self.lsm.manifest
 
+    @property
+    def manifest_lock(self):
+        """While it is held, the manifest does not change."""
+        return self.lsm.manifest_lock
+
     def log_end(self):
         """Write the log's buffer to its file, and return where the file ends."""
         cdef int status
@@ -282,14 +287,14 @@ cdef class LiveTables:
     @contextmanager
     def unchanged(self):
         """Hold back flushes, compactions and truncation of the log. Yields the next unused file number."""
-        with self.lsm.flush_lock, self.lsm.compact_lock:
+        with self.lsm.flush_lock.turn, self.lsm.compact_lock:
             self.store.errors.check_usable()
             yield self.lsm.next_number
 
     @contextmanager
     def locked(self):
-        """Within `unchanged`: also hold back reads and writes."""
-        with self.lsm.manifest_lock:
+        """Within `unchanged`: also hold back rollbacks, reads and writes."""
+        with self.lsm.flush_lock.work, self.lsm.manifest_lock:
             self._lock()
             try:
                 self.store.errors.check_usable()

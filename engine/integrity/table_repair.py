@@ -104,12 +104,14 @@ class TableRepair:
         self._live = LiveTables(store) if store is not None else None
         self._salvaged: dict[int, manifests.TableInfo | None] = {}
         self._copies: dict[Range, list[Copy]] = {}
+        self._state_vectors: list[dict[int, int]] = []  # of the scratch store's states, also from partial transfers
         self._patches: list[TablePatch] = []
         self._cancelled = False
         self._cleanup = ExitStack()
         if store is None:
             self._cleanup.callback(files.lock(place(path, "LOCK")).release)
         self._cleanup.callback(remove_scratch, files, path)
+        self._scratch_cleanup = self._cleanup.enter_context(ExitStack())
 
     def close(self) -> None:
         """Remove the temporary files."""
@@ -151,8 +153,9 @@ class TableRepair:
         self._read_manifest()
         self._start, self._start_vector = self._readable_log()
         self.required = merge(self._start_vector, self._checkpoint["horizon"])
-        for copies in self._copies.values():
-            copies[:] = [copy for copy in copies if covers(copy.applied, self.required)]
+        if not all(covers(applied, self.required) for applied in self._state_vectors):
+            # The log may no longer have the delete of a key in the scratch store.
+            self._begin_patch()
         self._read_tail()
 
     def missing(self) -> dict[Range, int]:
@@ -173,10 +176,12 @@ class TableRepair:
         more = f" and {len(ranges) - RANGES_NAMED} more ranges" if len(ranges) > RANGES_NAMED else ""
         return ", ".join(named) + more if ranges else "no keys"
 
-    def add_states(self, batch: bytes) -> None:
-        """Take a batch of a replica's committed states. Raises `ProtocolError` and `ClockDriftError`."""
+    def add_states(self, batch: bytes, copy: Copy) -> None:
+        """Take a batch of an accepted copy. Raises `ProtocolError` and `ClockDriftError`."""
         if decode_batch(batch).kind != STATES:
             raise ProtocolError("a repair takes only batches of key states")
+        if copy.applied not in self._state_vectors:
+            self._state_vectors.append(copy.applied)
         self._scratch.apply_batch(batch)
         self._scratch.commit_log()
 
@@ -298,6 +303,8 @@ class TableRepair:
         return MergedTables(self._files, tables)
 
     def _begin_patch(self) -> None:
+        self._scratch_cleanup.close()
+        self._copies, self._state_vectors = {each: [] for each in self._copies}, []
         # `Files` cannot remove directories, so those of earlier repairs may be left.
         number = 0
         while self._files.exists(path := place(self._path, _SCRATCH, f"store-{number}")):
@@ -307,8 +314,9 @@ class TableRepair:
             max_clock_drift_ms=self._drift_ms, now_ms=self._now_ms, store_id=1, block_cache_bytes=16 << 20,
             mapped_reads=False, log_keep_bytes=0, segment_bytes=1 << 20,
         )  # fmt: skip
-        self._cleanup.callback(self._scratch.close)
-        self._cleanup.callback(self._scratch.stop_writing, ClosedError("nothing of it has to be flushed"))
+        self._scratch_cleanup.callback(_remove_tree, self._files, path)
+        self._scratch_cleanup.callback(self._scratch.close)
+        self._scratch_cleanup.callback(self._scratch.stop_writing, ClosedError("nothing of it has to be flushed"))
         lost = KeyRanges(self._copies)
         self._patch = TablePatch(self._scratch, self._path, self._checkpoint, self._holes, lost, self._store)
         self._patches.append(self._patch)
@@ -351,7 +359,7 @@ class TableRepair:
 
     def _replay_whole_log(self) -> None:
         self._begin_patch()
-        self._copies = {each: [] for each in self._copies}
+        self._state_vectors.append(self._checkpoint["applied"])
         frames = self._patch.frames(0, self._checkpoint["position"])
         self._patch.replay(self._until_cancelled(frames), {}, changes_only=False)
 
@@ -379,7 +387,10 @@ class TableRepair:
 
 def remove_scratch(files: Files, path: str) -> None:
     """Remove the temporary files of a repair from the locked store directory `path`."""
-    scratch = place(path, _SCRATCH)
+    _remove_tree(files, place(path, _SCRATCH))
+
+
+def _remove_tree(files: Files, scratch: str) -> None:
     if isinstance(files, PosixFiles):
         with suppress(FileNotFoundError):
             shutil.rmtree(scratch)

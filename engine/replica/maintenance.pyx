@@ -18,10 +18,11 @@ from everwrite.replica.identity_file cimport CLOCK_AHEAD_MS, IdentityFile
 from everwrite.replica.log_reader cimport log_has
 from everwrite.util.status cimport Status
 
-from everwrite.errors import CorruptionError, LogCutError
+from everwrite.errors import CorruptionError, LogCutError, StorageError
 from everwrite.keys.error_state import RETRY_SECONDS
 from everwrite.replica.background import new_worker, start_tending
 from everwrite.replica.checkpoint import flushed_horizon
+from everwrite.storage.checked_table import is_damage
 from everwrite.util.waiting import Alarm, end_threads, pause
 
 cdef enum MaintenanceTuning:
@@ -134,11 +135,28 @@ cdef class Maintenance:
             # A program that writes to a node's store has taken it over.
             self.flush_waits = keys.local_changes == keys.applied_changes == 0
         else:
-            self.flush_waits = keys.uncommitted.count and log_has(
-                keys, keys.uncommitted, flushed_position(keys),
-                msgpack.unpackb(checkpoint, strict_map_key=False)["position"],
+            self.flush_waits = keys.uncommitted.count and self._may_be_uncommitted(
+                msgpack.unpackb(checkpoint, strict_map_key=False)
             )
         return not self.flush_waits
+
+    def _may_be_uncommitted(self, dict checkpoint):
+        """Search the log before a checkpoint. If it is damaged, commits must cover the checkpoint's vector."""
+        cdef Keyspace keys = self.keys
+        try:
+            return log_has(keys, keys.uncommitted, flushed_position(keys), checkpoint["position"])
+        except (StorageError, LogCutError) as error:
+            if not (isinstance(error, LogCutError) or is_damage(error)):
+                raise
+            newest = checkpoint["applied"]
+            newest[keys.own_origin] = min(newest.get(keys.own_origin, 0), keys.clock.last_ordered)
+            waits = any([newest.get(origin, 0) > after for origin, after, _, _ in keys.uncommitted.items])
+            if waits and (
+                keys.log.wal.end - checkpoint["position"] > 2 * self.memtable_bytes
+                or self._is_crowded(MaintenanceTuning.UNCOMMITTED_FACTOR)
+            ):
+                raise   # an idle leader may never commit again, and a restart repairs the log
+            return waits
 
     def flush_frozen(self, bint force=False):
         """Write the frozen memory tables to files, and cut the log. Without `force`, only committed writes."""

@@ -119,7 +119,7 @@ cdef class OrderedWrites:
         origin, after, _, _ = item
         found = {}
         start = max([at for at, applied in list(keys.log.index) if applied.get(origin, 0) <= after], default=None)
-        with keys.lsm.flush_lock:
+        with keys.lsm.flush_lock.work:
             end = flushed_position(keys)
         if not flushed:
             keys.errors.check(keys.write_log(False))
@@ -181,7 +181,7 @@ cdef class OrderedWrites:
 
     cdef _roll_back(self, list ranges, int bits):
         cdef Keyspace keys = self.keys
-        with keys.lsm.flush_lock:
+        with keys.lsm.flush_lock.work:
             self._lock()
             try:
                 if keys.rolled_back_end > keys.log.wal.start and keys.rolled_back.bits == bits:

@@ -35,6 +35,25 @@ _MANIFEST_NAME = "manifest"
 _DEAD_RANGE_BYTES_MIN = 64 << 10
 
 
+class _FlushLock:
+    """Takes `turn`, then `work`. A table repair holds only `turn` for long; the event loop waits only for `work`."""
+
+    def __init__(self):
+        self.turn, self.work = threading.Lock(), threading.Lock()
+
+    def __enter__(self):
+        self.turn.acquire()
+        try:
+            self.work.acquire()
+        except BaseException:
+            self.turn.release()
+            raise
+
+    def __exit__(self, *_):
+        self.work.release()
+        self.turn.release()
+
+
 # See `Lsm`.
 @cython.no_gc_clear
 cdef class LsmFiles:
@@ -68,7 +87,7 @@ cdef class LsmFiles:
         self.cache = BlockCache(files, block_cache_bytes)
         self.versions = Versions(files)
         self.keeps = True
-        self.flush_lock = threading.Lock()
+        self.flush_lock = _FlushLock()
         self.compact_lock = threading.Lock()
         self.manifest_lock = threading.Lock()
         self.frozen_checkpoints = deque()
@@ -180,7 +199,7 @@ cdef class LsmFiles:
         self.active = fresh
 
     def discard_memory(self):
-        """Drop all that no table file holds. The caller has `flush_lock`."""
+        """Drop all that no table file holds. The caller has `flush_lock.work`."""
         cdef Exchange change = Exchange(frozen=NULL, flushed=0, first=0, merged=0, table=NULL)
         self.freeze(b"")
         change.flushed = len(self.frozen_checkpoints)

@@ -52,7 +52,8 @@ class Scrubber:
                 logger.warning("a scrub was interrupted: %s [event=scrub_failed]", error)
                 await trio.sleep(FIRST_PASS_SECONDS)
             else:
-                await trio.sleep(self._config.scrub_interval_seconds)
+                interval = self._config.scrub_interval_seconds
+                await trio.sleep(min(FIRST_PASS_SECONDS, interval) if self._unrepaired else interval)
 
     async def scrub(self, bytes_per_second: float) -> None:
         """Make one pass, and repair what it finds. Raises `StorageError` for other causes than damage."""

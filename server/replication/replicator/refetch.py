@@ -47,7 +47,7 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
             copy = Copy(int.from_bytes(answer.leaves, "little") & leaves, answer.applied, answer.horizon)
             if not repair.accepts(copy):
                 return "this node's log does not bridge the difference between the two replicas"
-            repair.add_states(answer.batch)
+            repair.add_states(answer.batch, copy)
             if not answer.more:
                 repair.add_copy(keys, copy)
                 break

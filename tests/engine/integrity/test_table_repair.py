@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from random import Random
 
@@ -15,7 +16,10 @@ from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.fs.watched_files import WatchedFiles
 from everwrite.integrity.scrub import Finding, scrub_store
+from everwrite.integrity.table_patch import LiveTables
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
+from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.util.status import last_table_fault
 from tests.simulation.storage_faults import FAULTS, damage, table_paths
 from tests.support.kinds import SAMPLES
 from tests.support.sampling import sized
@@ -65,7 +69,7 @@ def copy_from(source, repair):
         for keys, leaves in repair.missing().items():
             if repair.accepts(copy := Copy(leaves, *view.extent()[:2])):
                 for batch in view.range_batches(*keys, leaf_bitmap(leaves)):
-                    repair.add_states(batch)
+                    repair.add_states(batch, copy)
                     size += len(batch)
                 repair.add_copy(keys, copy)
     return size
@@ -274,3 +278,73 @@ def test_a_scrub_reads_the_other_files(files, name):
         else:
             flip_at(files, f"/data/{name}", files.read_file(f"/data/{name}")[-12:])
         assert [each.path for each in findings(db)] == [f"/data/{name}"]
+
+
+def test_a_key_that_is_deleted_during_a_stalled_repair_stays_deleted(files, peer):
+    random = Random(1)
+    with open_store(files, 1) as db, closing(TableRepair(files, "/data", db, now_ms=NOW_MS)) as repair:
+        db[b"key"] = old = random.randbytes(300)
+        db.compact_all()
+        db[b"key"] = b"newer"
+        follow(peer, db)
+        flip_at(files, table_paths(files)[0], old[:20])
+        assert repair.diagnose()
+        repair.plan()
+        copy_from(peer, repair)
+        del db[b"key"]
+        follow(peer, db)
+        collect(peer, db)
+        for _ in range(600):
+            db[b"z"] = random.randbytes(300)
+        follow(peer, db)
+        db._checkpoint()
+        files.remove("/data/wal/" + min(files.listdir("/data/wal")))
+        repair.plan()
+        assert copy_from(peer, repair)
+        repair.install()
+        assert db.get(b"key") is None
+
+
+def test_a_compaction_during_a_scrub_is_not_damage(files):
+    with open_store(files, 1) as db:
+        for key in b"a", b"b", b"c":
+            db[key] = b"value"
+            db._checkpoint()
+        steps, before = scrub_store(db), last_table_fault()
+        next(steps)
+        db.compact_all(True)
+        assert not any(isinstance(step, Finding) for step in steps)
+        assert last_table_fault() == before
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_damaged_log_is_flushed_once_its_writes_are_committed(files, peer, role):
+    with open_store(files, 1) as db:
+        leader = db if role == "leader" else peer
+        writes, ordering = OrderedWrites(db), OrderedWrites(leader)
+        ordering.set_ordering(True)
+        leader[b"key"] = b"ordered value"
+        ordering.set_ordering(False)
+        committed = leader.applied_dict()[leader.origin]
+        follow(db, peer)
+        db.system_set(b"report", b"unordered")
+        flip_at(files, "/data/wal/" + min(files.listdir("/data/wal")), b"ordered value")
+        writes.set_uncommitted([(leader.origin, 0, 2**64 - 1, b"\xff")], 3)
+        db.compact_all(True)
+        assert writes.flush_waits
+        assert not table_paths(files)
+        writes.set_uncommitted([(leader.origin, committed, 2**64 - 1, b"\xff")], 3)
+        assert db.reclaim_space(truncate_log=True)
+        assert findings(db) == []
+        assert db[b"key"] == b"ordered value"
+
+
+def test_a_rollback_does_not_wait_for_the_merge_of_a_repair(tmp_path):
+    with everwrite.open(tmp_path / "data") as db, ThreadPoolExecutor(1) as pool:
+        writes, void = OrderedWrites(db), (db.origin, 0, 2**64 - 1, b"\xff")
+        writes.set_ordering(True)
+        db[b"key"] = b"void"
+        with LiveTables(db).unchanged():
+            assert b"key" in pool.submit(writes.keys_written, void, 3, flushed=False).result(10)
+            assert pool.submit(writes.set_void, [void], 3).result(10)
+        assert db.get(b"key") is None
