@@ -62,10 +62,6 @@ class Feed(Worker):
         super().stop()
         self.replay.mirror.close()
 
-    def restart(self):
-        with self.lock:
-            self._cursor = None
-
     def act(self):
         caught_up, deadline = False, time.monotonic() + 1
         while not caught_up and time.monotonic() < deadline:

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
+from everwrite.crdt.database_keys import without_generation
 from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode
 from everwrite.feed.events import Change
-from everwrite.feed.progress import starting_shard, with_markers
+from everwrite.feed.progress import in_snapshot, starting_shard, with_markers
 from everwrite.server.replication.protocol.request_kinds import FEED
 from everwrite.server.requests.quorum.rpc import Call, Outcome, Request
 from everwrite.server.services.feed.messages import Expired, Read, ShardPage
@@ -40,6 +42,11 @@ class Page(NamedTuple):
     caught_up: bool
 
 
+def _is_of_another_generation(shard: Shard, selection: Selection) -> bool:
+    read, selected = shard.database, selection.database
+    return read is not None and read != selected and without_generation(read) == without_generation(selected)
+
+
 class RegionFeed:
     """Reads from `source` and, by `call`, from the data nodes that `neighbours()` gives as alive."""
 
@@ -65,7 +72,13 @@ class RegionFeed:
 
         Raises `CursorError`, `CursorExpiredError` and `Unavailable`.
         """
-        if shards:
+        if any(_is_of_another_generation(shard, selection) for shard in shards):
+            # The cursor has passed over this generation's changes, and may have delivered writes that it lacks.
+            if snapshot != "when_needed":
+                scan = b"" if snapshot == "initial" or in_snapshot(shards) else None
+                after = [replace(shard, scan=scan, remainders=(), database=selection.database) for shard in shards]
+                return Page([Change("rewind")], after, False)
+        elif shards:
             try:
                 page, rewind = await self._advance(shards, selection, wait_seconds)
             except CursorExpiredError:
@@ -84,7 +97,8 @@ class RegionFeed:
             pages = await self._read_all({node: Read(shard, selection, wait) for node, shard in plan.items()}, failures)
             if len(pages) == len(plan):
                 break
-        after, rewind = [page.shard for page in pages], any(page.rewind for page in pages)
+        after = [replace(page.shard, database=selection.database) for page in pages]
+        rewind = any(page.rewind for page in pages)
         events = with_markers(shards, after, [event for page in pages for event in page.events], rewind=rewind)
         caught_up = not any(page.has_more for page in pages)
         if len(plan) > 1 and caught_up and not events:

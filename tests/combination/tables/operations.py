@@ -251,7 +251,6 @@ def take_over(run, rng, fault, disturbed):
     cluster.start(lost)
     run.load.advance()
     move("hand-back", held=False)
-    run.feeds[place].restart()
     checks.checkpoint(run)
     copies.compare(run, "take-over", place, before, served)
     cluster.must("database", "discard", *place, "--force", at=FIRST_REGION)
