@@ -149,7 +149,9 @@ cdef class Page:
                 return 0
             return self._emit("ttl", kind, None, None, does.deadline, None)
         if change.dot.timestamp <= max(self.floor, self.previewed_upto) and not does.counts:
-            self._note_preview()
+            if self.previewed_upto and self._string_changes_later():
+                return 0  # a later write or delete restates the whole key, of any type
+            self._note_preview(_preview_limit(self, kind))
         return self._emit_whole(kind)
 
     cdef int add_state(self, Slice key, bint snapshot) except -1:
@@ -382,6 +384,20 @@ cdef class Page:
             if deadline:
                 ttls[shown] = deadline
         return 0
+
+
+cdef uint64_t _preview_limit(Page page, int kind) except? 0:
+    """How far showing the loaded key may extend its preview. Previews must end although the consumer keeps lagging."""
+    cdef bint has_own_values = kind == KIND_STRING or (1 << kind & COLLECTIONS and not page.full_state)
+    # Otherwise the entry for all keys could keep raising itself.
+    cdef bint fits = (
+        page.dot.timestamp <= page.floor
+        or len(page.previewed) < cursor.PREVIEWED_MAX - 1
+        or crc32(page.key) in page.previewed
+    )
+    if has_own_values and fits and not _is_mixed(&page.keys.head):
+        return INT64_MAX
+    return max(page.floor, page.previewed_upto)
 
 
 cdef int _read_effects(const Change* change, Effects* does) except -1:

@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 import everwrite
+from everwrite.bindings import contents
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.feed.cursor import Remainder, Shard, decode_cursor, encode_cursor, join_shards
 from tests.support import ROOT
@@ -69,6 +70,37 @@ def test_a_repair_does_not_cost_other_keys_their_own_values(pair):
     assert [each.value for each in changes if each.key == b"plain"] == [b"1", b"2"]
 
 
+REWRITES = {
+    "string": lambda db, key, value: (db.delete(key), db.put(key, value)),
+    "hash": lambda db, key, value: (db.delete(key), db.map(key).set({b"f": value})),
+    "copy": lambda db, key, value: (db.map(b"from").set({b"f": value}), contents.copy_key(db, b"from", key)),
+    "multi": lambda db, key, value: db.multi(key).set(value),
+    "json": lambda db, key, value: db.json(key).set("$", {"f": int(value)}),
+}
+
+
+@pytest.mark.parametrize("keys", [1, 50])
+@pytest.mark.parametrize("kind", REWRITES)
+def test_a_consumer_that_keeps_lagging_after_a_snapshot_gets_every_later_write(db, monkeypatch, kind, keys):
+    patch_compiled(monkeypatch, "everwrite.feed.reader.PAGE_BYTES", 1000)
+    feed, changes, plain = db.watch(snapshot=True), [], [0]
+    for number in range(1, 700):
+        REWRITES[kind](db, b"lock%d" % (number % keys), b"%d" % number)
+        db[b"plain"] = b"%d" % number
+        db[b"filler%d" % (number % 50)] = b""
+        if number == 60:
+            changes += feed.poll(0)
+        for _ in range(3):
+            if number >= 160 and plain[-1] < number - 100:
+                changes += (page := feed.poll(0))
+                plain += [int(each.value) for each in page if each.key == b"plain"]
+    changes += drain(feed)
+    places = {int(each.value): at for at, each in enumerate(changes) if each.key == b"plain"}
+    assert [number for number in places if number >= 400] == [*range(400, 700)]
+    if kind in ("string", "hash"):
+        assert sum(each.op == "delete" for each in changes[places[400] :]) == 299
+
+
 @pytest.mark.parametrize("keys", [2, 60])
 @pytest.mark.parametrize("kind", ["string", "hash"])
 @pytest.mark.parametrize("seed", seeds(200, 4))
@@ -85,6 +117,8 @@ def test_a_key_never_goes_back_after_a_repair_or_snapshot(pair, monkeypatch, kin
 
     for number in range(1, 300):
         written[key := b"%d" % rng.randrange(keys)] = number
+        if seed % 4 >= 2 and rng.random() < 0.2:
+            one.delete(key)
         one.put(key, b"%d" % number) if kind == "string" else one.map(key).set({b"f": b"%d" % number})
         if rng.random() < 0.3:
             other.join_states(one.answer(other.question([key])))
