@@ -78,13 +78,16 @@ cdef class _Pending:
     cdef int partition
     cdef bint changed
     cdef bint leased
+    cdef bint committed
     cdef int64_t deadline_ns
 
     cdef bint is_deposed(self, HeldReplies replies) noexcept:
-        return self.leased and replies.leaders.role(self.partition) == ROLE_NONE
+        return self.leased and not self.committed and replies.leaders.role(self.partition) == ROLE_NONE
 
     cdef bint is_committed(self, HeldReplies replies, int64_t now) noexcept:
         """As for a reply, acknowledgements count only under the lease: replicas also acknowledge void writes."""
+        if self.committed:
+            return True
         if self.timestamp > replies.synced:
             return False
         if self.leased and (now >= replies.leaders.until_ns or replies.leaders.role(self.partition) < ROLE_HOLDER):
@@ -255,6 +258,7 @@ cdef class Events:
             while True:
                 if self.pending_by_client:
                     self._take_pending()
+                    self.note_commits()
                 if not (self.ready or self.requested or self.connections.departed):
                     if not lags:
                         return 0
@@ -267,6 +271,15 @@ cdef class Events:
                 self.listener.deliver(messages, departed)
         finally:
             self.releasing = False
+
+    def note_commits(self):
+        """Mark the waiting messages of committed commands, which the end of a lease or tenure must not drop."""
+        cdef _Pending entry
+        cdef int64_t now = monotonic_ns()
+        for entry in self.pending:
+            if entry.timestamp > self.replies.synced:
+                break
+            entry.committed = entry.is_committed(self.replies, now)
 
     cdef int depose(self) except -1:
         cdef _Pending entry

@@ -523,6 +523,7 @@ cdef class Frontend:
         # What is acknowledged by now still counts.
         self.replies.take_sync()
         self.replies.release()
+        self.events.note_commits()
         if self.leaders.assign(leased, masks, leaders, relays):
             self.leaders.last_led = max(self.replies.store.keyspace.last_timestamp(), 1)
             self.reads.ask_anew()

@@ -57,6 +57,29 @@ def test_messages_need_an_acknowledgement_within_their_tenure(node: Leased, depo
         assert events.dropped == deposed
 
 
+@pytest.mark.parametrize("lapsed", [False, True])
+def test_a_handover_keeps_the_messages_of_an_acknowledged_command(node: Leased, lapsed: bool) -> None:
+    # The member that acknowledges is no replica of `other`.
+    replicas = [0b101 if each == partition_of(b"other", BITS) else 0b111 for each in range(1 << BITS)]
+    node.frontend.set_ring(2, BITS, b"\xff\xff", replicas, replicas, [0] * len(replicas))
+    node.acknowledge(0)
+    node.lead()
+    events, script = node.frontend.events, "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'news', 1) return 1"
+    with node.host.connect() as stuck, node.host.connect() as peer:
+        stuck.send(request("EVAL", script, 1, "other"))
+        node.tick(lambda: events.waiting)
+        peer.send(request("EVAL", script, 1, "k"))
+        node.tick(lambda: events.waiting == 2)
+        node.acknowledge()
+        node.tick(lambda: not silent(peer))
+        assert peer.reply() == b":1\r\n"
+        if lapsed:
+            node.renew(0)
+        node.follow(1)
+        node.tick(lambda: not events.waiting)
+        assert events.dropped == 1
+
+
 def test_the_leader_awaits_the_live_follower_that_is_furthest_ahead(node: Leased) -> None:
     node.lead()
     assert node.frontend.awaited_members() == 0
