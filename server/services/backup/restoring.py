@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -141,9 +142,11 @@ def catch_up(nodes: Nodes, target: Layout) -> list[str]:
     Returns the regions whose latest writes it may still lack.
     """
     others, answers = {*target.regions} - {target.region}, []
-    for node in target.holdings if others else ():
+    with ThreadPoolExecutor(max(1, len(target.holdings))) as pool:
+        calls = [pool.submit(nodes.synchronize, node) for node in target.holdings if others]
+    for call in calls:
         with suppress(EverwriteError):  # a node that is down executes none of the writes
-            answers.append(nodes.synchronize(node))
+            answers.append(call.result())
     return sorted({region for each in answers for region in each.missing} if answers else others)
 
 
@@ -196,10 +199,13 @@ class Restore:
                     f"{each.holder} serves {each} as database {each.alias}, so nothing was restored: hand it back "
                     "first, or choose other databases with --database"
                 )
-        lagging = [] if self.dry_run else catch_up(nodes, target)
         writer = KeyWriter(client_of, self.scope, progress)
         # Also tries the connection before the download.
-        if (found := writer.first_existing()) is not None and self.existing == "refuse":
+        found, lagging = writer.first_existing(), list[str]()
+        if not self.dry_run and not (found and self.existing == "refuse"):
+            lagging = catch_up(nodes, target)
+            found = found or writer.first_existing()
+        if found is not None and self.existing == "refuse":
             raise BackupError(
                 f"the cluster already has keys, such as {shown_key(found[1])} in database {found[0]}, so nothing was "
                 "restored. Choose --existing keep (add the missing keys), overwrite (also write those that exist), or "

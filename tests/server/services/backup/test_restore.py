@@ -413,9 +413,10 @@ def test_times(text):
 
 
 def test_a_restore_waits_for_other_regions_at_every_node_that_is_up():
-    missing = {"n0": ["c"], "n2": []}
+    missing, together = {"n0": ["c"], "n2": []}, threading.Barrier(3)
 
     def synchronize(node):
+        together.wait(30)
         if node not in missing:
             raise BackupError("no answer")
         return SimpleNamespace(missing=missing.pop(node))
