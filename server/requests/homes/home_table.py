@@ -266,9 +266,16 @@ class HomeTable:
             elif self.newest(move.prefix).order < move.order:
                 self._moves[move.prefix] = move
 
+    def is_outdated(self) -> bool:
+        """Whether the stored moves have changed since the last `refresh`."""
+        return self._stored_entries() != self._entries
+
+    def _stored_entries(self) -> dict[bytes, bytes]:
+        return dict([*self._store.system_items(_ENTRIES), *self._store.system_items(_DRAINS)])
+
     def refresh(self) -> bool:
         """Take in what others have written down, and what has been applied since; whether anything is different."""
-        entries = dict([*self._store.system_items(_ENTRIES), *self._store.system_items(_DRAINS)])
+        entries = self._stored_entries()
         if entries != self._entries:
             self._entries = entries
             self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())

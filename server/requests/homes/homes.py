@@ -27,6 +27,7 @@ from everwrite.crdt.database_keys import database_of
 from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.commands.handlers.command_table import keys_of, row_of
+from everwrite.server.commands.resp.resp import RespParser
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import beat_after
 from everwrite.server.replication.protocol.reports import origin_names
@@ -181,12 +182,19 @@ class Homes:
         # The nodes of a drained region delete sealed keys through their stand-in.
         return self.is_retired(keys) and self._region not in self.table.drained().values()
 
+    def is_drained(self) -> bool:
+        """Whether this region forwards all writes, including those of keys that it has written itself."""
+        return self.table.drain_of(self._region) is not None
+
     def follows_log(self, words: Sequence[bytes]) -> bool:
-        """Whether a forwarded command may use writes of this region, other than to declared keys without a home."""
-        if self.table.drain_of(self._region) is not None:
-            return True
-        row = row_of(words)
-        return row is not None and "routed" in row.flags and not all(map(self.table.has_database_home, keys_of(words)))
+        """Whether a forwarded command may use writes of this region to keys that it does not declare."""
+        if not self.is_drained() and all(map(self.table.has_database_home, keys_of(words))):
+            return False
+        commands: Sequence[Sequence[bytes]] = [words]
+        if words[0].lower() == b"ew.exec":
+            with suppress(EverwriteError):  # the home reports it
+                commands = RespParser().feed(words[2])
+        return any(row is not None and "routed" in row.flags for row in map(row_of, commands))
 
     async def log_positions(self, nodes: Collection[str], seconds: float) -> dict[int, int]:
         """Positions that cover the clients' writes at these nodes of this region. Raises `Unavailable`."""

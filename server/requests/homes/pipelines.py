@@ -50,6 +50,8 @@ BYTES_MAX: Final = 1 << 20
 FIRST_RUN_COMMANDS: Final = 16
 # Of its time, the part in which the home starts runs.
 STARTING_PART: Final = 0.25
+# How long a batch waits for the log. Its first command then runs alone, which can fetch its keys.
+LOG_SECONDS: Final = 0.1
 _SHOWN: Final = b"\1"
 
 _Words = list[bytes]
@@ -158,7 +160,8 @@ class Pipelines:
         return b"".join(replies)
 
     async def _log_positions(self, commands: list[_Words], level: Level, seconds: float) -> dict[int, int]:
-        leaders = {*self._frontend.targets(_keys(filter(self._homes.follows_log, commands)), level)}
+        following = commands if self._homes.is_drained() else filter(self._homes.follows_log, commands)
+        leaders = {*self._frontend.targets(_keys(following), level)}
         return await self._homes.log_positions([self._coordination.name_of(each) for each in leaders], seconds)
 
     def _level_of(self, client: Client, keys: list[bytes]) -> Level:
@@ -253,7 +256,7 @@ class Pipelines:
 
     async def _run_here(self, run: _Batch, seconds: float) -> _Done:
         catalog, deadline = Catalog(self._store), trio.current_time() + seconds
-        if run.after and not await self._homes.reaches(run.after, seconds * STARTING_PART):
+        if run.after and not await self._homes.reaches(run.after, min(LOG_SECONDS, seconds * STARTING_PART)):
             return _Done()
         seconds = max(0.001, deadline - trio.current_time())
 

@@ -483,19 +483,21 @@ class Sessions:
         """Refuse a read whose awaited writes may be in a newer generation of its database. Returns the seconds left."""
         deadline = trio.current_time() + seconds
         if keys and homes.table.has_database_home(keys[0]):
-            homes.refresh()  # the log that has just arrived may hold the move
+            if homes.table.is_outdated():  # the log that has just arrived may hold the move
+                homes.refresh()
             await homes.check_generation(keys[0], seconds)
         return max(SECONDS_MIN, deadline - trio.current_time())
 
     async def _with_dependencies(self, homes: Homes, asked: _Asked, keys: list[bytes], seconds: float) -> _Asked:
         """A command for a remote home, with the writes of this region that it must see there."""
-        shared = [key for key in keys if homes.home_of(key) is None]
+        follows_log = homes.follows_log(asked.words)
+        shared = keys if homes.is_drained() and not follows_log else [key for key in keys if homes.home_of(key) is None]
         if shared and asked.routed_as is not Level.ONE:
             # A leader that is catching up fetches the keys for a read.
             reply = await self._remote.run_here(request_of([b"EXISTS", *shared]), Level.LOCAL_QUORUM, 2, seconds)
             if not reply or reply.startswith(b"-"):
                 raise _not_done("the keys without a home could not be read in this region")
-        nodes = [self._coordination.node] if homes.follows_log(asked.words) else []
+        nodes = [self._coordination.node] if follows_log else []
         return msgspec.structs.replace(
             asked,
             contexts={key: positions_in(self._store.question([key])) for key in shared},

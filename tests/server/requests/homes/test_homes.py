@@ -43,6 +43,14 @@ def test_the_new_home_writes_once_it_has_all_that_the_old_one_had() -> None:
     assert HomeTable(store, "us", CONFIGURED).home_of(b"orders:1") is None
 
 
+def test_a_stored_move_outdates_the_table() -> None:
+    table = HomeTable(store := open_store(1), "us", {})
+    HomeTable(store, "us", {}).take(Move(b"o", 7, 1, "eu", {}))
+    assert table.is_outdated()
+    table.refresh()
+    assert not table.is_outdated()
+
+
 def test_an_older_move_is_refused_and_a_later_one_closes_at_once() -> None:
     table = HomeTable(open_store(1), "us", {})
     table.take(Move(b"o", 7, 1, "us", {}))
