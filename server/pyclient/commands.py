@@ -23,7 +23,7 @@ Arg = bytes | str | int | float
 
 LEVELS: Final = ("ONE", "LOCAL_QUORUM", "GLOBAL_QUORUM", "ALL", "SERIAL")
 
-# A node closes the connection of a request beyond these limits (redis/resp.pxd), which looks like an unknown outcome.
+# A node closes the connection of a request beyond these limits (resp/resp.pxd), which looks like an unknown outcome.
 ARGUMENT_BYTES_MAX: Final = 64 << 20
 REQUEST_BYTES_MAX: Final = 96 << 20
 ARGUMENTS_MAX: Final = 1 << 20

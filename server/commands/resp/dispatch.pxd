@@ -28,7 +28,7 @@ cdef enum:
     COMMANDS_MAX = 512
     KEY_BYTES_MAX = 65536
     KEY_SPECS_MAX = 3
-    FEATURE_REDIS_TYPES = 2     # as in peers/features.py
+    FEATURE_REDIS_TYPES = 2     # as in protocol/features.py
     FEATURE_STRING_EDITS = 64
     FEATURE_REPLACEMENTS = 128
     FEATURE_JSON = 512
@@ -106,7 +106,7 @@ cdef struct Call:
     Authorizer authorize    # for commands inside others; NULL: all are allowed
     void* policy
     void* scripts           # the node's Lua interpreter, borrowed; NULL: there is none
-    void* noop_runs         # the table of commands/noop_writes.pxd; NULL: there is none
+    void* noop_runs         # the table of handlers/noop_writes.pxd; NULL: there is none
     void* memory            # the node's `MemoryLimits`, borrowed; NULL: it has no limit and no policy
     bint allows_oom         # the enclosing script may write to a full database
     Observer prepare        # called before each handler, with `changed` False; NULL: none

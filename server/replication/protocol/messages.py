@@ -257,7 +257,8 @@ class Reconcile(msgspec.Struct, array_like=True, frozen=True, tag=16):
 class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
     """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over.
 
-    `known`, in the first answer: a bound on the writes that the speaker holds for a quorum; see leases/positions.py.
+    `known`, in the first answer: a bound on the writes that the speaker holds for a quorum; see
+    leadership/positions.py.
     """
 
     number: Unsigned
@@ -271,9 +272,9 @@ class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
     commands of Redis clients, one after the other, to be run at `level` (0: the default) and answered in version
     `protocol`; 1: an HTTP request; 2: a wait for other regions; 3: a command of a session; 4: what a region has of
     a key, also for a node of another one; 5: a state to hold; and so on, see request_kinds.py. Each may wait
-    `timeout_ms`. `number` is the asking node's name for them. `flags`: see peers/request_flags.py. `sent_us`: when the
-    timeout began, as the connection's age at the target (link_clock.pyx); 0: on arrival. `request_id` and `tenure`: see
-    `Frontend.serve_forward`."""
+    `timeout_ms`. `number` is the asking node's name for them. `flags`: see protocol/request_flags.py. `sent_us`: when
+    the timeout began, as the connection's age at the target (link_clock.pyx); 0: on arrival. `request_id` and `tenure`:
+    see `Frontend.serve_forward`."""
 
     number: Unsigned
     kind: Unsigned
@@ -391,8 +392,8 @@ class LeaseRequest(msgspec.Struct, array_like=True, frozen=True, tag=29):
 class LeaseGrant(msgspec.Struct, array_like=True, frozen=True, tag=30):
     """The answer to a `LeaseRequest`, under the ring `epoch`.
 
-    `Vote` in leases/holder.py explains the fields from `granted` to `forgotten`, and `Report` in leases/takeover.py the
-    vectors. `relays`: the partitions whose leaders the speaker can reach.
+    `Vote` in leadership/holder.py explains the fields from `granted` to `forgotten`, and `Report` in
+    leadership/takeover.py the vectors. `relays`: the partitions whose leaders the speaker can reach.
     """
 
     round: Unsigned

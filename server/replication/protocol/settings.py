@@ -51,7 +51,7 @@ class ReplicationSettings:
     lease_duration: float = 1.2
     lease_renewal: float = 0.2
     busy_timeout: float = 0.0  # how long a stall is waited out; 0: the shell has no monitor connections
-    # See peers/failure_detector.pyx.
+    # See protocol/failure_detector.pyx.
     suspicion_phi: float = 8.0
     heartbeat_deviation_min: float = 0.1
 

@@ -1,4 +1,4 @@
-"""Waiting until this node has applied positions, for tasks: the shell of peers/position_waits.py.
+"""Waiting until this node has applied positions, for tasks: the shell of protocol/position_waits.py.
 
 Whatever a request has to find here was written somewhere, and its log is on the way. `log_grew` is called whenever the
 store may have applied more, and wakes only those whose positions are reached.

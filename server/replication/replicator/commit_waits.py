@@ -1,4 +1,4 @@
-"""Waiting until ordered writes are committed, for tasks: the shell of leases/commit_gate.py."""
+"""Waiting until ordered writes are committed, for tasks: the shell of leadership/commit_gate.py."""
 
 from __future__ import annotations
 

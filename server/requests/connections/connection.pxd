@@ -53,7 +53,7 @@ cdef enum Bypass:
 
 
 cdef enum RequestFlag:
-    # As in peers/request_flags.py.
+    # As in protocol/request_flags.py.
     FLAG_LEADERLESS = 1
     FLAG_ASK = 2
     FLAG_RELAY = 4

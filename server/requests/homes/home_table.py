@@ -9,8 +9,8 @@ A move with `voters` is *automatic*: its region writes only under a lease from a
 takes over when that expires (lease_holder.py).
 
 A move of a database can *seal* the old home: the new one then writes only after it has copied the keys to a new
-generation (standby/home_sealer.py). `routes` gives the database's home to the generation that clients select, and
-fences the others.
+generation (database_moves/home_sealer.py). `routes` gives the database's home to the generation that clients select,
+and fences the others.
 
 A region that is drained writes nothing any more: what its clients write goes to another region, whatever the key.
 

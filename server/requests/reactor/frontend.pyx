@@ -656,10 +656,10 @@ cdef class Frontend:
         `wrote_at` is the mask of the members that ran forwarded writes among them.
 
         With `roams` commands of keys elsewhere are forwarded; else they, and those after them, are refused. With
-        `bypass` nothing is answered from the cache. `flags`: see peers/request_flags.py. Returns False when nothing can
-        be taken on now. A `tick` does the work: call it soon. The rules of `user` apply to commands inside these.
-        With `expires`, `timeout_ns` limits the batch as a whole: writes that have not started by then fail.
-        With a `request_id`, replies are recorded, and commands are refused in tenures that began after `tenure`.
+        `bypass` nothing is answered from the cache. `flags`: see protocol/request_flags.py. Returns False when nothing
+        can be taken on now. A `tick` does the work: call it soon. The rules of `user` apply to commands inside these.
+        With `expires`, `timeout_ns` limits the batch as a whole: writes that have not started by then fail. With a
+        `request_id`, replies are recorded, and commands are refused in tenures that began after `tenure`.
         """
         if flags & FLAG_BLOCKING:
             self.blocking.serve(token, level, flags, text)

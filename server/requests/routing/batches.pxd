@@ -30,7 +30,7 @@ cdef struct Batch:
     bint overtakes                  # a write follows a read of its connection
     uint64_t tenure                 # the target's newest when it was sent; 0: the target does not record its replies
     uint64_t origin                 # the target's in that tenure
-    bint orphaned                   # the target has failed or was deposed: `Forwarder.resolve` answers the rest
+    bint orphaned                   # the target has failed or was deposed: `BatchExchange.resolve` answers the rest
     bint refused                    # the target has run no command from `answered` on
     int64_t opened_ns               # monotonic
     int64_t sent_ns

@@ -38,7 +38,7 @@ CLIENT_BUFFER_BYTES_MIN: Final = 128 << 20  # the largest value must still fit
 
 
 class RedisServer:
-    """Serves Redis clients, and is the host of their commands (`server_commands.host.Host`, `StoreCall.host`).
+    """Serves Redis clients, and is the host of their commands (`admin.host.Host`, `StoreCall.host`).
 
     The subsystems that commands use need the frontend themselves, so `connect` supplies them afterwards.
     """
