@@ -23,8 +23,8 @@ from click.core import ParameterSource
 from everwrite.crdt.database_keys import database_number
 from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.server.common.util.addresses import normalize_address
-from everwrite.server.tools.cmdline.login import current_login, login_options
-from everwrite.server.tools.cmdline.node_api import NodeAddress, node_session, tls_prefix
+from everwrite.server.tools.cmdline.login import login_options
+from everwrite.server.tools.cmdline.node_api import NodeAddress, node_session, redis_client, tls_prefix
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, Seconds, echo_line, output_option
 from everwrite.server.tools.cmdline.progress import ProgressLine
 from everwrite.util.quantities import parse_duration, parse_size, plural
@@ -43,7 +43,6 @@ __all__ = ["backup", "backups", "restore"]
 
 EXIT_DAMAGED = 5
 DAY_SECONDS = 86_400
-REDIS_SECONDS = 15.0
 
 _node_option = click.option(
     "--node", "address", type=NodeAddress(), metavar="HOST:PORT",
@@ -400,7 +399,7 @@ def restore(
 
         @functools.cache
         def client_of(database: int) -> Client:
-            return clients.enter_context(_client(redis, database, tls=tls))
+            return clients.enter_context(redis_client(redis, database, tls=tls))
 
         try:
             result = job.run(repository, nodes, target, client_of, reporter.progress)
@@ -507,17 +506,6 @@ def _latest_time(
             raise BackupError(f"{text}. Nothing was changed: confirm the later state with --at {iso_time(at_ms)}")
         reporter.warning(text)
     return at_ms
-
-
-def _client(address: str, database: int, *, tls: bool) -> Client:
-    from everwrite.client.blocking import Client
-
-    login = current_login()
-    username, password = login.credentials() or (None, None)
-    return Client(
-        address, database=database, username=username, password=password, ssl=login.tls if tls else None,
-        consistency="local_quorum", timeout=REDIS_SECONDS, request_ids=False, learn_nodes=False,
-    )  # fmt: skip
 
 
 def _tell_restored(reporter: _Reporter, entry: Entry, at_ms: int, result: Result, *, dry_run: bool) -> None:

@@ -18,7 +18,7 @@ from everwrite.crdt.database_keys import (
     without_generation,
 )
 from everwrite.errors import ConfigError, ServerError
-from everwrite.server.tools.cmdline.node_api import call_node, node_option, tls_prefix
+from everwrite.server.tools.cmdline.node_api import call_node, node_option, redis_client, tls_prefix
 from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
 from everwrite.util.choices import parse_choice
 from everwrite.util.quantities import plural
@@ -201,15 +201,13 @@ def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None
     """Restore a key through the node's Redis port, because HTTP serves only database 0."""
     import msgspec
 
-    from everwrite.server.tools.cmdline.backup import _client
-
     stored, value = _bytes(conflict["key"]), conflict["loser"]["value"]
     database, node = database_of(stored), call_node(address, "GET", "/v1/status")
     number, key = database_number(database), stored[len(database_prefix(database)) :]
     if is_regional_id(database) and without_generation(database) != instance_id(number, node["region"]):
         raise ServerError(f"{address}: {conflict['id']} is in another region's instance of database {number}")
     redis = f"{address.removeprefix('https://').rpartition(':')[0]}:{node['ports']['redis']}"
-    with _client(redis, number, tls=bool(tls_prefix(address))) as client:
+    with redis_client(redis, number, tls=bool(tls_prefix(address))) as client:
         if conflict["type"] != "string":
             content = msgspec.msgpack.encode([[*map(_bytes, element)] for element in conflict.get("content") or []])
             if not client.execute("EW.REINSTATE", key, conflict["type"], content, *["REPLACE"] * replaces):

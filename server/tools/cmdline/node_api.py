@@ -19,13 +19,24 @@ from everwrite.util.terminal import escape
 if TYPE_CHECKING:
     import httpx2
 
+    from everwrite.client.blocking import Client
     from everwrite.server.common.util.http_client import Endpoint
 
-__all__ = ["NodeAddress", "call_node", "endpoint_of", "node_option", "node_session", "stream_lines", "tls_prefix"]
+__all__ = [
+    "NodeAddress",
+    "call_node",
+    "endpoint_of",
+    "node_option",
+    "node_session",
+    "redis_client",
+    "stream_lines",
+    "tls_prefix",
+]
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 TIMEOUT_SECONDS = 30.0
+REDIS_SECONDS = 15.0
 
 
 class NodeAddress(click.types.StringParamType):
@@ -150,3 +161,15 @@ def _refusal(address: str, node: Endpoint, status: int, content: bytes) -> Everw
 
 def _foreign_answer(address: str, status: int, content: bytes) -> EverwriteError:
     return EverwriteError(f"{address} is not an Everwrite node: status {status}, {plural(len(content), 'byte')}")
+
+
+def redis_client(address: str, database: int, *, tls: bool) -> Client:
+    """A client of one node's Redis port, with the command's login."""
+    from everwrite.client.blocking import Client
+
+    login = current_login()
+    username, password = login.credentials() or (None, None)
+    return Client(
+        address, database=database, username=username, password=password, ssl=login.tls if tls else None,
+        consistency="local_quorum", timeout=REDIS_SECONDS, request_ids=False, learn_nodes=False,
+    )  # fmt: skip

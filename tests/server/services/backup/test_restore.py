@@ -341,7 +341,7 @@ def test_a_rediss_address_is_not_reached_without_tls(ew, server, monkeypatch):
         raise BackupError(f"TLS: {tls}")
 
     ew.backup(server)
-    monkeypatch.setattr("everwrite.server.tools.cmdline.backup._client", client)
+    monkeypatch.setattr("everwrite.server.tools.cmdline.backup.redis_client", client)
     for scheme, tls in (("redis", False), ("rediss", True)):
         address = f"{scheme}://127.0.0.1:{server.node.ports['redis']}"
         assert f"TLS: {tls}" in ew.refusal(1, "restore", "repo", "--node", server.address, "--redis", address)
