@@ -119,10 +119,19 @@ cdef class OrderedWrites:
         origin, after, _, _ = item
         found = {}
         start = max([at for at, applied in list(keys.log.index) if applied.get(origin, 0) <= after], default=None)
-        with keys.lsm.flush_lock.work:
-            end = flushed_position(keys)
+        keys.errors.check(keys.write_log(False))
+        end = flushed_position(keys)
+        # Most seals void nothing, and must not block the event loop for the length of a flush.
+        try:
+            held = log_has(keys, writes, end, keys.log.wal.written)
+        except LogCutError:
+            held = True     # a flush has just cut the log
+        if held:
+            with keys.lsm.flush_lock.work:
+                end = flushed_position(keys)
+        elif not flushed:
+            return found
         if not flushed:
-            keys.errors.check(keys.write_log(False))
             start, end = max(start or 0, end), keys.log.wal.written
         elif start is None:
             raise LogCutError(f"{keys.errors.path}: the log was cut past timestamp {after} of origin {origin:016x}")

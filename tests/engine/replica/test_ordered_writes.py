@@ -1,6 +1,7 @@
 """Uncommitted writes stay in their store's log, and void ones leave no effect anywhere."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -9,6 +10,7 @@ from everwrite.bindings.committed_view import CommittedView
 from everwrite.crdt.digest import partition_of
 from everwrite.crdt.need import Prerequisite
 from everwrite.fs.memory_files import MemoryFiles
+from everwrite.fs.watched_files import WatchedFiles
 from everwrite.replica.ordered_writes import OrderedWrites
 from tests.support.stores import open_store, send_changes
 
@@ -247,3 +249,24 @@ def test_a_replay_limit_flushes_committed_writes_early():
     assert tables_after(20_000) == (1, False)
     db.limit_replay(0)
     assert tables_after(100_000) == (1, False)
+
+
+def test_a_seal_that_voids_no_write_does_not_wait_for_a_flush():
+    flushing, resume = threading.Event(), threading.Event()
+
+    def watch(operation, path, _size):
+        if operation == "sync" and path.endswith(b".table"):
+            flushing.set()
+            resume.wait()
+
+    db, writes, tail = leader(files=WatchedFiles(MemoryFiles(), watch), memtable_bytes=1 << 20)
+    db.system_set(b"report", b"after the cut")
+    with db, ThreadPoolExecutor(2) as pool:
+        flush = pool.submit(db._checkpoint)
+        try:
+            assert flushing.wait(30)
+            for flushed in True, False:
+                assert pool.submit(writes.keys_written, tail, BITS, flushed=flushed).result(10) == {}
+        finally:
+            resume.set()
+        flush.result()
