@@ -410,7 +410,10 @@ cdef class Stream:
         except (LogCutError, StorageError) as error:
             # A peer repeats its request, and would meet the damage every time.
             if not self.everything:
-                self.store.maintenance.bypass_log_damage(self.reader.position, error)
+                # An idle reader may stand at the end of a deleted segment, where the retained log starts.
+                self.store.maintenance.bypass_log_damage(
+                    self.reader._start if status == Status.ERR_CUT else self.reader.position, error
+                )
             raise
         self.reusing &= self.reader.position >= end
         if count == 0 and (self.skipped == 0 or (not empty and self.skipped < SKIPPED_MAX)):
