@@ -20,7 +20,10 @@ def string(content, ttl_days=None):
 
 
 def days_until(at_ms):
-    return None if at_ms is None or at_ms < 0 else round((at_ms - time.time() * 1000) / DAY_MS)
+    if at_ms is None or at_ms < 0:
+        return None
+    # The window of a quota ends at midnight, so its rounded TTL would change at noon.
+    return at_ms // DAY_MS if at_ms % (365 * DAY_MS) == 0 else round((at_ms - time.time() * 1000) / DAY_MS)
 
 
 def as_map(flat):

@@ -57,7 +57,7 @@ TYPES = {
     "flag": ("EW.SETFLAG A 1", ["EW.SETFLAG A 0"]),
     "max": ("EW.SETMAX A 5", ["EW.SETMAX A 7; EW.SETMAX A 6"]),
     "min": ("EW.SETMIN A 5", ["EW.SETMIN A 3; EW.SETMIN A 4"]),
-    "bounded counter": ("~EW.BCOUNTER A MIN 0 ADD 100", ["INCRBY A 5; DECRBY A 2", "~EW.QUOTA B 1000 86400"]),
+    "bounded counter": ("~EW.BCOUNTER A MIN 0 ADD 100", ["INCRBY A 5; DECRBY A 2", "~EW.QUOTA B 1000 31536000"]),
 }
 FOR_EVERY_TYPE = [
     "COPY A B", "RENAME A B", "RENAMENX A B", "MOVE A DATABASE", "DEL A", "UNLINK A B", "EXPIRE A 86400; PERSIST A",
