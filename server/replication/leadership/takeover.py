@@ -63,8 +63,9 @@ class Takeover:
         if number < self._first_round:
             return
         before = self._reports.get(node)
-        # A target that moved with each answer might never be reached. It moves when the replica has filled more.
-        if before is not None and before.known is not None and not report.able & ~before.able:
+        # A target that moved with each answer might never be reached. It moves when the replica has filled more,
+        # and until the seal, whose cut may include writes that the old leader has delivered since the first answer.
+        if before is not None and before.known is not None and not (self.unconfirmed or report.able & ~before.able):
             report.known = before.known
         for _, reports in self._elections:
             reports[node] = report

@@ -85,6 +85,20 @@ def test_only_a_majority_of_reports_shows_that_a_write_is_replicated() -> None:
     assert not takeover.is_replicated(SETS, {9: 5})
 
 
+def test_a_leader_catches_up_with_the_writes_that_arrive_until_the_seal() -> None:
+    takeover = Takeover()
+    takeover.begin(ALL, 1)
+    takeover.count("a", 1, Report(ALL, {9: 1}, {9: 1}))
+    takeover.count("b", 1, Report(ALL, {9: 1}, {9: 1}))
+    takeover.count("b", 2, Report(ALL, {9: 5}, {9: 5}))
+    takeover.confirm(SETS)
+    takeover.catch_up(SETS, {9: 1}, dict)
+    assert takeover.behind == ALL
+    takeover.count("b", 3, Report(ALL, {9: 8}, {9: 8}))
+    takeover.catch_up(SETS, {9: 5}, dict)
+    assert takeover.behind == 0
+
+
 def test_positions_that_a_replica_reported_before_it_had_recovered_do_not_count() -> None:
     takeover = Takeover()
     takeover.begin(ALL, 1)
