@@ -75,14 +75,14 @@ class Fleet:
 
         self._wait_for(names, advanced)
 
-    def wait_for_writes_at(self, node, names=None):
-        def writers():
+    def writers_at(self, node):
+        with self._region.client(node) as client:
             return [
                 each["name"] for each in client.client_list() if each["cmd"] in ("set", "get") and each["idle"] == "0"
             ]
 
-        with self._region.client(node) as client:
-            self._wait_for(names, writers)
+    def wait_for_writes_at(self, node, names=None):
+        self._wait_for(names, lambda: self.writers_at(node))
 
     def _wait_for(self, names, observe):
         waiting = set(names or self.names)

@@ -122,9 +122,15 @@ def test_clients_of_the_redis_port_follow_the_leaders_of_a_growing_region(tmp_pa
             operate(region, leader, "ring", "apply", *adds, "--wait")
         assert fleet.lines("FAILED") == failures
 
-        leaders = eventually(lambda: len(found := group_leaders()) == 2 and found, seconds=HANG_SECONDS)
-        for node in leaders:
-            fleet.wait_for_writes_at(node, [name for name in NAMES if name.endswith("cluster")])
+        def followed():
+            # Looked up each time, because a group hands over to its preferred leader after the growth.
+            found = group_leaders()
+            for node in found:
+                seen[node].update(fleet.writers_at(node))
+            return len(found) == 2 and all(seen[node] >= clustered for node in found) and found
+
+        seen, clustered = {node: set() for node in region.nodes}, {name for name in NAMES if name.endswith("cluster")}
+        leaders = eventually(followed, seconds=HANG_SECONDS)
         with fleet.through("kill in a group"):
             leaders[-1].end()
         assert not fleet.lines("STALE")
