@@ -17,8 +17,6 @@ from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Slice, slice_of
 
 import logging
-import re
-
 from everwrite.server.commands.resp.resp import Error, encode
 
 cdef enum PatternKind:
@@ -34,31 +32,17 @@ cdef enum:
 
 
 cdef enum Trait:
-    PLAIN = 0
-    NO_AUTH = 1             # always allowed
-    READS_WITH_GET = 2      # it reads its key only if it has the option GET
-    READS_PATTERNS = 3      # with BY or GET, it reads keys that it does not name
-    SHOWS_ALL = 4           # it shows values of any key
-    ENCLOSES = 5            # another command begins at its third word
-    ONE_CHANNEL = 6
-    CHANNELS = 7
-    CHANNEL_PATTERNS = 8
-    INTERNAL = 9            # nodes send it to each other
+    PLAIN, NO_AUTH, INTERNAL, READS_WITH_GET, READS_PATTERNS, SHOWS_ALL, ENCLOSES
+    ONE_CHANNEL, CHANNELS, CHANNEL_PATTERNS
 
 
+# By the flags of a row; the first that it has applies.
 TRAITS = {
-    "set": READS_WITH_GET,
-    **dict.fromkeys(("sort", "sort_ro"), READS_PATTERNS),
-    **dict.fromkeys(("ew.conflicts", "monitor", "slowlog|get"), SHOWS_ALL),
-    **dict.fromkeys(("ew.once", "ew.fresh"), ENCLOSES),
-    **dict.fromkeys(("publish", "spublish"), ONE_CHANNEL),
-    **dict.fromkeys(("subscribe", "ssubscribe"), CHANNELS),
-    "psubscribe": CHANNEL_PATTERNS,
+    "no_auth": NO_AUTH, "internal": INTERNAL, "reads_with_get": READS_WITH_GET, "reads_patterns": READS_PATTERNS,
+    "shows_all": SHOWS_ALL, "wraps": ENCLOSES, "one_channel": ONE_CHANNEL, "channels": CHANNELS,
+    "channel_patterns": CHANNEL_PATTERNS,
 }
 REASONS = {DENIED_COMMAND: "command", DENIED_KEY: "key", DENIED_CHANNEL: "channel", AUDITED: "admin"}
-# Administrative commands that change nothing, by their last word.
-_QUERIES = frozenset("admin doctor dryrun get getuser graph histogram history latest len list log users".split())
-_WITH_SUBJECT = frozenset(("acl|setuser", "acl|deluser", "config|set"))
 DEFAULT = b"default"
 _INDEXES = {}
 # Copying a constant is faster than copying a struct whose fields were just written.
@@ -77,12 +61,9 @@ cdef class Policy:
         from everwrite.server.commands.handlers.command_table import TABLE
         for index, row in enumerate(TABLE):
             _INDEXES[row.name.encode()] = index
-            self.traits[index] = (
-                NO_AUTH if "no_auth" in row.flags else INTERNAL if "internal" in row.flags else TRAITS.get(row.name, 0)
-            )
-            changes = "admin" in row.flags and re.split("[|.]", row.name).pop() not in _QUERIES
-            if (changes and "internal" not in row.flags) or "flush" in row.name:
-                self.audited[index] = WITH_SUBJECT if row.name in _WITH_SUBJECT else True
+            self.traits[index] = ([TRAITS[flag] for flag in TRAITS if flag in row.flags] or [PLAIN])[0]
+            if "audit" in row.flags or ("admin" in row.flags and {"no_audit", "internal"}.isdisjoint(row.flags)):
+                self.audited[index] = WITH_SUBJECT if "audit_subject" in row.flags else True
             for number, spec in enumerate(row.keys):
                 flags = set(spec.flags.split())
                 writes = bool(flags & {"insert", "update", "delete"})

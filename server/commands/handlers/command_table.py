@@ -10,7 +10,19 @@ from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
 from everwrite.server.commands.resp import dispatch
 
-__all__ = ["BY_NAME", "FAMILIES", "GROUP_OF", "SUBCOMMANDS", "TABLE", "key_positions", "keys_of", "row_of"]
+__all__ = [
+    "BY_NAME",
+    "FAMILIES",
+    "GROUP_OF",
+    "SUBCOMMANDS",
+    "TABLE",
+    "flag_mask",
+    "has_flag",
+    "is_write",
+    "key_positions",
+    "keys_of",
+    "row_of",
+]
 
 # The modules in `table/`, each with the group that COMMAND DOCS names.
 FAMILIES: Final = {
@@ -88,6 +100,21 @@ def row_of(words: Sequence[bytes]) -> Row | None:
     """The row of a command, given as its words; of a known subcommand, that one's. None if it is unknown."""
     found = dispatch.locate(words)
     return TABLE[found[0]] if found else None
+
+
+def has_flag(words: Sequence[bytes], flag: str) -> bool:
+    """Whether a command is known and its row has a flag."""
+    return (row := row_of(words)) is not None and flag in row.flags
+
+
+def is_write(words: Sequence[bytes]) -> bool:
+    """Whether a command may change the store."""
+    return (row := row_of(words)) is not None and row.writes
+
+
+def flag_mask(*flags: str) -> bytes:
+    """For native lookups by index: 1 for each row that has one of the flags, or whose container has."""
+    return bytes(not {*row.flags, *BY_NAME[row.name.partition("|")[0]].flags}.isdisjoint(flags) for row in TABLE)
 
 
 def key_positions(words: Sequence[bytes]) -> list[int]:

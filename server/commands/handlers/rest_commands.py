@@ -23,7 +23,6 @@ __all__ = ["batch", "batch_failure", "batch_keys", "explanation", "reinstate"]
 
 # Commands that enclose others, wait, or use keys that they do not name.
 _EXCLUDED_FLAGS: Final = frozenset({"routed", "internal", "blocking", "admin"})
-_EXCLUDED_NAMES: Final = frozenset({"ew.once", "ew.group"})
 
 
 def batch_keys(words: Sequence[bytes]) -> list[bytes]:
@@ -35,7 +34,7 @@ def batch_keys(words: Sequence[bytes]) -> list[bytes]:
     if not row.accepts(len(words)):
         raise ValueError(f"wrong number of arguments for {name!r}")
     keys = [words[position] for position in table.key_positions(words)]
-    if not keys or row.run is None or row.name in _EXCLUDED_NAMES or _EXCLUDED_FLAGS.intersection(row.flags):
+    if not keys or row.run is None or row.encloses or _EXCLUDED_FLAGS.intersection(row.flags):
         raise ValueError(f"{name!r} cannot be part of a batch, which takes non-blocking commands on named keys")
     # With a repeated option such as STORE, the handler may write another key than the ones that are authorized.
     for spec in row.keys:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from everwrite.server.commands.handlers.store_calls import StoreCall
@@ -11,7 +11,39 @@ if TYPE_CHECKING:
 __all__ = ["KeySpec", "Native", "Row", "key", "key_after", "key_count", "key_range", "keys_after"]
 
 # Flags that COMMAND does not show, because Redis does not have them.
-OWN_FLAGS = frozenset({"atomic", "everywhere", "internal", "routed"})
+OWN_FLAGS = {
+    # Execution and routing
+    "atomic": "The handler's changes are logged as one group.",
+    "routed": "It may use keys that it does not name. Without keys it runs where the empty key would.",
+    "everywhere": "Its reply waits for all live members.",
+    "internal": "Nodes send it to each other, and restricted users may not.",
+    "wraps": "Another command begins at its third word.",
+    "serial": "It can run at SERIAL, on one key.",
+    "overwrites": "Each key is followed by its new value, and only options can make it read the old one.",
+    "resolves": "It replaces the siblings that the context in its third word covers, so it frees space.",
+    "cacheable": "Its reply depends only on the state of its keys.",
+    "listing": "It lists or counts the keys of all partitions.",
+    "flush": "It deletes whole databases.",
+    "script_body": "Its second word is a script.",
+    "script_sha": "Its second word is the SHA-1 of a script.",
+    "no_touch": "Eviction does not count it as a use of its keys.",
+    "quiet_at_zero": "With the reply 0 it has no keyspace event, even if it has written a new dot.",
+    # Connections
+    "on_sentinel": "The Sentinel port accepts it.",
+    "no_pause": "CLIENT PAUSE lets it pass: logins have a time limit, and Sentinel clients must find the leader.",
+    "subscription": "It subscribes or unsubscribes, with one confirmation for each channel.",
+    "unsubscribes": "It ends all subscriptions, so a RESP2 subscriber may send it.",
+    # Access control
+    "reads_with_get": "It reads its key only with the option GET.",
+    "reads_patterns": "With BY or GET it reads keys that it does not name.",
+    "shows_all": "It shows values of any key.",
+    "one_channel": "Its first argument is a channel.",
+    "channels": "Its arguments are channels.",
+    "channel_patterns": "Its arguments are channel patterns.",
+    "audit": "The audit log records it like an `admin` command.",
+    "no_audit": "An `admin` command that changes nothing.",
+    "audit_subject": "The audit log also records its third word.",
+}
 
 
 class KeySpec(NamedTuple):
@@ -72,10 +104,7 @@ class Row:
     Args:
         name: In lower case.
         arity: The number of words, with the name; negative: at least so many.
-        flags: Redis's command flags, separated by blanks. Also `atomic`: the handler's changes are logged as one
-            group; `routed`: it may use keys that it does not name, and without keys it runs where the empty key
-            would; `everywhere`: its reply waits for all live members; `internal`: nodes send it to each other, and
-            restricted users may not.
+        flags: Redis's command flags and `OWN_FLAGS`, separated by blanks.
         categories: ACL categories; those that follow from the flags are added.
         since: The version of Redis, or for an extension of Everwrite, that introduced it.
         summary: One line.
@@ -83,9 +112,11 @@ class Row:
         run: The handler, which runs under the store's lock. None: `Control` answers at the client's node.
         merge: What concurrent writes in different regions give. Required for writes.
         differs: How the command deliberately differs from Redis.
+        split: How the replies combine if its keys may run at different nodes. None: they must run in one place.
+        event: The name of its keyspace event, by default its own. Empty: it has none.
+        sent_as: The client's command that an internal one stands for.
+        commands_at: The position of an argument that holds encoded commands; those of a transaction are in RESP.
     """
-
-    __slots__ = ("arity", "categories", "differs", "flags", "keys", "merge", "name", "run", "since", "summary")
 
     def __init__(
         self,
@@ -100,6 +131,10 @@ class Row:
         run: Native | Callable[[StoreCall], object] | None = None,
         merge: str = "",
         differs: str = "",
+        split: Literal["in_order", "sum", "all_ok"] | None = None,
+        event: str | None = None,
+        sent_as: str = "",
+        commands_at: int = 0,
     ) -> None:
         self.name = name
         self.arity = arity
@@ -110,6 +145,10 @@ class Row:
         self.run = run
         self.merge = merge
         self.differs = differs
+        self.split = split
+        self.event = name.replace("|", "-") if event is None else event
+        self.sent_as = sent_as or name
+        self.commands_at = commands_at
         implied = {"readonly": "@read", "write": "@write", "admin": "@admin @dangerous", "blocking": "@blocking"}
         if "@scripting" in categories:
             del implied["readonly"]  # as in Redis, +@read must not let a user run scripts
@@ -131,10 +170,14 @@ class Row:
         return bool(self.keys) or "routed" in self.flags
 
     @property
+    def encloses(self) -> bool:
+        """Whether its arguments contain other commands."""
+        return "wraps" in self.flags or self.commands_at > 0
+
+    @property
     def is_leaf(self) -> bool:
         """Whether it acts on keys itself, rather than by running the commands of a client."""
-        wraps = self.name in ("ew.once", "ew.group", "ew.batch", "ew.once_batch")
-        wraps |= bool({"@scripting", "@transaction"} & {*self.categories})
+        wraps = self.encloses or bool({"@scripting", "@transaction"} & {*self.categories})
         return self.run is not None and self.keyed and not wraps
 
     @property

@@ -15,10 +15,10 @@ ROWS: tuple[Row, ...] = (
         keys=(key(1, "RO access"),), run=Native("bitmap_commands")),
     Row("bitop", -4, "write denyoom", "@bitmap", "2.6.0", "Store a bitwise combination of strings",
         keys=(key(2, "OW update"), key_range(3, -1, 1, "RO access")), run=Native("bitmap_commands"),
-        merge=merges.LAST_WRITER),
+        merge=merges.LAST_WRITER, event="set"),
     Row("bitfield", -2, "write denyoom", "@bitmap", "3.2.0", "Get, set and increment integers within a string",
         keys=(key(1, "RW access update variable_flags"),), run=Native("bitfield_commands"), merge=WHOLE_STRING,
-        differs=SIZE_LIMIT),
+        differs=SIZE_LIMIT, event="setbit"),
     Row("bitfield_ro", -2, "readonly fast", "@bitmap", "6.0.0", "Get integers within a string",
         keys=(key(1, "RO access"),), run=Native("bitfield_commands")),
 )  # fmt: skip

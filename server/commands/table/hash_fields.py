@@ -29,7 +29,7 @@ ROWS: tuple[Row, ...] = (
     Row("hsetex", -6, "write denyoom fast atomic", "@hash", "8.0.0", "Set fields with a TTL or a condition",
         keys=_UPDATES, run=_RUN, merge=merges.FIELD_LAST_WRITER, differs="Valkey's NX and XX are accepted too."),
     Row("hgetdel", -5, "write fast atomic", "@hash", "8.0.0", "Get fields and delete them",
-        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.REMOVES_SEEN),
+        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.REMOVES_SEEN, event="hdel"),
     Row("httl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in seconds", keys=_READS, run=_RUN),
     Row("hpttl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in milliseconds", keys=_READS,
         run=_RUN),

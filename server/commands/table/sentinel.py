@@ -8,7 +8,7 @@ _MEMBERS = "Not supported: a node monitors its own cluster"
 _SETTINGS = "Not supported: use the node's settings"
 
 ROWS: tuple[Row, ...] = (
-    Row("sentinel", -2, "", "", "2.8.4", "Find the leader of a region"),
+    Row("sentinel", -2, "on_sentinel no_pause", "", "2.8.4", "Find the leader of a region"),
     Row("sentinel|get-master-addr-by-name", 3, _ASKS, "@connection", "2.8.4", "Get the leader's address",
         differs="Null while no leader is known."),
     Row("sentinel|masters", 2, _ASKS, "@connection", "2.8.4", "Describe the leader for each master name"),

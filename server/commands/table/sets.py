@@ -13,16 +13,16 @@ _SOURCES = (key_range(1, -1, 1, "RO access"),)
 _TARGET_AND_SOURCES = (key(1, "OW update"), key_range(2, -1, 1, "RO access"))
 
 ROWS: tuple[Row, ...] = (
-    Row("smembers", 2, "readonly", "@set", "1.0.0", "Get all members of a set", keys=(key(1, "RO access"),),
+    Row("smembers", 2, "readonly cacheable", "@set", "1.0.0", "Get all members of a set", keys=(key(1, "RO access"),),
         run=Native("collection_commands")),
-    Row("sismember", 3, "readonly fast", "@set", "1.0.0", "Test for a member of a set", keys=(key(1, "RO"),),
+    Row("sismember", 3, "readonly fast cacheable", "@set", "1.0.0", "Test for a member of a set", keys=(key(1, "RO"),),
         run=Native("collection_commands")),
-    Row("scard", 2, "readonly fast", "@set", "1.0.0", "Count the members of a set", keys=(key(1, "RO"),),
+    Row("scard", 2, "readonly fast cacheable", "@set", "1.0.0", "Count the members of a set", keys=(key(1, "RO"),),
         run=Native("collection_commands")),
-    Row("sadd", -3, "write denyoom fast", "@set", "1.0.0", "Add members to a set", keys=(key(1, "RW insert"),),
-        run=Native("collection_commands"), merge=merges.ADD_WINS),
-    Row("srem", -3, "write fast", "@set", "1.0.0", "Remove members from a set", keys=(key(1, "RW delete"),),
-        run=Native("collection_commands"), merge=merges.ADD_WINS),
+    Row("sadd", -3, "write denyoom fast quiet_at_zero", "@set", "1.0.0", "Add members to a set",
+        keys=(key(1, "RW insert"),), run=Native("collection_commands"), merge=merges.ADD_WINS),
+    Row("srem", -3, "write fast quiet_at_zero", "@set", "1.0.0", "Remove members from a set",
+        keys=(key(1, "RW delete"),), run=Native("collection_commands"), merge=merges.ADD_WINS),
     Row("smismember", -3, "readonly fast", "@set", "6.2.0", "Test for several members of a set",
         keys=(key(1, "RO access"),), run=Native("collection_commands")),
     Row("smove", 4, "write fast atomic", "@set", "1.0.0", "Move a member from one set to another",

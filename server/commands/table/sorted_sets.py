@@ -26,9 +26,9 @@ ROWS: tuple[Row, ...] = (
     Row("zincrby", 4, "write denyoom fast", "@sortedset", "1.2.0", "Add to the score of a member",
         keys=(key(1, "RW access update"),), run=NATIVE, merge=merges.INCREMENTS_ADD,
         differs="Increments are summed apart from the assigned score: a result much smaller than that score "
-        "has the score's precision."),
-    Row("zrem", -3, "write fast", "@sortedset", "1.2.0", "Remove members from a sorted set", keys=REMOVES, run=NATIVE,
-        merge=merges.REMOVES_SEEN),
+        "has the score's precision.", event="zincr"),
+    Row("zrem", -3, "write fast quiet_at_zero", "@sortedset", "1.2.0", "Remove members from a sorted set", keys=REMOVES,
+        run=NATIVE, merge=merges.REMOVES_SEEN),
     Row("zremrangebyrank", 4, "write", "@sortedset", "2.0.0", "Remove the members in a range of ranks", keys=REMOVES,
         run=NATIVE, merge=merges.REMOVES_SEEN, differs=ONE_CHANGE),
     Row("zremrangebyscore", 4, "write", "@sortedset", "1.2.0", "Remove the members in a range of scores", keys=REMOVES,

@@ -2,23 +2,18 @@
 
 from everwrite.server.requests.connections.connection cimport Connection, has_sequel
 
-from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
+from everwrite.server.commands.handlers.command_table import flag_mask
 
 cdef enum:
-    COMMANDS = 6
     # Of unread input and of withheld pushes. It ends a chain, so that a busy subscriber gets its messages.
     CHAIN_BYTES_MAX = 32 << 10
 
-cdef int INDEXES[COMMANDS]
-INDEXES[:] = [index for index, row in enumerate(_TABLE) if row.name.endswith("subscribe")]
+cdef bytes _SUBSCRIPTIONS = flag_mask("subscription")
+cdef const char* SUBSCRIPTIONS = _SUBSCRIPTIONS
 
 
 cdef bint is_subscription(int index) noexcept nogil:
-    cdef int i
-    for i in range(COMMANDS):
-        if INDEXES[i] == index:
-            return True
-    return False
+    return index >= 0 and SUBSCRIPTIONS[index]
 
 
 cdef bint may_chain(const Connection* c) noexcept nogil:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.handlers.command_table import TABLE, flag_mask
 from everwrite.server.common.settings.memory_settings import MemoryLimit, limits_in
 from everwrite.server.common.util.cadence import BUSY_SECONDS, next_beat
 
@@ -16,12 +16,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Eviction"]
 
-# As in Redis, these look at a key without using it.
-_INSPECTING: Final = frozenset(
-    {"exists", "type", "ttl", "pttl", "expiretime", "pexpiretime", "object", "memory", "ew.explain"}
-)
-# It replaces several values by one, also on behalf of a read.
-_SHRINKING: Final = frozenset({"ew.resolve"})
 # About what the evictions of one batch of confirmed victims take.
 _EVICTING_SECONDS: Final = 0.005
 
@@ -53,8 +47,8 @@ class Eviction:
         self._changed = trio.Event()
         rows = [(index, row) for index, row in enumerate(TABLE) if row.is_leaf]
         evictor.classify_commands(
-            [index for index, row in rows if "denyoom" in row.flags and row.name not in _SHRINKING],
-            [index for index, row in rows if row.name.partition("|")[0] not in _INSPECTING],
+            [index for index, row in rows if "denyoom" in row.flags and "resolves" not in row.flags],
+            [index for index, inspects in enumerate(flag_mask("no_touch")) if not inspects],
         )
 
     def follow(self, settings: Mapping[str, object]) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from everwrite.bindings import access
 from everwrite.errors import LogCutError
 from everwrite.replica.key_stream import KeyStream
+from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.requests.pubsub.notifications import split_database
 from everwrite.server.requests.pubsub.topics import FLUSH, TRACKING, Publication
 
@@ -40,7 +41,7 @@ def fingerprint(words: Sequence[bytes]) -> bytes:
 
 def script_name(words: Sequence[bytes]) -> bytes:
     """Identifies the script or function that a command runs, whatever its arguments."""
-    if words[0].lower() in (b"eval", b"eval_ro"):
+    if has_flag(words, "script_body"):
         return sha1(words[1], usedforsecurity=False).hexdigest().encode()
     return words[1][:SCRIPT_NAME_BYTES_MAX].lower()
 

@@ -26,29 +26,6 @@ _CLASSES: Final = {
     "@string": "$", "@bitmap": "$", "@hyperloglog": "$", "@list": "l", "@set": "s", "@hash": "h", "@sortedset": "z",
     "@geo": "z", "@stream": "t", "@json": "d",
 }  # fmt: skip
-# Commands whose event is not named after them. "": there is none.
-_NAMES: Final = {
-    command: event
-    for event, commands in {
-        "set": "setnx getset bitop ew.resolve",
-        "incrby": "incr decr decrby",
-        "setbit": "bitfield",
-        "pfadd": "pfmerge",
-        "lpush": "lpushx",
-        "rpush": "rpushx",
-        "hset": "hsetnx hmset",
-        "zadd": "geoadd",
-        "zincr": "zincrby",
-        "sortstore": "sort",
-        "georadiusstore": "georadius georadiusbymember",
-        "hdel": "hgetdel",
-        "json.del": "json.forget",
-        "": "xack xackdel xdelex xclaim xautoclaim xreadgroup pfcount flushall flushdb",
-    }.items()
-    for command in commands.split()
-}
-# These write a new dot also for a member that is there already; they reply 0 then.
-_QUIET_AT_ZERO: Final = frozenset({"sadd", "srem", "hdel", "zrem", "pfadd", "persist", "setnx", "hsetnx", "xtrim"})
 _REMOVALS: Final = frozenset({"del", "rename_from", "move_from", "json.del"})
 _EXPIRY_OPTIONS: Final = frozenset({"ex", "px", "exat", "pxat"})
 
@@ -160,14 +137,14 @@ def _rule_of(row: Row) -> Callable[[_Command], list[Event]]:
     """By default a command has one event, named after it, on its destination or else its first key."""
     if row.name in _RULES:
         return _RULES[row.name]
-    name = _NAMES.get(row.name, row.name.replace("|", "-"))
+    name = row.event
     kind = "l" if row.name == "sort" else next((_CLASSES[each] for each in row.categories if each in _CLASSES), "g")
     stores = name.endswith("store") or row.name == "bitop"
     at = -1 if name in ("sortstore", "georadiusstore") else 0
 
     def rule(command: _Command) -> list[Event]:
         state = command.keys[at]
-        if not name or (row.name in _QUIET_AT_ZERO and command.reply == b":0\r\n"):
+        if not name or ("quiet_at_zero" in row.flags and command.reply == b":0\r\n"):
             return []
         if stores and not state[2]:
             return [("g", "del", state)] if state[1] else []

@@ -48,7 +48,7 @@ CONFIRM_SECONDS: Final = 1.0
 EXPIRY_SECONDS: Final = 0.02
 # While a leader's reports cannot reach this node, tracking clients drop their caches at this interval.
 BLIND_SECONDS: Final = 1.0
-_FLUSHES: Final = frozenset(index for index, row in enumerate(TABLE) if row.name in ("flushall", "flushdb"))
+_FLUSHES: Final = frozenset(index for index, row in enumerate(TABLE) if "flush" in row.flags)
 _SCRIPTS: Final = frozenset(index for index, row in enumerate(TABLE) if "@scripting" in row.categories and row.keys)
 
 

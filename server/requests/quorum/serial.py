@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, ReadTimeout, Unavailable, WriteTimeout
+from everwrite.server.commands.handlers.command_table import has_flag, is_write
 from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, OPERATE, SERIAL
@@ -32,7 +33,7 @@ from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, R
 if TYPE_CHECKING:
     from everwrite.api.database import Database
 
-__all__ = ["COMMANDS", "Serial", "refusal_of"]
+__all__ = ["Serial", "refusal_of"]
 
 logger = logging.getLogger("everwrite.serial")
 
@@ -48,18 +49,10 @@ RIVALS_MAX: Final = 10_000
 BATCH_MAX: Final = 1000
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 
-READS: Final = frozenset(
-    (b"get", b"strlen", b"digest", b"exists", b"type", b"ttl", b"pttl", b"expiretime", b"pexpiretime")
-)
-COMMANDS: Final = READS | {
-    b"set", b"getdel", b"del", b"delifeq", b"delex", b"incr", b"incrby", b"decr", b"decrby",
-    b"expire", b"pexpire", b"expireat", b"pexpireat", b"persist",
-}  # fmt: skip
-
 
 def refusal_of(words: Sequence[bytes], keys: Sequence[bytes]) -> bytes | None:
     """The reply to a command that can't be run at SERIAL; None: it can."""
-    if words[0].lower() in COMMANDS and len(keys) == 1:
+    if has_flag(words, "serial") and len(keys) == 1:
         return None
     return encode(
         Error(
@@ -122,7 +115,7 @@ class _Operation:
 
     @property
     def reads(self) -> bool:
-        return self.words[0].lower() in READS
+        return not is_write(self.words)
 
     def end(self, result: bytes | EverwriteError) -> None:
         self.result = result

@@ -30,6 +30,8 @@ from everwrite.util.coding cimport (
 import logging
 from collections import deque
 
+from everwrite.server.commands.handlers.command_table import flag_mask
+
 cdef enum:
     EXPIRED_KEYS_MAX = 1000     # per call
     DECLARED_KEYS_MAX = 64      # of a script, that a read is compared with; later ones count as undeclared
@@ -41,14 +43,8 @@ cdef const char* UNTRACKED = (
 )
 
 cdef object logger = logging.getLogger("everwrite.frontend")
-
-
-cdef bint _is_for_subscribers(const char* name) noexcept nogil:
-    cdef const char* word = name + 1 if name[0] == c'p' or name[0] == c's' else name
-    return not (
-        strcmp(name, b"subscribe") and strcmp(word, b"subscribe") and strcmp(word, b"unsubscribe")
-        and strcmp(name, b"quit") and strcmp(name, b"reset")
-    )
+cdef bytes _FOR_SUBSCRIBERS = flag_mask("subscription", "unsubscribes")
+cdef const char* FOR_SUBSCRIBERS = _FOR_SUBSCRIBERS
 
 
 cdef bint _declares(const Call* script, Slice key) noexcept nogil:
@@ -295,7 +291,7 @@ cdef class Events:
         cdef char text[200]
         cdef Reply* reply
         cdef bint ping
-        if command == NULL or not arity_fits(command, c.parser.count) or _is_for_subscribers(command.text):
+        if command == NULL or not arity_fits(command, c.parser.count) or FOR_SUBSCRIBERS[command.index]:
             return False
         ping = strcmp(command.text, b"ping") == 0
         if ping and c.parser.count > 2:

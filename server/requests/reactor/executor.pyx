@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
-from libc.string cimport strcmp, strlen, strncmp
+from libc.string cimport strcmp, strlen
 
 from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_lower, vector_raise
 from everwrite.crdt.databases cimport REGION_TAG_MASK, is_instance
@@ -55,6 +55,8 @@ from everwrite.util.status cimport Status
 
 import secrets
 
+from everwrite.server.commands.handlers.command_table import flag_mask
+
 cdef enum:
     COMMANDS_PER_TURN_MAX = 1024        # of one connection, before the others get theirs
     # The clock is looked at after so many commands, and after each that may take long.
@@ -65,6 +67,8 @@ cdef enum:
     ENFORCING_NS_MAX = 2000000          # of one round
     CHAINED_BYTES_MAX = 1024            # of a subscription command; a longer one may have a name that is refused
 
+cdef bytes _PASSES_PAUSE = flag_mask("no_pause")
+cdef const char* PASSES_PAUSE = _PASSES_PAUSE
 cdef const char* ONLY_DATABASE_0 = (
     b"ERR only database 0 is available while a node of an older release is a member; nothing was done"
 )
@@ -138,18 +142,10 @@ cdef inline bint _may_change_muting(const Connection* c, const Command* command)
     return c.muted or strcmp(command.text, b"client|reply") == 0
 
 
-cdef bint _passes_pause(const char* name) noexcept nogil:
-    """Logins have a time limit, and Sentinel clients must still find the leader, after their handshake."""
-    return not (
-        strcmp(name, b"auth") and strcmp(name, b"hello") and strncmp(name, b"client|set", 10)
-        and strncmp(name, b"sentinel", 8)
-    )
-
-
 cdef bint _is_paused(Executor executor, const Connection* c, const Command* command) noexcept nogil:
     """Whether CLIENT PAUSE holds a command back."""
     cdef int verb = executor.transactions.verb_of(command)
-    if c.token or command == NULL or executor.connections.draining or _passes_pause(command.text):
+    if c.token or command == NULL or executor.connections.draining or PASSES_PAUSE[command.index]:
         return False
     return executor.connections.pause == Pausing.PAUSE_ALL or command.family == Family.FAMILY_WRITE or (
         verb == VERB_EFFECT or (verb == VERB_EXEC and c.transaction.open and c.transaction.writes)

@@ -11,13 +11,9 @@ from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.server.requests.routing.quorums cimport LEVEL_ONE
 from everwrite.server.requests.routing.routes cimport Routes
 
-from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.handlers.command_table import flag_mask
 
 __all__ = ["Redirects"]
-
-SENTINEL_COMMANDS = frozenset(
-    "auth client command hello info ping psubscribe punsubscribe quit reset role sentinel subscribe unsubscribe".split()
-)
 
 
 @cython.final
@@ -27,7 +23,7 @@ cdef class Redirects:
     def __cinit__(self, Routes routes not None, Levels levels not None):
         self.routes = routes
         self.levels = levels
-        self.sentinel_rows = bytes([row.name.partition("|")[0] in SENTINEL_COMMANDS for row in TABLE])
+        self.sentinel_rows = flag_mask("on_sentinel")
         self.of_sentinel = self.sentinel_rows
 
     def assign(self, addresses, bint stranded=False):

@@ -22,10 +22,6 @@ from everwrite.util.coding cimport Slice, buffer_free, buffer_init, load_u64, pu
 
 from everwrite.server.commands.handlers.command_table import TABLE as _TABLE
 
-# Reads of a key whose answers follow from its state alone: not from the time, and from no cursor.
-CACHED = frozenset(
-    "get mget strlen exists type smembers sismember scard hget hmget hgetall hexists hlen".split()
-)
 cdef enum:
     WRITTEN_BYTES_MAX = 1 << 20
 
@@ -45,7 +41,7 @@ cdef class Caching:
         parser_init(&self.reader)
         self.max_ages = Buckets({})
         for i in range(COMMANDS_MAX):
-            self.cacheable[i] = i < <int>len(_TABLE) and _TABLE[i].name in CACHED
+            self.cacheable[i] = i < <int>len(_TABLE) and "cacheable" in _TABLE[i].flags
 
     def __dealloc__(self):
         buffer_free(&self.written)

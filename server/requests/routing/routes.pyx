@@ -3,12 +3,12 @@
 cimport cython
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
-from libc.string cimport memset, strcmp
+from libc.string cimport memset
 
-from everwrite.server.commands.handlers.keyspace_commands cimport run_dbsize, run_scan
+from everwrite.server.commands.handlers.keyspace_commands cimport run_scan
 from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport (
-    FAMILY_READ, FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,
+    FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, arity_fits, keys_begin, keys_next,
 )
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport monotonic_ns
@@ -17,10 +17,10 @@ from everwrite.server.requests.routing.levels cimport is_data_command
 from everwrite.server.requests.routing.quorums cimport LEVEL_ALL, MEMBERS_MAX, PARTITION_ANY, Placement, Quorums
 from everwrite.util.coding cimport Slice
 
-from everwrite.server.commands.handlers.command_table import TABLE
+from everwrite.server.commands.handlers.command_table import TABLE, flag_mask
 
-# The commands with keys that scatter/scatter.py divides.
-DIVISIBLE = frozenset({"mget", "mset", "del", "unlink", "exists", "touch", "json.mget"})
+cdef bytes _LISTINGS = flag_mask("listing")
+cdef const char* LISTINGS = _LISTINGS
 
 
 @cython.final
@@ -31,7 +31,7 @@ cdef class Routes:
         self.quorums = quorums
         self.leaders = leaders
         for index, row in enumerate(TABLE):
-            self.divisible[index] = row.name in DIVISIBLE or not row.keys
+            self.divisible[index] = row.split is not None or not row.keys
 
     def __dealloc__(self):
         free(self.members)
@@ -72,7 +72,7 @@ cdef class Routes:
         if not command.keyed:
             split = arity_fits(command, p.count) and (
                 command.run == run_scan
-                or (_summarizes(command) and (self.leaders.governs(level, flags) or not self.quorums.serves_all))
+                or (LISTINGS[command.index] and (self.leaders.governs(level, flags) or not self.quorums.serves_all))
             )
             return TARGET_SPLIT if split and self.quorums.sharded else TARGET_HERE
         if not arity_fits(command, p.count):
@@ -84,7 +84,7 @@ cdef class Routes:
     cdef bint lists_at_quorum(self, const Command* command, const Parser* p, int level) noexcept nogil:
         if self.quorums.sharded or not self.leaders.governs(level, 0) or not arity_fits(command, p.count):
             return False
-        return command.run == run_scan or _summarizes(command)
+        return LISTINGS[command.index]
 
     cdef bint crosses_sets(self, const Command* command, const Parser* p) noexcept nogil:
         cdef KeyWalk walk = keys_begin(command, p.args, p.count)
@@ -189,11 +189,6 @@ cdef inline bint _has_set(const Placement* placement, uint64_t members) noexcept
 cdef inline int _known_leader(Leaders leaders, int partition) noexcept nogil:
     """The member that leads a partition, or NO_MEMBER."""
     return 0 if leaders.roles[partition] >= ROLE_CATCHING_UP else leaders.members[partition]
-
-
-cdef bint _summarizes(const Command* command) noexcept nogil:
-    """Whether a command is DBSIZE or RANDOMKEY."""
-    return command.family == FAMILY_READ and (command.run == run_dbsize or strcmp(command.text, b"randomkey") == 0)
 
 
 cdef int _first(const uint8_t* members, uint64_t able) noexcept nogil:

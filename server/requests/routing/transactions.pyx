@@ -33,7 +33,6 @@ cdef const char* TRANSACTION_OOM = b"OOM out of memory for the transaction; noth
 _VERBS = {
     "quit": VERB_QUIT, "reset": VERB_RESET, "multi": VERB_MULTI, "discard": VERB_DISCARD, "unwatch": VERB_UNWATCH,
     "watch": VERB_WATCH, "exec": VERB_EXEC,
-    "ew.once": VERB_FORBIDDEN, "ew.group": VERB_FORBIDDEN, "ew.fresh": VERB_FORBIDDEN,
 }
 
 
@@ -80,7 +79,7 @@ cdef class Transactions:
         buffer_init(&self.key)
         for index, row in enumerate(TABLE):
             # A write that Python runs could not be part of the atomic group.
-            forbidden = "no_multi" in row.flags or (row.run is None and "write" in row.flags)
+            forbidden = "no_multi" in row.flags or row.encloses or (row.run is None and "write" in row.flags)
             effect = row.writes or "may_replicate" in row.flags
             verb = VERB_FORBIDDEN if forbidden else VERB_EFFECT if effect else VERB_OTHER
             self.verbs[index] = _VERBS.get(row.name, verb)

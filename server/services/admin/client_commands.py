@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import database_number
 from everwrite.server.commands.auth.rules import DEFAULT
+from everwrite.server.commands.handlers.command_table import BY_NAME
 from everwrite.server.commands.resp.arguments import OK, SYNTAX, CommandError, integer, shown, word
 from everwrite.server.commands.resp.resp import Error, Verbatim
 
@@ -19,8 +20,7 @@ __all__ = ["ClientCommands", "plain_name"]
 
 CLIENT_TYPES: Final = ("normal", "master", "replica", "slave", "pubsub")
 UNIX_ADDRESS: Final = "local"
-# The commands that run as internal ones.
-SENT_AS: Final = {"ew.exec": "exec", "ew.exec_ro": "exec", "ew.versions": "watch", "ew.move": "move"}
+
 
 Filter = Callable[["Client"], bool]
 
@@ -83,7 +83,7 @@ class ClientCommands:
             "omem": output_bytes,
             "tot-mem": input_bytes + output_bytes,
             "events": "r",
-            "cmd": SENT_AS.get(client.last_command, client.last_command or "NULL"),
+            "cmd": BY_NAME[client.last_command].sent_as if client.last_command else "NULL",
             "user": shown(client.user or DEFAULT),
             "redir": -1,
             "resp": client.protocol,

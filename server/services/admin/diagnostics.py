@@ -11,7 +11,7 @@ from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
 from everwrite.crdt.database_keys import database_number
-from everwrite.server.commands.handlers.command_table import row_of
+from everwrite.server.commands.handlers.command_table import has_flag, row_of
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import OK, CommandError, integer, shown, word
 from everwrite.server.commands.resp.resp import Error, RespParser, Verbatim
@@ -33,8 +33,7 @@ PERCENTILES: Final = (50, 99, 99.9)
 FORWARDED: Final = "forwarded:0"
 HIDDEN: Final = frozenset({"admin", "skip_monitor"})
 REDACTED: Final = b"(redacted)"
-# The argument that holds encoded commands, such as those of a transaction, and the words that hide all of it.
-ENCODED_AT: Final = {b"ew.exec": 2, b"ew.exec_ro": 2, b"ew.group": 1}
+# Words that hide a whole argument of encoded commands, such as those of a transaction.
 MAY_HAVE_SECRET: Final = re.compile(rb"""(?<![^\s"'])(auth2?|setuser|requirepass|masterauth)[\s"']""", re.IGNORECASE)
 ESCAPES: Final = {
     **{byte: f"\\x{byte:02x}" for byte in range(256) if not 32 <= byte < 127},
@@ -49,10 +48,9 @@ def redacted(words: Sequence[bytes]) -> list[bytes]:
         secret = range(1, len(words))
     elif name == b"acl" and lower[1:2] == [b"setuser"]:
         secret = range(2, len(words))
-    elif name in (b"ew.once", b"ew.fresh") and len(words) > 3 and lower[2] not in (b"ew.once", b"ew.fresh"):
+    elif has_flag(words, "wraps") and len(words) > 3 and not has_flag(words[2:], "wraps"):
         return [*words[:2], *redacted(words[2:])]
-    elif name in ENCODED_AT and len(words) > ENCODED_AT[name]:
-        at = ENCODED_AT[name]
+    elif (row := row_of(words)) is not None and 0 < (at := row.commands_at) < len(words):
         secret = range(at, at + bool(MAY_HAVE_SECRET.search(words[at])))
     elif name == b"config" and (found := {b"requirepass", b"masterauth"}.intersection(lower)):
         secret = range(min(map(lower.index, found)) + 1, len(words))

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.database_keys import database_number, database_of, database_pin, database_prefix
+from everwrite.server.commands.handlers.command_table import BY_NAME
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
@@ -16,8 +17,6 @@ __all__ = ["MultiKeyTraffic"]
 
 # Long enough for daily jobs, and short enough to forget an application that was fixed.
 RECENT_SECONDS: Final = 86_400
-# Internal commands, under the names that clients sent.
-_NAMES: Final = {"ew.exec": "MULTI", "ew.exec_ro": "MULTI", "ew.versions": "WATCH", "ew.move": "MOVE"}
 
 # See `KeySpread.report`.
 _Spread = tuple[int, str, int, float, tuple[bytes, bytes], bytes]
@@ -51,7 +50,8 @@ def _merged(answers: Mapping[str, Iterable[_Spread]]) -> list[dict[str, Any]]:
     items: dict[tuple[int, str], dict[str, Any]] = {}
     newest_first = sorted((each for spreads in answers.values() for each in spreads), key=lambda each: each[3])
     for database, name, calls, age, keys, _ in newest_first:
-        number, command = database_number(database), _NAMES.get(name, name.upper().replace("|", " "))
+        number, sent = database_number(database), BY_NAME[name].sent_as if name in BY_NAME else name
+        command = "MULTI" if sent == "exec" else sent.upper().replace("|", " ")
         example = [shown_bytes(key.removeprefix(database_prefix(database_of(key))), whole=True) for key in keys]
         item = {"database": number, "command": command, "calls": 0, "seconds_ago": round(age), "keys": example}
         items.setdefault((number, command), item)["calls"] += calls
