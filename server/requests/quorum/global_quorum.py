@@ -161,6 +161,7 @@ class _Found(NamedTuple):
 
     holding: frozenset[str]
     asked: Mapping[str, _Asked]
+    request: _Asked  # without states, for the regions that have not answered
 
 
 class GlobalQuorum:
@@ -330,6 +331,7 @@ class GlobalQuorum:
         return _Found(
             frozenset(name for name, states in lacks.items() if not states),
             {name: self._with_states(asked, states) for name, states in lacks.items() if states},
+            asked,
         )
 
     async def _write_back(self, key: bytes, *, found: Mapping[bytes, _Found], deadline: float) -> bool:
@@ -355,7 +357,7 @@ class GlobalQuorum:
                 return False
             await trio.sleep(RETRY_SECONDS)
             # One that has told something may be gone. Others get all that is here, which has what was read.
-            again = self._with_states(next(iter(found[key].asked.values())), self._whole(key))
+            again = self._with_states(found[key].request, self._whole(key))
             asked = {name: found[key].asked.get(name, again) for name in names if name not in holding}
         return True
 

@@ -49,6 +49,26 @@ def test_what_is_too_large_to_travel_is_refused_before_anything_is_done(monkeypa
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def test_a_read_includes_a_region_that_joins_while_it_runs(monkeypatch):
+    monkeypatch.setattr(World, "sizes", ((1, 1),))
+    world = World(1, 0)
+    world.loss, joining = 0, world.regions.pop("r1")
+    node = world.nodes["r0-0"]
+    node.store.put(b"k", b"v")
+
+    async def read(_seconds):
+        world.regions["r1"] = joining
+        return node.store.get(b"k")
+
+    async def main():
+        async with trio.open_nursery() as world.nursery:
+            assert await node.across.read([b"k"], 2, read) == b"v"
+            world.nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert world.nodes["r1-0"].store.get(b"k") == b"v"
+
+
 def test_what_becomes_too_large_by_a_write_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(global_quorum, "STATE_BYTES_MAX", 1000)
     world = World(1, 0)
