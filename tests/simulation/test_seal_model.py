@@ -208,7 +208,7 @@ def _without_adoption(ledger: Ledger, start: int, origin: int, node: str, previo
 
 
 def _own_position(sealing: Sealing, *arguments: Any, late: bool) -> int | None:
-    _, _, reports, previous, _ = arguments
+    _, _, reports, previous, *_ = arguments
     own = reports.get(sealing._node)
     return own and own.position(previous.origin if previous else 0)
 

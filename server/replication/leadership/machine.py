@@ -19,7 +19,7 @@ from everwrite.server.replication.leadership.claims import Claims
 from everwrite.server.replication.leadership.election import Election
 from everwrite.server.replication.leadership.grantor import Grantor
 from everwrite.server.replication.leadership.holder import Holder, Vote
-from everwrite.server.replication.leadership.positions import Positions
+from everwrite.server.replication.leadership.positions import Positions, as_prefixes
 from everwrite.server.replication.leadership.replica_sets import (
     ReplicaSets,
     decode_mask,
@@ -89,13 +89,14 @@ class Leases:
         self._holder = Holder(self._node, self._duration)
         self._takeover, self._claims = Takeover(), Claims(self._duration)
         self._election = Election(self._node, self._duration, rng, settings.busy_timeout)
-        self._positions = Positions(store, membership.identity.region, committed)
+        self.positions = Positions(store, membership.identity.region, committed)
         self._counters: Counter[str] = Counter()
         self._sets: ReplicaSets | None = None
         self._coordinated = 0
         self._filled: tuple[frozenset[int], int] = frozenset(), 0
         self._probation_until = self._due_at = math.inf
         self._forgotten = 0
+        self._yielding = False
         self._paced_until = -math.inf
         # The last request: its number, when it was sent, and the partitions that it wanted and claimed.
         self._round = 0
@@ -207,7 +208,7 @@ class Leases:
 
         If not, a leader that is catching up writes the keys back to a majority before it uses them.
         """
-        others = self._of_others(self._positions.of_region(context))
+        others = self._of_others(self.positions.of_region(context))
         return not others or (self._sets is not None and self._takeover.is_replicated(self._sets, others))
 
     def note_joined(self, context: Mapping[int, int]) -> bool:
@@ -217,11 +218,11 @@ class Leases:
         """
         ring = self._membership.ring
         alone = ring is not None and len(ring.nodes) == 1
-        return bool(self._features.own) and not alone and self._positions.note_joined(context)
+        return bool(self._features.own) and not alone and self.positions.note_joined(context)
 
     def known(self) -> dict[int, int]:
         """A bound on all that this node holds for a quorum. A node that fills from it passes that to `note_joined`."""
-        return self._positions.known() if self._features.own else {}
+        return self.positions.known() if self._features.own else {}
 
     def statistics(self) -> dict[str, int]:
         """Counters and gauges by name."""
@@ -252,8 +253,9 @@ class Leases:
         return LeaseGrant(
             request.round, self._sets.ring.epoch, encode_mask(granted), encode_mask(fresh), now < self._probation_until,
             self._grantor.floor, self._forgotten, encode_mask(self._able()), self._willing(), encode_mask(relays),
-            self._positions.committed() if request.positions else None,
-            self._positions.known() if settled else None,
+            self.positions.committed() if request.positions else None,
+            self.positions.known() if settled else None,
+            self.positions.prefixes() if request.positions else None,
         )  # fmt: skip
 
     def _highest_ceiling(self) -> int:
@@ -269,9 +271,15 @@ class Leases:
         granted = decode_mask(grant.granted)
         vote = Vote(connection, granted, decode_mask(grant.fresh), grant.probation, grant.floor, grant.forgotten)
         self._holder.count(now, node, grant.round, vote)
-        self._election.contested(now, self._holder.requested(grant.round) & ~granted)
+        refused = self._holder.requested(grant.round) & ~granted
+        self._election.contested(now, refused)
+        # A restarted leader cannot tell when its old lease expires. The other replicas can, so they stand first.
+        if refused and now < self._probation_until and not (grant.probation or self._holder.tenure):
+            self._yielding |= bool(refused & self._led_last(any_process=True))
         if grant.committed is not None:
-            self._takeover.count(node, grant.round, Report(decode_mask(grant.able), grant.known, grant.committed))
+            prefixes = as_prefixes(grant.known or {}) if grant.prefixes is None else grant.prefixes
+            report = Report(decode_mask(grant.able), grant.known, grant.committed, prefixes)
+            self._takeover.count(node, grant.round, report)
 
     def _step(self, now: float) -> None:
         self._follow(now)
@@ -285,6 +293,7 @@ class Leases:
         pace = min(PACE * len(self._living) ** 2, PACE_MAX) * self._interval
         self._paced_until = now + min(max(pace, now - self._due_at), self._interval)
         self._notice_pause(now)
+        self._yielding &= now < self._probation_until and not self._holder.tenure
         self._living = alive = self._alive(now)
         self._election.note_leaders(sets, {**self._claims.direct(now), self._node: self._holder.tenure})
         renewed = self._advance(now, sets, alive)
@@ -347,13 +356,14 @@ class Leases:
             self._tails += tenures.tails(sets, reports, partitions) if tenures is not None else []
         if takeover.behind:
             lacking = reduce(or_, (tail.partitions for tail in self._tails), 0)
-            takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self._positions.known()), lacking)
+            takeover.catch_up(sets, self._store.applied, lambda: self._of_others(self.positions.known()), lacking)
         return begun
 
-    def _led_last(self) -> int:
-        """The partitions whose newest tenure is this process's own."""
+    def _led_last(self, *, any_process: bool = False) -> int:
+        """The partitions whose newest tenure is this process's own, or that of any process of this store."""
         ledger = self._tenures.ledger.tenures if self._tenures is not None else {}
-        return sum(mask for tenure, mask in ledger.items() if tenure.origin == self._store.origin)
+        shift = 16 if any_process else 0
+        return sum(mask for tenure, mask in ledger.items() if tenure.origin >> shift == self._store.origin >> shift)
 
     def _seal(self, now: float, sets: ReplicaSets, tenures: Tenures) -> int:
         """Go on sealing the previous tenures. Returns the partitions in which that is done."""
@@ -526,7 +536,8 @@ class Leases:
         return self._coordinated & self._filled[1]
 
     def _willing(self) -> bool:
-        return self._complete() and self.willing() and not (self._tenures is not None and self._tenures.lagging)
+        lagging = self._tenures is not None and self._tenures.lagging
+        return self._complete() and self.willing() and not (lagging or self._yielding)
 
     def _alive(self, now: float) -> set[str]:
         return {peer.node or "" for peer in self._membership.members() if self._is_alive(now, peer)}

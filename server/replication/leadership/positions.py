@@ -7,10 +7,17 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from everwrite.crdt.clock import merge
+from everwrite.server.replication.leadership.replica_sets import decode_mask, encode_mask
+from everwrite.server.replication.protocol.messages import LogPrefixes
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
 
-__all__ = ["Positions"]
+__all__ = ["Positions", "as_prefixes"]
+
+
+def as_prefixes(vector: Mapping[int, int]) -> LogPrefixes:
+    """`vector` as log prefixes of all partitions. Up to release 0.3, nodes store and report only such a vector."""
+    return [(origin, timestamp, b"") for origin, timestamp in vector.items()]
 
 
 class Positions:
@@ -25,6 +32,10 @@ class Positions:
         self._name = b"joined/%012x" % store.store_id
         saved = store.system_get(self._name)
         self._joined = msgspec.msgpack.decode(saved, type=dict[int, int]) if saved is not None else {}
+        # A single key's state says nothing about other keys, so only a fill extends a log prefix.
+        self._filled_name = b"log-prefixes/%012x" % store.store_id
+        saved = store.system_get(self._filled_name)
+        self._filled = msgspec.msgpack.decode(saved, type=LogPrefixes) if saved else as_prefixes(self._joined)
 
     def note_joined(self, context: Mapping[int, int]) -> bool:
         """Record durably that states with this context count toward a quorum. Returns whether the log has grown."""
@@ -32,9 +43,29 @@ class Positions:
         if all(timestamp <= max(applied.get(at, 0), self._joined.get(at, 0)) for at, timestamp in context.items()):
             return False
         joined = {at: newest for at, newest in merge(self._joined, context).items() if newest > applied.get(at, 0)}
+        if self._store.system_get(self._filled_name) is None:
+            self._store.system_set(self._filled_name, msgspec.msgpack.encode(self._filled))
         self._store.system_set(self._name, msgspec.msgpack.encode(joined))
         self._joined = joined
         return True
+
+    def note_filled(self, prefixes: LogPrefixes, partitions: bytes) -> None:
+        """Record durably that `partitions` (empty: all) were copied from a replica with these log prefixes."""
+        applied, masks = self._store.applied, dict[tuple[int, int], int]()
+        for entries, within in ((self._filled, -1), (prefixes, decode_mask(partitions) or -1)):
+            for origin, at, bitmap in entries:
+                if at > applied.get(origin, 0) and (mask := (decode_mask(bitmap) or -1) & within):
+                    masks[origin, at] = masks.get((origin, at), 0) | mask
+        filled = [(origin, at, encode_mask(max(mask, 0))) for (origin, at), mask in masks.items()]
+        if filled != self._filled:
+            self._store.system_set(self._filled_name, msgspec.msgpack.encode(filled))
+            self._filled = filled
+
+    def prefixes(self) -> LogPrefixes:
+        """How far this replica has every write of each origin, from its log or from fills."""
+        applied = self._store.applied
+        ahead = [(origin, at, bitmap) for origin, at, bitmap in self._filled if at > applied.get(origin, 0)]
+        return as_prefixes(self.of_region(applied)) + ahead
 
     def known(self) -> dict[int, int]:
         """A bound on everything that this replica may have acknowledged for a quorum of its region."""

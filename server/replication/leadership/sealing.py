@@ -7,7 +7,7 @@ from collections.abc import Container, Mapping
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.ledger import Ledger, cut_bounds
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets, decode_mask, majority
-from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.leadership.takeover import Report, split_by_position
 from everwrite.server.replication.protocol.messages import Seal, Tenure, TenureNews
 
 __all__ = ["Sealing"]
@@ -60,8 +60,8 @@ class Sealing:
             if not partitions & mask or (previous is not None and previous.start >= start):
                 continue
             for members, group in sets.reads.items():
-                for part, able in _by_able(members, reports, partitions & mask & group):
-                    cut = self._cut(sets, members, able, previous, floor, late=late)
+                for part, able in _by_reports(members, reports, partitions & mask & group, previous):
+                    cut = self._cut(sets, members, able, previous, part, floor, late=late)
                     if cut is None:
                         continue
                     committed = self._ledger.commit_position(previous.origin, part) if previous else 0
@@ -95,6 +95,7 @@ class Sealing:
         members: Members,
         reports: Mapping[str, Report],
         previous: Tenure | None,
+        partitions: int,
         floor: int,
         *,
         late: bool,
@@ -106,7 +107,8 @@ class Sealing:
             return 0
         end = max(floor, previous.start)
         positions = {
-            node: min(max(report.position(previous.origin), previous.start), end) for node, report in reports.items()
+            node: min(max(report.position(previous.origin, partitions), previous.start), end)
+            for node, report in reports.items()
         }
         needed, held = cut_bounds(members, previous.node, positions)
         # No node relays a dead leader's log in a sharded region. Catching up writes its keys back to a majority.
@@ -151,9 +153,12 @@ def _waiver(seal: Seal) -> Seal:
     return Seal(seal.origin, seal.cut, seal.cut, seal.end)
 
 
-def _by_able(members: Members, reports: Mapping[str, Report], partitions: int) -> list[tuple[int, dict[str, Report]]]:
-    """Divide `partitions` by the members whose reports count for them."""
-    parts: list[tuple[int, dict[str, Report]]] = [(partitions, {})] if partitions else []
+def _by_reports(
+    members: Members, reports: Mapping[str, Report], partitions: int, previous: Tenure | None
+) -> list[tuple[int, dict[str, Report]]]:
+    """Divide `partitions` by the members whose reports count for them, and by their positions."""
+    groups = split_by_position(partitions, reports.values(), previous.origin if previous else 0)
+    parts: list[tuple[int, dict[str, Report]]] = [(group, {}) for group in groups]
     for node in members if parts else ():
         if (report := reports.get(node)) is not None:
             counted = [(mask & report.able, {**able, node: report}) for mask, able in parts]

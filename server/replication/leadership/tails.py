@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.replication.leadership.replica_sets import Members, ReplicaSets
-from everwrite.server.replication.leadership.takeover import Report
+from everwrite.server.replication.leadership.takeover import Report, split_by_position
 from everwrite.server.replication.protocol.messages import Seal
 
 __all__ = ["Tail", "minority_tails", "readers"]
@@ -43,12 +43,13 @@ def minority_tails(
         if leader is None or seal.cut <= max(seal.start, applied.get(seal.origin, 0)):
             continue
         for members, group in sets.reads.items():
-            if not (affected := sealed & group & partitions):
-                continue
             silent = {node for node in members if node not in reports}
-            holders = {node for node in members if node in reports and reports[node].position(seal.origin) >= seal.cut}
-            if (silent or holders) and len(holders | silent & {leader}) < quorum_of(len(members)):
-                found.append(Tail(members, affected, frozenset(holders)))
+            for part in split_by_position(sealed & group & partitions, reports.values(), seal.origin):
+                holders = {
+                    node for node in {*members} - silent if reports[node].position(seal.origin, part) >= seal.cut
+                }
+                if (silent or holders) and len(holders | silent & {leader}) < quorum_of(len(members)):
+                    found.append(Tail(members, part, frozenset(holders)))
     return found
 
 

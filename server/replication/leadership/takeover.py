@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from everwrite.crdt.clock import covers
-from everwrite.server.replication.leadership.replica_sets import ReplicaSets, majority
+from everwrite.server.replication.leadership.replica_sets import ReplicaSets, decode_mask, majority
+from everwrite.server.replication.protocol.messages import LogPrefixes
 
-__all__ = ["Report", "Takeover"]
+__all__ = ["Report", "Takeover", "split_by_position"]
 
 Vector = Mapping[int, int]
 
@@ -19,15 +20,26 @@ class Report:
 
     `able`: the partitions for which its answers count. `known`: the newest writes that it may have acknowledged for a
     quorum; None while it may still acknowledge leaderless writes. `committed`: how far it durably holds each log.
+    `prefixes`: how far it has all writes to some partitions, which a fill can have brought ahead of the log.
     """
 
     able: int
     known: Vector | None
     committed: Vector
+    prefixes: LogPrefixes = field(default_factory=list)
 
-    def position(self, origin: int) -> int:
-        """How far the replica holds the writes of `origin`, in its log or from a bootstrap."""
-        return max(self.committed.get(origin, 0), (self.known or {}).get(origin, 0))
+    def position(self, origin: int, partitions: int = -1) -> int:
+        """How far the replica has all writes of `origin` to `partitions`, a result of `split_by_position`."""
+        reached = [at for each, at, mask in self.prefixes if each == origin and (decode_mask(mask) or -1) & partitions]
+        return max([self.committed.get(origin, 0), *reached])
+
+
+def split_by_position(partitions: int, reports: Iterable[Report], origin: int) -> list[int]:
+    """Divide `partitions` into groups in which each report has one position for `origin`."""
+    groups = [partitions] if partitions else []
+    for mask in {decode_mask(bitmap) for report in reports for each, _, bitmap in report.prefixes if each == origin}:
+        groups = [part for group in groups for part in (group & mask, group & ~mask) if part]
+    return groups
 
 
 class Takeover:

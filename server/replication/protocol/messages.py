@@ -73,6 +73,8 @@ Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 Vector = dict[Unsigned, Unsigned]
 # A bitmap of partitions, least significant bit first, without trailing zero bytes.
 Mask = Annotated[bytes, msgspec.Meta(max_length=512)]
+# (origin, timestamp, partitions): a replica has all of the origin's writes up to there. An empty mask means all.
+LogPrefixes = list[tuple[Unsigned, Unsigned, Mask]]
 
 
 class Route(enum.IntEnum):
@@ -257,14 +259,14 @@ class Reconcile(msgspec.Struct, array_like=True, frozen=True, tag=16):
 class Reconciling(msgspec.Struct, array_like=True, frozen=True, tag=17):
     """The answer to a `Reconcile`. Empty: there is none now, and the reconciliation is over.
 
-    `known`, in the first answer: a bound on the writes that the speaker holds for a quorum; see
-    leadership/positions.py.
+    The first answer has the speaker's `known` positions and log `prefixes`; see leadership/positions.py.
     """
 
     number: Unsigned
     payload: bytes
     known: Vector = {}
     transactions: Vector = {}
+    prefixes: LogPrefixes | None = None
 
 
 class Forward(msgspec.Struct, array_like=True, frozen=True, tag=18):
@@ -408,6 +410,7 @@ class LeaseGrant(msgspec.Struct, array_like=True, frozen=True, tag=30):
     relays: Mask
     committed: Vector | None
     known: Vector | None
+    prefixes: LogPrefixes | None = None
 
 
 class Subscriptions(msgspec.Struct, array_like=True, frozen=True, tag=31):

@@ -29,8 +29,9 @@ from everwrite.errors import ReadOnlyError
 from everwrite.reconcile import Initiator, Reconciled, Responder
 from everwrite.replica.store import Store
 from everwrite.server.replication.leadership.commit_gate import HOLD_SECONDS, Awaited, CommitGate
+from everwrite.server.replication.leadership.positions import Positions, as_prefixes
 from everwrite.server.replication.protocol.effects import Effect, Log, SendFrame
-from everwrite.server.replication.protocol.messages import Reconcile, Reconciling
+from everwrite.server.replication.protocol.messages import LogPrefixes, Reconcile, Reconciling
 from everwrite.server.replication.protocol.peer import Peer
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.receiver import Receiver
@@ -59,6 +60,8 @@ class _Asking:
     done: Done
     deadline: float
     thorough: bool
+    partitions: bytes
+    prefixes: LogPrefixes | None = None  # the peer's, when the conversation began
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,7 @@ class Reconciliations:
         # A fill brings states ahead of their logs, which a new leader must learn of: see `Leases.known`.
         self.known: Callable[[], dict[int, int]] = dict
         self.note_joined: Callable[[Mapping[int, int]], object] = lambda known: None
+        self.positions: Positions | None = None
         self.gate: CommitGate | None = None
         self.unsealable: Callable[[Receiver | Sender], int] = lambda link: 0
         self.pace = RepairPace()
@@ -173,8 +177,10 @@ class Reconciliations:
         """Run an initiator against the peer of a link, which answers once it has applied `after`."""
         assert name not in self._asking, "one at a time"
         number, self._next_number = self._next_number, self._next_number + 1
-        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough)
-        self._queue(now, link, Reconcile(number, initiator.start(), dict(after)))
+        root = decode_message(question := initiator.start())
+        assert isinstance(root, Root)
+        self._asking[name] = _Asking(number, link, initiator, done, now + ANSWER_SECONDS, thorough, root.partitions)
+        self._queue(now, link, Reconcile(number, question, dict(after)))
 
     def take_answer(self, now: float, link: Receiver, message: Reconciling) -> None:
         """Take an answer: join what it brings, and go on. Raises what `Initiator.receive` raises."""
@@ -193,7 +199,11 @@ class Reconciliations:
     def _join(self, asking: _Asking, message: Reconciling) -> Generator[None, None, bytes | None]:
         if asking.thorough and message.known:
             self.note_joined(message.known)
-        return (yield from asking.initiator.portions(message.payload))
+            asking.prefixes = as_prefixes(message.known) if message.prefixes is None else message.prefixes
+        question = yield from asking.initiator.portions(message.payload)
+        if question is None and asking.prefixes and self.positions is not None:
+            self.positions.note_filled(asking.prefixes, asking.partitions)
+        return question
 
     def _go_on_asking(self, name: str, asking: _Asking, now: float, payload: bytes | None, worked: bool) -> None:
         if self._asking.get(name) is not asking:
@@ -286,6 +296,7 @@ class Reconciliations:
         connection = link.session.connection
         answering = self._answering.get(connection)
         known: dict[int, int] = {}
+        prefixes = None
         if answering is None or answering.number != question.number:
             first = decode_message(question.payload)
             if not isinstance(first, Root) or not self.holds(first.partitions):
@@ -293,22 +304,30 @@ class Reconciliations:
                 self._queue(now, link, Reconciling(question.number, b""))
                 return
             known = self.known()
+            prefixes = self.positions.prefixes() if self.positions is not None else None
             answering = _Answering(question.number, first.partitions, Responder(self._store))
             self._answering[connection] = answering
         # Whoever asks anew before it has its answer doesn't want that any more.
         self._working = deque(work for work in self._working if work.link is not link)
         portions = answering.responder.portions(question.payload)
-        done = partial(self._go_on_answering, link, question.number, known)
+        done = partial(self._go_on_answering, link, question.number, known, prefixes)
         self._resume(now, _Work(link, question.number, portions, done, now))
 
     def _go_on_answering(
-        self, link: Sender, number: int, known: dict[int, int], now: float, payload: bytes | None, worked: bool
+        self,
+        link: Sender,
+        number: int,
+        known: dict[int, int],
+        prefixes: LogPrefixes | None,
+        now: float,
+        payload: bytes | None,
+        worked: bool,
     ) -> None:
         if not worked:
             self._answering.pop(link.session.connection, None)
         self.answered += 1
         self.uncommitted = True
-        self._queue(now, link, Reconciling(number, payload or b"", known, self._transactions(payload)))
+        self._queue(now, link, Reconciling(number, payload or b"", known, self._transactions(payload), prefixes))
 
     def _transactions(self, payload: bytes | None) -> dict[int, int]:
         """What the peer must apply before it takes a message; see state_gate.py."""

@@ -184,6 +184,7 @@ class Replicator:
             tenures=self.tenures,
         )  # fmt: skip
         reconciliations.known, reconciliations.note_joined = self.leases.known, self.leases.note_joined
+        reconciliations.positions = self.leases.positions
         parts = (
             self._gateways, self._relays, self.leases, self.filling, self.membership, self.watching, self.features,
         )  # fmt: skip

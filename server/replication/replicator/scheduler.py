@@ -146,7 +146,8 @@ class Scheduler:
             )  # fmt: skip
             assert peer.receiver is not None, "a connected peer has a link"
             ended = partial(self._ended, name, partitions, job)
-            self._reconciliations.begin(now, name, peer.receiver, initiator, job.after, ended, thorough=job.thorough)
+            copies = job.thorough and not job.dry_run
+            self._reconciliations.begin(now, name, peer.receiver, initiator, job.after, ended, thorough=copies)
 
     def next_time(self) -> float | None:
         """When `dispatch` may retry a peer; None if no job has failed."""

@@ -2,8 +2,10 @@
 
 import pytest
 
+import everwrite
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring
 from everwrite.server.replication.leadership.ledger import Ledger
+from everwrite.server.replication.leadership.positions import Positions
 from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.leadership.sealing import Sealing
 from everwrite.server.replication.leadership.takeover import Report
@@ -54,3 +56,16 @@ def test_after_the_holder_is_replaced_by_an_empty_node_a_majority_elects_again(s
 
 def test_a_weaker_durability_does_not_wait_for_a_silent_replica(sealing):
     assert proposes(sealing, durable_stores=(), a=40, c=40)
+
+
+def test_a_fill_raises_the_cut_of_its_own_partitions_and_a_key_state_raises_none(tmp_path):
+    with everwrite.open(tmp_path) as store:
+        Positions(store, "region", dict).note_joined({A: 90})
+        Positions(store, "region", dict).note_filled([(A, 70, b""), (A, 80, b"\6")], b"\3")
+        restarted = Positions(store, "region", dict)
+        reports = {"b": Report(SETS.all, restarted.known(), {A: 40}, restarted.prefixes())}
+    reports["c"] = Report(SETS.all, {}, {A: 40})
+    ledger = Ledger()
+    ledger.propose(10, A, "a", None, 0, SETS.all)
+    assert Sealing(ledger, "b", B).propose(SETS, reports, SETS.all, 150, 200, late=True)
+    assert {tenure.seals[0].cut: mask for tenure, mask in ledger.tenures.items()} == {70: 1, 80: 2, 40: SETS.all & ~3}
