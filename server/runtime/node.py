@@ -104,7 +104,7 @@ class Node:
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         self.sessions = sessions = assemble_sessions(core, redis, messaging, routing, multi_node, regions)
         self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
-        self.eviction = assemble_eviction(core, redis, routing.remote, regions.configuration)
+        self.eviction = assemble_eviction(core, redis, routing.remote, regions.configuration, messaging.pubsub)
         routing.configure_admission()
         self.web = Web(
             self, core, redis, messaging, routing, events, regions, conflicts, failover, sessions,

@@ -48,23 +48,23 @@ def _channels(call: StoreCall) -> object:
             f"ERR unknown subcommand or wrong number of arguments for '{shown(args[1])}'. Try PUBSUB HELP."
         )
     pattern = check_length(args[2], pattern=True) if len(args) == 3 else b"*"
-    return call.host.pubsub.channels_matching(pattern, shard=_is_shard(call))
+    return call.host.pubsub.channels_matching(pattern, shard=_is_shard(call), regional=is_regional_id(call.database))
 
 
 def _numsub(call: StoreCall) -> object:
-    shard = _is_shard(call)
-    return [each for name in call.args[2:] for each in (name, call.host.pubsub.subscribers(name, shard=shard))]
+    count, shard, regional = call.host.pubsub.subscribers, _is_shard(call), is_regional_id(call.database)
+    return [each for name in call.args[2:] for each in (name, count(name, shard=shard, regional=regional))]
 
 
 def _numpat(call: StoreCall) -> object:
-    return call.host.pubsub.pattern_count()
+    return call.host.pubsub.pattern_count(regional=is_regional_id(call.database))
 
 
 _SUBSCRIBES: Final = "pubsub noscript loading stale"
 _PUBLISHES: Final = "pubsub loading stale fast may_replicate"
 _READS: Final = "pubsub loading stale"
 _TRACKS: Final = "noscript loading stale"
-_REGION: Final = "Counts the subscribers of the region; those of other regions get the message too."
+_REGION: Final = "A subscriber in another region counts one network delay after it has subscribed."
 
 ROWS: tuple[Row, ...] = (
     Row("subscribe", -2, f"{_SUBSCRIBES} on_sentinel subscription channels", "@pubsub", "2.0.0",
@@ -79,7 +79,7 @@ ROWS: tuple[Row, ...] = (
         differs=_REGION),
     Row("spublish", 3, f"{_PUBLISHES} one_channel", "@pubsub", "7.0.0", "Send a message to a shard channel",
         run=_publish, differs=_REGION),
-    Row("pubsub", -2, "", "", "2.8.0", "Inspect the subscriptions of the region"),
+    Row("pubsub", -2, "", "", "2.8.0", "Inspect the subscriptions that PUBLISH reaches"),
     Row("pubsub|channels", -2, _READS, "@pubsub", "2.8.0", "List the channels with subscribers", run=_channels),
     Row("pubsub|numsub", -2, _READS, "@pubsub", "2.8.0", "Count the subscribers of channels", run=_numsub),
     Row("pubsub|numpat", 2, _READS, "@pubsub", "2.8.0", "Count the patterns with subscribers", run=_numpat),

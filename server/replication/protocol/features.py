@@ -42,6 +42,7 @@ class Feature(enum.IntFlag):
     JSON = 512
     REPLICA_GROUPS = 2048  # rings whose nodes form groups
     REFETCH = 8192  # key ranges for the repair of damaged tables
+    REMOTE_USE = 1 << 22  # reports of the keys that clients use; subscriber counts through hubs
 
 
 CLUSTER_WIDE: Final = int(

@@ -54,6 +54,7 @@ __all__ = [
     "RingState",
     "RingVote",
     "Route",
+    "RouteCounts",
     "Seal",
     "Subscriptions",
     "SubscriptionsAck",
@@ -62,6 +63,7 @@ __all__ = [
     "TenureNews",
     "Want",
     "Watch",
+    "WatchRoutes",
 ]
 
 PROTOCOL_VERSION: Final = 1
@@ -451,6 +453,20 @@ class PublishedAck(msgspec.Struct, array_like=True, frozen=True, tag=34):
     size: Unsigned
 
 
+class WatchRoutes(msgspec.Struct, array_like=True, frozen=True, tag=56):
+    """From the sender: each `region` and `hops` that its `Published` may have. It wants their `RouteCounts`."""
+
+    routes: Annotated[list[tuple[Annotated[str, msgspec.Meta(max_length=128)], Unsigned]], msgspec.Meta(max_length=512)]
+
+
+class RouteCounts(msgspec.Struct, array_like=True, frozen=True, tag=57):
+    """From the receiver: as `Subscriptions`, for the region at the end of a watched route."""
+
+    region: str
+    hops: Unsigned
+    counts: list[tuple[Annotated[int, msgspec.Meta(ge=0, le=2)], bytes, Unsigned]]
+
+
 class Backfill(msgspec.Struct, array_like=True, frozen=True, tag=35):
     """From the receiver: it waits for these positions, so the stream should carry their stores' logs for a while."""
 
@@ -570,6 +586,8 @@ Message = (
     | SubscriptionsAck
     | Published
     | PublishedAck
+    | WatchRoutes
+    | RouteCounts
     | Backfill
     | Backfilling
     | TenureNews

@@ -50,12 +50,14 @@ from everwrite.server.replication.protocol.messages import (
     RingNews,
     RingState,
     RingVote,
+    RouteCounts,
     Subscriptions,
     SubscriptionsAck,
     Taken,
     TenureNews,
     Want,
     Watch,
+    WatchRoutes,
 )
 
 if TYPE_CHECKING:
@@ -120,12 +122,14 @@ _FROM_BOTH: Final = (
 
 
 def _from_sender(state: State) -> dict[Event, State]:
-    events = (Answer, *_FROM_BOTH, Reconciling, Changed, Relayed, Published, SubscriptionsAck, Backfilling)
+    events = (Answer, *_FROM_BOTH, Reconciling, Changed, Relayed, Published, SubscriptionsAck, WatchRoutes, Backfilling)
     return dict.fromkeys(events, state)
 
 
 def _from_receiver(state: State) -> dict[Event, State]:
-    events = (Ask, Want, *_FROM_BOTH, Reconcile, Watch, Changed, Taken, Subscriptions, PublishedAck, Backfill)
+    events = (
+        Ask, Want, *_FROM_BOTH, Reconcile, Watch, Changed, Taken, Subscriptions, PublishedAck, RouteCounts, Backfill,
+    )  # fmt: skip
     return dict.fromkeys(events, state)
 
 

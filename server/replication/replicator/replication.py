@@ -60,9 +60,11 @@ from everwrite.server.replication.protocol.messages import (
     Reconcile,
     Reconciling,
     Refetch,
+    RouteCounts,
     Subscriptions,
     SubscriptionsAck,
     TenureNews,
+    WatchRoutes,
 )
 from everwrite.server.replication.protocol.peer import Peer, PeerAddress, PeerTable
 from everwrite.server.replication.protocol.placement_agreement import PlacementAgreement
@@ -95,7 +97,7 @@ from everwrite.server.replication.replicator.timers import Idleness, Timers
 
 __all__ = ["Replicator"]
 
-PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, SubscriptionsAck))
+PUBSUB: Final = frozenset((Published, PublishedAck, Subscriptions, SubscriptionsAck, WatchRoutes, RouteCounts))
 # How far apart two beats may be, in heartbeat intervals.
 BEAT_JITTER: Final = 1.25
 KEEPING_UP_SECONDS: Final = 1.0
@@ -115,6 +117,7 @@ class PubSubRouter(Protocol):
 
     def greeted(self, link: Receiver | Sender) -> list[Effect]: ...
     def link_lost(self, link: Receiver | Sender) -> list[Effect]: ...
+    def reroute(self) -> list[Effect]: ...
     def handle(self, link: Receiver | Sender, message: Message) -> list[Effect]: ...
 
 
@@ -675,6 +678,7 @@ class Replicator:
             for link in list(self.path.links.values()):
                 if link.session.hello is not None and self.driver.arrange(now, link) and tells:
                     self.driver.heartbeat(now, link)
+            self._effects += self.pubsub.reroute() if self.pubsub is not None else ()
         over = self._stopping or self.path.failed
         if not over:
             self.path.housekeeping_at = self._timers.plan(now, stirred=self._stirred)

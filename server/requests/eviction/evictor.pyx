@@ -15,8 +15,8 @@ from everwrite.server.requests.eviction.key_table cimport (
     TABLE_SHARDS, KeyRecord, KeySlot, TableShard, record_key, record_of, table_bytes, table_clear, table_find,
 )
 from everwrite.server.requests.eviction.usage cimport (
-    CANDIDATES_MAX, CONFIRMED_MAX, LFU_INITIAL, POOLS, SHARED_POOL, Candidate, Pool, Ranking, Usage, decayed_counter,
-    excess_of,
+    CANDIDATES_MAX, CONFIRMED_MAX, LFU_INITIAL, POOLS, SHARED_POOL, SHARED_USES_BYTES, USE_PERIOD_BITS_MAX,
+    USE_PERIOD_BITS_MIN, Candidate, Pool, Ranking, Usage, decayed_counter, excess_of,
 )
 from everwrite.server.requests.routing.leaders cimport PARTITIONS_MAX, ROLE_CATCHING_UP
 from everwrite.server.requests.routing.levels cimport Levels
@@ -144,6 +144,24 @@ cdef class Evictor(MemoryLimits):
             self._watch_excess(self.limited[i])
             self.due |= self.leads and self.limited[i].ranking and excess_of(self.limited[i]) > 0
         return self.due
+
+    def take_uses(self, *, bint wanted):
+        """The uses to report since the last call, for `merge_uses`. `wanted`: whether to collect the next ones."""
+        cdef Usage usage = self.usage
+        cdef int bits = usage.use_period_bits
+        usage.apply_uses()
+        uses = slice_bytes(buffer_slice(&usage.shared_uses))
+        usage.shared_uses.size = 0
+        if len(uses) >= SHARED_USES_BYTES:
+            bits += 1
+        elif len(uses) < SHARED_USES_BYTES // 4:
+            bits -= 1
+        usage.use_period_bits = min(max(bits, <int>USE_PERIOD_BITS_MIN), <int>USE_PERIOD_BITS_MAX) if wanted else 0
+        return uses
+
+    def merge_uses(self, bytes uses not None):
+        """Record the uses that another node has reported. Unknown keys and a truncated entry are ignored."""
+        self.usage.merge_uses(bytes_slice(uses))
 
     def aliases(self):
         """The databases that were taken over under another number: the original number by that one."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
@@ -20,11 +20,20 @@ __all__ = ["Eviction"]
 _EVICTING_SECONDS: Final = 0.005
 
 
+class UseCarrier(Protocol):
+    """Carries reports of used keys between nodes."""
+
+    on_uses: Callable[[bytes], None]
+
+    def share_uses(self, uses: bytes) -> None: ...
+    def reaches_other_regions(self) -> bool: ...
+
+
 class Eviction:
     """The limits that hold on this node.
 
     `wake` asks the frontend for a tick. `trims` tells whether the region trims. `read` reads stored keys from a quorum,
-    and returns those for which that has succeeded.
+    and returns those for which that has succeeded. Without a `carrier`, only this node knows its uses of keys.
 
     Attributes:
         shared: The cluster's limit.
@@ -38,12 +47,16 @@ class Eviction:
         wake: Callable[[], object],
         trims: Callable[[], bool],
         read: Callable[[Sequence[bytes]], Awaitable[Sequence[bytes]]],
+        carrier: UseCarrier | None = None,
     ) -> None:
         self.evictor = evictor
         self.shared = MemoryLimit()
         self.own: dict[int, MemoryLimit] = {}
         self.applied: dict[int, MemoryLimit] = {}
         self._wake, self._trims, self._read = wake, trims, read
+        self._carrier = carrier
+        if carrier is not None:
+            carrier.on_uses = evictor.merge_uses
         self._changed = trio.Event()
         rows = [(index, row) for index, row in enumerate(TABLE) if row.is_leaf]
         evictor.classify_commands(
@@ -83,6 +96,8 @@ class Eviction:
         if changed or inherited | self.own != self.applied:
             self.applied = inherited | self.own
             self.evictor.configure(self.shared, self.applied)
+        if self._carrier is not None and (uses := self.evictor.take_uses(wanted=self._carrier.reaches_other_regions())):
+            self._carrier.share_uses(uses)
         if self.evictor.poll(trims=self._trims()):
             self._wake()
 

@@ -3,6 +3,9 @@
 A scan counts the keys that exist, and the store's queue of size changes (keys/size_log.pxd) keeps the count current.
 Every replica counts, so a new leader can evict at once.
 
+Reads are not in the log, so with several regions nodes *share* uses. A node reports a key's first use in each period,
+unless it knows of one already, and each rise of its LFU counter. The period grows while the reports exceed their room.
+
 Thread safety: the node's main thread only. `drain`, `scan`, `discount_expired` and `restart` need the store's lock.
 """
 
@@ -30,6 +33,10 @@ cdef enum:
     PENDING_USES_MAX = 16
     CANDIDATES_MAX = 8
     CONFIRMED_MAX = 1024
+    SHARED_USES_BYTES = 64 << 10    # between two polls
+    # The period is 2^n milliseconds.
+    USE_PERIOD_BITS_MIN = 9
+    USE_PERIOD_BITS_MAX = 14
 
 
 cdef enum Ranking:
@@ -100,6 +107,8 @@ cdef class Usage:
     cdef uint64_t seed, random, last_use
     cdef PoolKey pending[PENDING_USES_MAX]
     cdef int pending_count
+    cdef int use_period_bits                # 0: uses are not shared
+    cdef Buffer shared_uses                 # to be reported; of each the stored key (a slice) and its LFU counter
     cdef bint scanning
     cdef Buffer cursor                      # the entry key at which the scan goes on
     cdef int64_t expired_until_ms           # keys that expire by then do not count
@@ -150,9 +159,12 @@ cdef class Usage:
     cdef bint discount_expired(self, int64_t until_ns) noexcept nogil
     # Read the clock, and record the queued uses in the tables.
     cdef void apply_uses(self) noexcept nogil
+    # Record the `shared_uses` of another node.
+    cdef void merge_uses(self, Slice uses) noexcept nogil
     cdef void forget(self, Pool* pool, KeySlot* slot) noexcept nogil
 
     cdef void _use(self, Pool* pool, KeySlot* slot, uint64_t timestamp) noexcept nogil
+    cdef void _use_and_share(self, Pool* pool, KeySlot* slot) noexcept nogil
     cdef void _apply(self, Pool* pool, uint64_t key_hash, const SizeRecord* change) noexcept nogil
     cdef void _discount(self, Slice key) noexcept nogil
     cdef KeySlot* _add(self, Pool* pool, uint64_t key_hash, Slice key) noexcept nogil

@@ -5,7 +5,9 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
 
-from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_number, reserved_range_of
+from everwrite.crdt.databases cimport (
+    DATABASE_PREFIX_BYTES, DATABASES, REGION_TAG_MASK, database_number, database_of, reserved_range_of,
+)
 from everwrite.crdt.state cimport (
     SPACE_USER, Collection, element_counts, element_decode, element_live, head_decode, head_free, head_init,
     put_entry_key, put_expiry_key,
@@ -18,13 +20,14 @@ from everwrite.keys.size_log cimport (
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES
 from everwrite.server.requests.connections.connection cimport KEPT_BUFFER_BYTES, monotonic_ns
 from everwrite.server.requests.eviction.key_table cimport (
-    KeyRecord, KeySlot, record_of, table_add, table_clear, table_find, table_prefetch, table_remove,
+    KeyRecord, KeySlot, record_key, record_of, table_add, table_clear, table_find, table_prefetch, table_remove,
 )
 from everwrite.server.requests.routing.quorums cimport PARTITION_BITS_MAX
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_free, buffer_slice, empty_slice, put_bytes, slice_compare, slice_of,
+    Buffer, Reader, Slice, buffer_free, buffer_slice, empty_slice, get_slice, get_u8, put_bytes, put_slice, put_u8,
+    reader_left, reader_of, slice_compare, slice_of,
 )
 from everwrite.util.prefetch cimport prefetch_line
 from everwrite.util.status cimport Status, fault_corrupt
@@ -53,6 +56,7 @@ cdef class Usage:
             if self.pools[i] != NULL:
                 table_clear(&self.pools[i].table)
                 free(self.pools[i])
+        buffer_free(&self.shared_uses)
         buffer_free(&self.cursor)
         buffer_free(&self.expiry_cursor)
         head_free(&self.head)
@@ -140,9 +144,45 @@ cdef class Usage:
         if self.last_use >> 16 != wall >> 16:
             self.last_use = wall
         for i in range(self.pending_count):
-            if (slot := table_find(&self.pending[i].pool.table, self.pending[i].hash)) != NULL:
+            if (slot := table_find(&self.pending[i].pool.table, self.pending[i].hash)) == NULL:
+                continue
+            if self.use_period_bits and self.shared_uses.size < SHARED_USES_BYTES:
+                self._use_and_share(self.pending[i].pool, slot)
+            else:
                 self._use(self.pending[i].pool, slot, self.now())
         self.pending_count = 0
+
+    cdef void _use_and_share(self, Pool* pool, KeySlot* slot) noexcept nogil:
+        # Each key's periods begin at other times, so that the reports do not come in bursts.
+        cdef uint64_t now = self.now(), phase = slot.hash & 0xffffffffULL
+        cdef bint known = ((slot.used_at + phase) ^ (now + phase)) >> (16 + self.use_period_bits) == 0
+        cdef uint8_t counter = slot.counter
+        cdef size_t mark = self.shared_uses.size
+        cdef Slice key
+        self._use(pool, slot, now)
+        if (known and slot.counter <= counter) or not pool.limit or pool.ranking > Ranking.RANK_LFU:
+            return
+        key = record_key(record_of(&pool.table, slot))
+        if database_of(key) & REGION_TAG_MASK:
+            return      # no other region evicts it
+        if put_slice(&self.shared_uses, key) or put_u8(&self.shared_uses, slot.counter):
+            self.shared_uses.size = mark
+
+    cdef void merge_uses(self, Slice uses) noexcept nogil:
+        cdef Reader r = reader_of(uses)
+        cdef KeySlot* slot
+        cdef Pool* pool
+        cdef Slice key
+        cdef int counter
+        self.apply_uses()
+        while reader_left(&r):
+            key = get_slice(&r)
+            counter = get_u8(&r)
+            if r.failed:
+                break
+            if (pool := self.pool_of(key)) != NULL and (slot := table_find(&pool.table, self.hash_of(key))) != NULL:
+                slot.counter = <uint8_t>max(decayed_counter(slot, self.last_use), counter)
+                slot.used_at = max(slot.used_at, self.now())
 
     cdef void _use(self, Pool* pool, KeySlot* slot, uint64_t timestamp) noexcept nogil:
         cdef int counter

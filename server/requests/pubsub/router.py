@@ -1,8 +1,9 @@
 """Carries subscriptions and messages between nodes. Sans-I/O; the replicator passes it the links' events.
 
 Subscriptions travel from the node that dialled a link, messages towards it. Within a region every node knows the
-subscriber counts of all others. A node that follows a node of another region, as its gateway, tells it the topics of
-the whole region; each message crosses to one gateway, which fans it out.
+subscriber counts of all others. A node that follows a node of another region, as its gateway, tells it the counts of
+the whole region; each message crosses to one gateway, which fans it out. A node that reaches a region only through a
+hub *watches* that route, and the hub passes the region's counts on.
 
 Invariants:
 - A message takes one path to each node, and links keep its order. Only `recover` sends one again.
@@ -25,13 +26,15 @@ from everwrite.server.replication.protocol.messages import (
     Message,
     Published,
     PublishedAck,
+    RouteCounts,
     Subscriptions,
     SubscriptionsAck,
+    WatchRoutes,
 )
 from everwrite.server.replication.protocol.protocol import Role
 from everwrite.server.replication.protocol.session import Session
 from everwrite.server.requests.pubsub.recovered import Duplicates
-from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, Interest, Publication, Topic
+from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, SHARD, TRACKING, USES, Interest, Publication, Topic
 
 __all__ = ["Router"]
 
@@ -45,6 +48,18 @@ HOPS_MAX: Final = 2
 SERIES: Final = -(1 << 62)
 ITEM_BYTES: Final = 16
 _LOST: Final[Publication] = (FLUSH, b"", b"")
+_NOBODY: Final = Interest()
+
+# A region, and the number of hubs that a message for it has reached.
+_Route = tuple[str, int]
+
+
+@dataclass(slots=True)
+class _Watched:
+    """A route that a peer watches: the counts at its end, and the topics whose counts the peer has not been sent."""
+
+    source: Interest = _NOBODY
+    dirty: dict[Topic, None] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -60,6 +75,8 @@ class _Inlet:
     setting_dirty: bool
     in_flight: int = 0
     lagging: bool = False  # confirmations do not wait for it
+    routes: Collection[_Route] = ()
+    watched: dict[_Route, _Watched] = field(default_factory=dict)  # also former routes, whose counts go to zero
 
 
 @dataclass(slots=True)
@@ -69,7 +86,10 @@ class _Outlet:
     session: Session
     region: str
     origin: int
+    remote_use: bool  # the peer has that feature
     interest: Interest = field(default_factory=Interest)
+    routes: list[_Route] = field(default_factory=list)
+    beyond: dict[_Route, Interest] = field(default_factory=dict)
     backlog: deque[tuple[bytes, int]] = field(default_factory=deque)
     backlog_bytes: int = 0
     in_flight: int = 0
@@ -80,12 +100,14 @@ class Router:
     """One node's part. Methods that return effects want them performed in order.
 
     `hubs()` gives, for each region that is reached through another one, that other region. `region` holds the
-    subscriptions of this node's whole region. `setting` is the newest cluster-wide value of notify-keyspace-events with
-    its time (Unix milliseconds), or time 0 if none was set.
+    subscriptions of this node's whole region, and `elsewhere` those of each other region that its messages reach.
+    `setting` is the newest cluster-wide value of notify-keyspace-events with its time (Unix milliseconds), or time 0
+    if none was set.
     """
 
     def __init__(self, region: str, hubs: Callable[[], Mapping[str, str]] = dict) -> None:
         self.region = Interest()
+        self.elsewhere: list[Interest] = []
         self.setting = (0, "")
         self.version = 0  # counts this node's changes of subscriptions and of the setting
         self.sent = self.received = self.dropped = 0
@@ -117,6 +139,9 @@ class Router:
         for inlet in self._inlets.values():
             while (inlet.dirty or inlet.setting_dirty) and inlet.in_flight < SUBSCRIPTION_FRAMES_MAX:
                 self._send_subscriptions(inlet)
+            for route, watched in inlet.watched.items():
+                while watched.dirty and inlet.in_flight < SUBSCRIPTION_FRAMES_MAX:
+                    self._send_counts(inlet, RouteCounts(*route, _take_counts(watched.dirty, watched.source)))
         effects, self._effects = self._effects, []
         return effects
 
@@ -124,7 +149,7 @@ class Router:
         """Send messages of this node to the other nodes that have subscribers for them."""
         if self._outlets:
             self._fan_out(messages)
-            if crossing := [message for message in messages if message[0] in (CHANNEL, SHARD)]:
+            if crossing := [message for message in messages if message[0] in (CHANNEL, SHARD, USES)]:
                 gateways = self._gateways()
                 for outlet in gateways.values():
                     self._send_matching(outlet, crossing)
@@ -169,8 +194,9 @@ class Router:
             return []
         near = hello.region == self._name
         if session.role is Role.SENDER:
-            self._outlets[session.connection] = _Outlet(session, hello.region, hello.origin)
-            return []
+            remote_use = bool(hello.features & Feature.REMOTE_USE)
+            self._outlets[session.connection] = _Outlet(session, hello.region, hello.origin, remote_use)
+            return self.reroute()
         dirty = dict.fromkeys(self._own if near else (topic for topic in self.region if topic[0] != TRACKING))
         has_setting = self.setting[0] > 0
         acked = 0 if dirty or has_setting else self.version
@@ -187,6 +213,32 @@ class Router:
             for topic in outlet.interest:
                 self._count(topic, -outlet.interest.count(topic))
             self._effects.append(PubSubReceived([]))
+        return self.reroute()
+
+    def reroute(self) -> list[Effect]:
+        """Follow a change of the links or the hubs, so that counts come back on the paths that messages take."""
+        gateways, hubs = self._gateways(), self._hubs()
+        needed: dict[int, set[_Route]] = {connection: set() for connection in self._outlets}
+
+        def counts_of(region: str, hops: int) -> Interest:
+            if region in gateways:
+                return gateways[region].interest
+            if hops >= HOPS_MAX or (hub := gateways.get(hubs.get(region, ""))) is None or not hub.remote_use:
+                return _NOBODY
+            needed[hub.session.connection].add((region, hops + 1))
+            return hub.beyond.setdefault((region, hops + 1), Interest())
+
+        self.elsewhere = [counts_of(region, 0) for region in sorted({*gateways, *hubs})]
+        for inlet in self._inlets.values():
+            for route, watched in inlet.watched.items():
+                source = counts_of(*route) if route in inlet.routes else _NOBODY
+                if source is not watched.source:
+                    watched.dirty.update(dict.fromkeys((*watched.source, *source)))
+                    watched.source = source
+        for connection, outlet in self._outlets.items():
+            if (routes := sorted(needed[connection])) != outlet.routes:
+                outlet.routes = routes
+                self._emit(outlet.session, outlet.session.encode(WatchRoutes(routes)))
         return self.flush()
 
     def handle(self, link: Link, message: Message) -> list[Effect]:
@@ -201,6 +253,13 @@ class Router:
             self._effects.append(PubSubReceived([]))
         elif isinstance(message, Subscriptions) and outlet is not None:
             self._take_subscriptions(outlet, message)
+        elif isinstance(message, WatchRoutes) and inlet is not None:
+            inlet.routes = message.routes
+            inlet.watched = {route: _Watched() for route in message.routes} | inlet.watched
+            return self.reroute()
+        elif isinstance(message, RouteCounts) and outlet and (message.region, message.hops) in outlet.beyond:
+            self._set_far_counts(outlet.beyond[message.region, message.hops], message.counts)
+            self._queue(outlet, SubscriptionsAck(0), 0)
         elif isinstance(message, PublishedAck) and outlet is not None and message.size <= outlet.in_flight:
             outlet.in_flight -= message.size
             self._pump(outlet)
@@ -211,8 +270,8 @@ class Router:
     # -- subscriptions
 
     def _count(self, topic: Topic, change: int) -> None:
-        count = self.region.add(topic, change)
-        if count in (0, change) and topic[0] != TRACKING:
+        self.region.add(topic, change)
+        if topic[0] != TRACKING:
             for inlet in self._inlets.values():
                 if not inlet.near:
                     inlet.dirty[topic] = None
@@ -224,27 +283,34 @@ class Router:
             inlet.setting_dirty = True
 
     def _send_subscriptions(self, inlet: _Inlet) -> None:
-        interest = self._own if inlet.near else self.region
-        counts, size = [], 0
-        while inlet.dirty and size < FRAME_BYTES:
-            topic, _ = inlet.dirty.popitem()
-            counts.append((*topic, interest.count(topic)))
-            size += len(topic[1]) + ITEM_BYTES
-        message = Subscriptions(0 if inlet.dirty else self.version, counts, *self.setting)
+        counts = _take_counts(inlet.dirty, self._own if inlet.near else self.region)
         inlet.setting_dirty = False
+        self._send_counts(inlet, Subscriptions(0 if inlet.dirty else self.version, counts, *self.setting))
+
+    def _send_counts(self, inlet: _Inlet, message: Subscriptions | RouteCounts) -> None:
         inlet.in_flight += 1
         self._emit(inlet.session, inlet.session.encode(message))
 
     def _take_subscriptions(self, outlet: _Outlet, message: Subscriptions) -> None:
-        for kind, name, count in message.counts:
-            if change := count - outlet.interest.count((kind, name)):
-                outlet.interest.add((kind, name), change)
-                if outlet.region == self._name:
+        if outlet.region != self._name:
+            self._set_far_counts(outlet.interest, message.counts)
+        else:
+            for kind, name, count in message.counts:
+                if change := count - outlet.interest.count((kind, name)):
+                    outlet.interest.add((kind, name), change)
                     self._count((kind, name), change)
         if (setting := (message.setting_ms, message.setting)) > self.setting:
             self._adopt(setting)
         self._queue(outlet, SubscriptionsAck(message.version), 0)
         self._effects.append(PubSubReceived([]))
+
+    def _set_far_counts(self, interest: Interest, counts: Sequence[tuple[int, bytes, int]]) -> None:
+        for kind, name, count in counts:
+            interest.add((kind, name), count - interest.count((kind, name)))
+        for inlet in self._inlets.values():
+            for watched in inlet.watched.values():
+                if watched.source is interest:
+                    watched.dirty.update({(kind, name): None for kind, name, _ in counts})
 
     # -- messages
 
@@ -281,13 +347,17 @@ class Router:
             self._send(hub, messages, region, hops + 1)
 
     def _send_matching(self, outlet: _Outlet, messages: Sequence[Publication], leader: int = 0) -> None:
-        if any(outlet.interest.counts):
+        if _are_uses(messages):
+            self._send(outlet, messages)
+        elif any(outlet.interest.counts):
             receivers = outlet.interest.receivers
             self._send(outlet, [message for message in messages if receivers(message[0], message[1])], leader=leader)
 
     def _send(
         self, outlet: _Outlet, messages: Sequence[Publication], region: str = "", hops: int = 0, leader: int = 0
     ) -> None:
+        if _are_uses(messages) and (outlet.in_flight >= WINDOW_BYTES // 2 or not outlet.remote_use):
+            return  # they are hints, which must not hold up clients' messages
         for batch, size in _batches(messages):
             if outlet.backlog_bytes >= BACKLOG_BYTES:
                 self.dropped += len(batch)
@@ -314,6 +384,20 @@ class Router:
 
     def _emit(self, session: Session, frame: bytes) -> None:
         self._effects.append(SendFrame(session.connection, frame, urgent=True, series=SERIES))
+
+
+def _take_counts(dirty: dict[Topic, None], interest: Interest) -> list[tuple[int, bytes, int]]:
+    """Remove a frame's worth of topics from `dirty`, and return them with their counts."""
+    counts, size = [], 0
+    while dirty and size < FRAME_BYTES:
+        topic, _ = dirty.popitem()
+        counts.append((*topic, interest.count(topic)))
+        size += len(topic[1]) + ITEM_BYTES
+    return counts
+
+
+def _are_uses(messages: Sequence[Publication]) -> bool:
+    return len(messages) == 1 and messages[0][0] == USES
 
 
 def _size(messages: Sequence[Publication]) -> int:

@@ -31,6 +31,8 @@ from everwrite.server.requests.pubsub.topics import (
     SCRIPT_READS,
     SHARD,
     TRACKING,
+    USES,
+    Interest,
     Publication,
 )
 from everwrite.server.requests.pubsub.tracking import Tracking
@@ -99,6 +101,8 @@ class PubSub:
         self.watches_log = False
         # Takes (request, index, timestamp, record), to keep beside the reply of a forwarded command.
         self.record_messages: Callable[[int, int, int, bytes], None] | None = None
+        # Takes the payload of another node's `share_uses`.
+        self.on_uses: Callable[[bytes], None] = lambda uses: None
         self._timer = trio.CancelScope()
         self._events.listen(self)
         self._arrange()
@@ -106,11 +110,11 @@ class PubSub:
     # -- for command handlers
 
     def publish(self, channel: bytes, payload: bytes, *, shard: bool = False, regional: bool = False) -> int:
-        """Stage a message of the running command; a `regional` one stays here. Returns its receivers in the region."""
+        """Stage a message of the running command; a `regional` one stays here. Returns how many receive it."""
         kind = (REGIONAL_SHARD if shard else REGIONAL) if regional else (SHARD if shard else CHANNEL)
         self._published += 1
         self._events.stage((kind, channel, payload))
-        return self.router.region.receivers(kind, channel)
+        return sum([each.receivers(kind, channel) for each in self._reached(regional)])
 
     def notify(self, kind: str, event: str, stored: bytes) -> None:
         """Add a keyspace event of class `kind` to those that derive from the running command's row."""
@@ -124,17 +128,18 @@ class PubSub:
         """Drop what was staged since `mark`, because its writes were rolled back."""
         del self._events.staged[mark:]
 
-    def channels_matching(self, pattern: bytes, *, shard: bool = False) -> list[bytes]:
-        """The channels that have subscribers in the region."""
-        return [name for name in self.router.region.counts[SHARD if shard else CHANNEL] if matches(pattern, name)]
+    def channels_matching(self, pattern: bytes, *, shard: bool = False, regional: bool = False) -> list[bytes]:
+        """The channels with subscribers that `publish` reaches."""
+        names = (name for each in self._reached(regional) for name in each.counts[SHARD if shard else CHANNEL])
+        return [name for name in dict.fromkeys(names) if matches(pattern, name)]
 
-    def subscribers(self, channel: bytes, *, shard: bool = False) -> int:
-        """The number of a channel's subscribers in the region, without those to patterns."""
-        return self.router.region.count((SHARD if shard else CHANNEL, channel))
+    def subscribers(self, channel: bytes, *, shard: bool = False, regional: bool = False) -> int:
+        """The number of a channel's subscribers that `publish` reaches, without those to patterns."""
+        return sum(each.count((SHARD if shard else CHANNEL, channel)) for each in self._reached(regional))
 
-    def pattern_count(self) -> int:
-        """The number of different patterns that have subscribers in the region."""
-        return len(self.router.region.counts[PATTERN])
+    def pattern_count(self, *, regional: bool = False) -> int:
+        """The number of different patterns with subscribers that `publish` reaches."""
+        return len({pattern for each in self._reached(regional) for pattern in each.counts[PATTERN]})
 
     def reset(self, client: Client) -> None:
         """End a client's subscriptions and its tracking."""
@@ -244,8 +249,19 @@ class PubSub:
 
     def received(self, effect: PubSubReceived) -> None:
         """Take an effect of the router."""
+        if effect.messages and effect.messages[0][0] == USES:
+            self.on_uses(effect.messages[0][2])
+            return
         self._deliver_here(effect.messages)
         self._advance()
+
+    def share_uses(self, uses: bytes) -> None:
+        """Tell every other node, at most once, which keys this node's clients have used."""
+        self._perform(self.router.publish([(USES, b"", uses)]))
+
+    def reaches_other_regions(self) -> bool:
+        """Whether this node's messages get to any other region."""
+        return bool(self.router.elsewhere)
 
     def recover(self, leader: int, record: bytes) -> None:
         """Publish the recorded messages of a committed command whose leader, with this origin, has failed."""
@@ -301,6 +317,9 @@ class PubSub:
             self._changes.close()
 
     # -- internals
+
+    def _reached(self, regional: bool) -> list[Interest]:
+        return [self.router.region] if regional else [self.router.region, *self.router.elsewhere]
 
     def _deliver_here(self, messages: Sequence[Publication]) -> None:
         self.channels.deliver(messages)

@@ -17,6 +17,7 @@ __all__ = [
     "SCRIPT_READS",
     "SHARD",
     "TRACKING",
+    "USES",
     "Interest",
     "Publication",
     "Topic",
@@ -36,6 +37,8 @@ REGIONAL_SHARD: Final = 6
 # A message that names a key, and the script that has read it without declaring it. It goes to the topic below.
 SCRIPT_READ: Final = 7
 SCRIPT_READS: Final = (TRACKING, b"reads")
+# A message for every node, whose payload lists keys that clients have used; see eviction/usage.pxd. It is sent alone.
+USES: Final = 8
 
 # Kind and name.
 Topic = tuple[int, bytes]

@@ -9,7 +9,7 @@ import trio
 
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import ConfigAgent, Wish
-from everwrite.server.requests.eviction.service import Eviction
+from everwrite.server.requests.eviction.service import Eviction, UseCarrier
 from everwrite.server.requests.eviction.trimming import Trimming
 from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.reactor.pipelined import split_replies
@@ -20,7 +20,9 @@ from everwrite.server.services.admin.eviction_hooks import add_eviction
 __all__ = ["assemble_eviction"]
 
 
-def assemble_eviction(core: Core, redis: RedisServer, remote: Remote, configuration: ConfigAgent) -> Eviction:
+def assemble_eviction(
+    core: Core, redis: RedisServer, remote: Remote, configuration: ConfigAgent, carrier: UseCarrier
+) -> Eviction:
     """Build the node's eviction, and let CONFIG SET change the cluster's limits."""
     trimming = Trimming(core.config.region, core.reachable, core.origin_names)
     eviction = Eviction(
@@ -28,6 +30,7 @@ def assemble_eviction(core: Core, redis: RedisServer, remote: Remote, configurat
         redis.frontend.wake_up,
         lambda: trimming.is_ours(trio.current_time(), core.store.applied_dict()),
         partial(_read_from_quorum, remote, core.config.request_timeout_ms / 1000),
+        carrier,
     )
     add_eviction(redis.control, eviction)
     redis.control.parameters.change_settings = lambda changes: configuration.change(Wish(dict(changes)))

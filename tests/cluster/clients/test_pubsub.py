@@ -182,3 +182,35 @@ def test_commands_of_redis_8_run_through_any_node(nodes: list[Node], connect: Co
             transaction.execute_command("delex", text, "ifeq", "v")
             assert transaction.execute() == [[b"v"], [b"v"], [1], 1]
         assert (other.exists(text, fields), other.xlen(stream)) == (0, 0)
+
+
+def test_counts_include_the_subscribers_of_other_regions(nodes: list[Node], connect: Connect) -> None:
+    clients = [connect(node) for node in nodes]
+
+    def counts() -> list[tuple[Any, ...]]:
+        return [
+            (
+                each.pubsub_numsub("asked")[0][1], each.publish("asked", ""), each.pubsub_numpat(),
+                each.pubsub_shardnumsub("aside")[0][1], each.spublish("aside", ""),
+                sorted(each.pubsub_channels("as*")), each.pubsub_shardchannels(),
+            )
+            for each in clients
+        ]  # fmt: skip
+
+    with ExitStack() as opened:
+        for node in nodes:
+            subscriber = opened.enter_context(Peer(node.redis_port))
+            for command in ("subscribe asked", "psubscribe ask*", "ssubscribe aside"):
+                subscriber.ask(*command.split())
+        subscriber.ask("subscribe", "ashore")
+        eventually(lambda: counts() == [(5, 10, 1, 5, 5, [b"ashore", b"asked"], [b"aside"])] * len(nodes))
+    eventually(lambda: counts() == [(0, 0, 0, 0, 0, [], [])] * len(nodes))
+
+
+def test_the_use_of_a_key_reaches_the_other_region(nodes: list[Node], connect: Connect) -> None:
+    near, far = connect(nodes[3], db=5), connect(nodes[4], db=5)
+    near.config_set("databases.5.maxmemory", "1gb", "databases.5.maxmemory-policy", "allkeys-lfu")
+    eventually(lambda: all("maxmemory_db5" in connect(node).info("memory") for node in nodes))
+    for key, (writer, reader) in enumerate(permutations((near, far))):
+        writer.set(key, "")
+        eventually(lambda: reader.mget([key] * 500) and writer.object("freq", key) > 10)  # noqa: B023

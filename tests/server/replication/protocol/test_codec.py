@@ -52,6 +52,7 @@ from everwrite.server.replication.protocol.messages import (
     RingState,
     RingVote,
     Route,
+    RouteCounts,
     Seal,
     Subscriptions,
     SubscriptionsAck,
@@ -60,6 +61,7 @@ from everwrite.server.replication.protocol.messages import (
     TenureNews,
     Want,
     Watch,
+    WatchRoutes,
 )
 from tests.support import ROOT
 
@@ -273,6 +275,8 @@ EXAMPLES: list[Message] = [
     SubscriptionsAck(7),
     Published([(0, b"news", b"hi")]),
     PublishedAck(22),
+    WatchRoutes([("eu", 1)]),
+    RouteCounts("eu", 1, [(0, b"c", 2)]),
     Backfill({65537: 9}),
     Backfilling([1], [2]),
     TenureNews([(Tenure(8, 2, "b", False, (Seal(1, 2, 5, 8),)), b"\5")], [], True),

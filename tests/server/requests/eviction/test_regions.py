@@ -127,3 +127,64 @@ def test_the_first_region_that_is_heard_trims() -> None:
     assert trimming.is_ours(2 + SILENCE_SECONDS, {1: 6})
     reachable["a"].append("a-0")
     assert not trimming.is_ours(60, {1: 6})
+
+
+class Carrier:
+    """Hands one region's reports of uses to another."""
+
+    def __init__(self, source: Region, target: Region) -> None:
+        self.reports: list[bytes] = []
+        self._source, self._target = source.host, target.host
+        source.host.eviction._carrier = self
+        self.carry()
+
+    def reaches_other_regions(self) -> bool:
+        return True
+
+    def share_uses(self, uses: bytes) -> None:
+        self.reports.append(uses)
+
+    def carry(self) -> bytes:
+        self._source.call(self._source.eviction._poll)
+        uses, self.reports = b"".join(self.reports), []
+        self._target.call(self._target.eviction.evictor.merge_uses, uses)
+        return uses
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu"])
+def test_keys_that_another_region_reads_are_kept(pair: list[Region], policy: str) -> None:
+    east, west = pair
+    for region in pair:
+        limit(region, 500 * KEY_BYTES, policy)
+    carrier, logins = Carrier(west, east), names("login", 20)
+    fill(east, logins)
+    exchange(east.store, west.store)
+    for turn in range(20):
+        for region in pair:
+            advance(region, 1000)
+        west("mget", *logins)
+        carrier.carry()
+        fill(east, names(f"p{turn}:", 50))
+    assert (east("exists", *logins), east("dbsize")) == (20, 500)
+
+
+def test_a_key_is_reported_once_a_period_and_only_while_it_is_used(pair: list[Region]) -> None:
+    east, west = pair
+    limit(west, "1gb", "allkeys-lru")
+    carrier = Carrier(west, east)
+    west("set", "key", 1)
+    advance(west, 1000)
+    west.run("get key / get key / get missing")
+    assert carrier.carry() == b"\3key\5"
+    advance(west, 1000)
+    west("exists", "key")
+    assert carrier.carry() == b""
+    assert west("object", "idletime", "key") == 1
+    west.host.call(west.host.eviction.evictor.merge_uses, b"\3key\5\x7ftruncated")
+    assert west("object", "idletime", "key") == 0
+
+    long = [key * 125 for key in names("k", 200)]
+    fill(west, long)
+    advance(west, 1000)
+    west("mget", *long)
+    assert 64 << 10 <= len(carrier.carry()) < 66 << 10

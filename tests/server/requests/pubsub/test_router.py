@@ -8,10 +8,19 @@ import pytest
 
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived
 from everwrite.server.replication.protocol.features import Feature
-from everwrite.server.replication.protocol.messages import Published, Subscriptions
+from everwrite.server.replication.protocol.messages import Published, RouteCounts, Subscriptions, WatchRoutes
 from everwrite.server.requests.pubsub import router as routing
 from everwrite.server.requests.pubsub.router import Router
-from everwrite.server.requests.pubsub.topics import CHANNEL, FLUSH, PATTERN, REGIONAL, SHARD, TRACKING, Publication
+from everwrite.server.requests.pubsub.topics import (
+    CHANNEL,
+    FLUSH,
+    PATTERN,
+    REGIONAL,
+    SHARD,
+    TRACKING,
+    USES,
+    Publication,
+)
 from tests.support import replication
 from tests.support.replication import Network, errors, messages, one_region, regions_of
 
@@ -20,13 +29,14 @@ class Node(replication.Node):
     """A node with a router, unless its name is in `OLD`. `heard`: the messages that have come."""
 
     OLD: Sequence[str] = ()
+    FEATURES = Feature.PUBSUB | Feature.REMOTE_USE
 
     def boot(self) -> None:
         super().boot()
         self.heard: list[Publication] = []
         self.router = Router(self.identity.region, self.replicator.hubs)
         if self.name not in self.OLD:
-            self.replicator.features.own = Feature.PUBSUB.value
+            self.replicator.features.own = self.FEATURES.value
             self.replicator.pubsub = self.router
 
     def perform(self, effects: list[Effect]) -> None:
@@ -180,3 +190,58 @@ def test_a_recovered_message_is_heard_once(order):
         leader.publish(message)
         network.run(0.1)
         assert other.payloads() == [b"done"] * 2
+
+
+def counted_elsewhere(node):
+    return sum(each.count((CHANNEL, b"c")) for each in node.router.elsewhere)
+
+
+def test_the_counts_of_other_regions_are_exact_and_survive_a_gateway():
+    network = regions_of(2)
+    nodes = network.nodes
+    for name, change in (("eu-a", 1), ("eu-b", 4), ("ap-a", 10), ("eu-b", -2)):
+        nodes[name].subscribe(CHANNEL, b"c", change)
+        network.run(0.2)
+    assert [counted_elsewhere(nodes[name]) for name in ("us-a", "us-b", "eu-a", "ap-b")] == [13, 13, 10, 3]
+    nodes["eu-a"].halt()
+    network.run(3)
+    assert [counted_elsewhere(nodes[name]) for name in ("us-a", "us-b")] == [12, 12]
+
+
+@pytest.mark.parametrize(("topology", "names"), [("hub: b", "abd"), ("hierarchical: b, a; c, d", "abcd")])
+def test_counts_and_uses_pass_through_hubs(topology, names):
+    network = Network(topology=topology)
+    for name in names[:-2]:
+        network.cut(name, names[-1])
+    first, *_, last = nodes = [network.add(name, sorted({*names} - {name})) for name in names]
+    last.subscribe(CHANNEL, b"c", 5)
+    network.run(4)
+    first.publish((CHANNEL, b"c", b"message"))
+    first.publish((USES, b"", b"keys"))
+    last.subscribe(CHANNEL, b"c", -2)
+    network.run(0.3)
+    assert last.payloads() == [b"message", b"keys"]
+    assert [counted_elsewhere(node) for node in nodes[:-1]] == [3] * (len(names) - 1)
+
+    def traffic():
+        return [len(messages(node, kind)) for node in nodes for kind in (Subscriptions, RouteCounts, WatchRoutes)]
+
+    before = traffic()
+    network.run(3)
+    assert traffic() == before
+    last.halt()
+    network.run(1)
+    assert counted_elsewhere(first) == 0
+    last.boot()
+    last.subscribe(CHANNEL, b"c")
+    network.run_until(lambda: counted_elsewhere(first) == 1)
+
+
+def test_a_release_without_remote_use_is_sent_nothing_new(monkeypatch):
+    monkeypatch.setattr(Node, "FEATURES", Feature.PUBSUB)
+    network = Network(topology="hub: us")
+    network.cut("eu", "ap")
+    _, eu, _ = (network.add(name, sorted({"us", "eu", "ap"} - {name})) for name in ("us", "eu", "ap"))
+    network.run(4)
+    eu.publish((USES, b"", b"keys"))
+    assert messages(eu, WatchRoutes) == messages(eu, Published) == []
