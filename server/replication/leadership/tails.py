@@ -48,6 +48,10 @@ def minority_tails(
                 holders = {
                     node for node in {*members} - silent if reports[node].position(seal.origin, part) >= seal.cut
                 }
+                if not holders and silent == {leader}:
+                    # Release 0.3 can have taken the cut from a key state, so that no prefix reaches it.
+                    known = {node: reports[node].known or {} for node in {*members} - silent}
+                    holders = {node for node, each in known.items() if each.get(seal.origin, 0) >= seal.cut}
                 if (silent or holders) and len(holders | silent & {leader}) < quorum_of(len(members)):
                     found.append(Tail(members, part, frozenset(holders)))
     return found

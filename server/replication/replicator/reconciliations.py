@@ -367,7 +367,7 @@ class Reconciliations:
         self._look_at = now + COMMIT_INTERVAL
         for work, payload, awaited in waiting:
             if now >= work.began + UNSEALABLE_SECONDS and (exempt := self.unsealable(work.link)):
-                # The seal has to wait for this bootstrap. Its cut will cover these writes, through `known`.
+                # The seal has to wait for this bootstrap. Its cut will cover these writes, through `prefixes`.
                 awaited.writes = [each for each in awaited.writes if each[2] & ~exempt]
             outcome = gate.pursue(now, awaited)
             if outcome is None and now < work.began + HOLD_SECONDS:

@@ -46,3 +46,9 @@ def test_partitions_that_serve_keep_their_reports_when_others_are_won():
     assert takeover.reports == {"q": other}
     takeover.keep(0b100)
     assert takeover.reports_by_election() == [(0b100, {"q": other})]
+
+
+def test_a_cut_that_release_0_3_took_from_a_key_state_does_not_block_reads():
+    reports = {node: Report(SETS.all, {X: CUT if node == "h" else 40}, {X: 40}) for node in "yhpq"}
+    [tail] = minority_tails(SETS, {Seal(X, 10, CUT, 100): SETS.all}, reports, SETS.all, {X: 40}, NODES)
+    assert tail.holders == {"h"}
