@@ -539,6 +539,7 @@ class Database(StoreMapping, MutableMapping[bytes, bytes]):
         raises `SiblingsError` when one is read, until somebody writes it that has seen them (`siblings`, `resolve`).
         "custom": as siblings; for servers, which have a handler resolve them. Stores that exchange changes should have
         the same policies, but hold the same whatever they are, and what was written under another one stays readable.
+        "delete-wins": as "lww", but deleting a key of any type also removes concurrent updates made under this policy.
         Raises ConfigError for other names.
         """
         siblings.set_policies(self, policies)

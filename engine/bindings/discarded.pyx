@@ -3,14 +3,14 @@
 from typing import NamedTuple
 
 from everwrite.crdt.state cimport KIND_JSON, KIND_STRING
-from everwrite.keys.conflicts cimport RULE_EXPIRY, RULE_LWW, RULE_REPLACE, RULE_TYPE
+from everwrite.keys.conflicts cimport RULE_DELETE, RULE_EXPIRY, RULE_LWW, RULE_REPLACE, RULE_TYPE
 from everwrite.replica.store cimport Store
 from everwrite.util.coding cimport Reader, Slice, get_slice, get_u8, get_u64, reader_left, reader_of, slice_of
 
 from everwrite.bindings.contents import decoded_content
 from everwrite.crdt.kinds import KIND_NAMES
 
-RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace"}
+RULE_NAMES = {RULE_LWW: "lww", RULE_TYPE: "type", RULE_EXPIRY: "expiry", RULE_REPLACE: "replace", RULE_DELETE: "delete"}
 # Rules of writes that a seal has voided: those known to be committed, and the others.
 LOST, ROLLBACK = "lost", "rollback"
 VOID_RULES = (LOST, ROLLBACK)
@@ -19,7 +19,7 @@ VOID_RULES = (LOST, ROLLBACK)
 class Discarded(NamedTuple):
     """What a join has discarded of a key, or hidden.
 
-    `rule`: "lww", "type", "expiry", "replace", `LOST` or `ROLLBACK`.
+    `rule`: "lww", "type", "expiry", "replace", "delete", `LOST` or `ROLLBACK`.
     `kind`: of what lost; `winner` and `loser`: origin and timestamp of
     the writes, with the `value` and the `loser_value` that they wrote: None for a delete, or another kind than strings.
     `at_ms`: when this store joined them, in Unix time. `content`: what the key held of another kind than strings, for

@@ -4,9 +4,9 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI, KIND_NONE,
-    KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Collection, Row, head_context_dict,
-    head_deadline, is_type_kind, row_fraction, row_live, rows_sum, wide_t,
+    KIND_BITS, KIND_BOUNDED, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_MAP, KIND_MAX, KIND_MIN, KIND_MULTI,
+    KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, Collection, Row, head_context_dict,
+    head_count, head_deadline, head_find, is_type_kind, row_fraction, row_live, rows_sum, wide_t,
 )
 from everwrite.keys.registers cimport extreme_shown, op_register_load
 from everwrite.keys.siblings cimport op_siblings
@@ -102,6 +102,8 @@ def why(Store store not None, bytes key not None):
         if what == KIND_STRING:
             by_rows = live and (not written or newest.timestamp > head.dot.timestamp)
             visible = _dot(newest) if by_rows else _dot(head.dot)
+            if head_count(&head, KIND_BITS):
+                written, visible = True, _dot(head_find(&head, KIND_BITS).newest)
         answer = {
             "key": key,
             "type": KIND_NAMES[what],

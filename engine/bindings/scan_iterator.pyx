@@ -8,8 +8,8 @@ from libc.string cimport memcpy
 cimport cython
 
 from everwrite.crdt.state cimport (
-    KIND_MULTI, KIND_STRING, SPACE_USER, head_count, head_decode, head_expired, head_free, head_init, head_is_plain,
-    head_kind, head_plain_value,
+    KIND_BITS, KIND_MULTI, KIND_STRING, SPACE_USER, head_count, head_decode, head_expired, head_free, head_init,
+    head_is_plain, head_kind, head_plain_value,
 )
 from everwrite.keys.strings cimport op_get
 from everwrite.replica.store cimport Store
@@ -258,7 +258,9 @@ cdef class Scan:
                 return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
             if head_expired(&self.head, now_ms):
                 return 0
-            if self.store.keyspace.has_policies and head_count(&self.head, KIND_MULTI):
+            if head_count(&self.head, KIND_BITS) or (
+                self.store.keyspace.has_policies and head_count(&self.head, KIND_MULTI)
+            ):
                 # Who only wants keys needn't choose between siblings.
                 status = op_get(self.store.keyspace, slice_of(key.data + 1, key.size - 1), &value)
                 if status == Status.ERR_SIBLINGS and not self.with_values:

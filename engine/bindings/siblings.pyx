@@ -10,7 +10,7 @@ from typing import NamedTuple
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Vector, vector_free, vector_init, vector_load
 from everwrite.crdt.state cimport row_live
-from everwrite.keys.keyspace cimport POLICY_CUSTOM, POLICY_LWW, POLICY_SIBLINGS, SetFlag
+from everwrite.keys.keyspace cimport POLICY_CUSTOM, POLICY_DELETE_WINS, POLICY_LWW, POLICY_SIBLINGS, SetFlag
 from everwrite.keys.siblings cimport op_sibling_write, op_siblings
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice
@@ -20,7 +20,7 @@ from everwrite.util.status cimport Status
 from everwrite.errors import Behind, ConfigError
 from everwrite.util.choices import parse_choice
 
-POLICIES = {"lww": POLICY_LWW, "siblings": POLICY_SIBLINGS, "custom": POLICY_CUSTOM}
+POLICIES = {"lww": POLICY_LWW, "siblings": POLICY_SIBLINGS, "custom": POLICY_CUSTOM, "delete-wins": POLICY_DELETE_WINS}
 
 
 class Sibling(NamedTuple):
@@ -40,7 +40,7 @@ class Siblings(NamedTuple):
 
 
 def set_policies(Store store not None, policies):
-    """What becomes of registers written concurrently: "lww", "siblings" or "custom", by prefix.
+    """Set the conflict policies, which are names of `POLICIES`, by prefix.
 
     See `Database.set_policies`. Raises ConfigError for any other.
     """
@@ -56,6 +56,19 @@ def set_policies(Store store not None, policies):
     store.keyspace.policies = buckets
     store.keyspace.has_policies = True
     store.unlock()
+
+
+def set_peers(Store store not None, *, bint other_regions, bint older_release):
+    """Tell the store whether other regions write its keys, and whether some peer lacks the feature `merge_rules`."""
+    with nogil:
+        store.lock()
+    store.keyspace.has_other_regions, store.keyspace.has_older_peers = other_regions, older_release
+    store.unlock()
+
+
+def has_older_peers(Store store not None):
+    """The `older_release` that `set_peers` was last given."""
+    return store.keyspace.has_older_peers
 
 
 def siblings(Store store not None, bytes key not None):

@@ -248,6 +248,8 @@ cdef bint _needs_version_2(Slice body) noexcept nogil:
     cdef size_t i
     if change_parse(body, &change) < 0:
         return False
+    if change.basis:
+        return True
     cdef Reader r = reader_of(change.parts)
     while part_next(&r, &part) == 1:
         if part.tag == PART_EDIT or part.tag == PART_REPLACEMENT:
@@ -266,10 +268,10 @@ cdef bint _needs_version_2(Slice body) noexcept nogil:
     return False
 
 
-cdef bint _has_fraction(const Row* rows, size_t count) noexcept nogil:
+cdef bint _rows_need_version_2(const Row* rows, size_t count) noexcept nogil:
     cdef size_t i
     for i in range(count):
-        if rows[i].fraction or rows[i].floor_fraction:
+        if rows[i].fraction or rows[i].floor_fraction or rows[i].basis:
             return True
     return False
 
@@ -278,8 +280,9 @@ cdef bint _head_needs_version_2(Slice stored) noexcept nogil:
     cdef Head head
     head_init(&head)
     cdef bint newer = head_decode(&head, stored) >= 0 and (
-        _has_fraction(head.rows, head.size)
+        _rows_need_version_2(head.rows, head.size)
         or head.replacement.dot.timestamp != 0
+        or head.deleted.timestamp != 0
         or (head.collection_count and head.collections[head.collection_count - 1].kind >= KIND_STREAM)
     )
     head_free(&head)
@@ -289,7 +292,7 @@ cdef bint _head_needs_version_2(Slice stored) noexcept nogil:
 cdef bint _field_has_fraction(Slice stored) noexcept nogil:
     cdef Element element
     element_init(&element)
-    cdef bint found = element_decode(&element, stored) >= 0 and _has_fraction(element.rows, element.row_count)
+    cdef bint found = element_decode(&element, stored) >= 0 and _rows_need_version_2(element.rows, element.row_count)
     element_free(&element)
     return found
 

@@ -17,6 +17,7 @@ cdef enum ChangeFlag:
     CHANGE_FULL_STATE = 1
     CHANGE_PART = 2            # with it: a part of a full state, see parts.pyx
     KNOWN_CHANGE_FLAGS = 3
+    CHANGE_STAMPED = 4         # alone: a delta with a stamp; `change_parse` clears it
 
 cdef enum PartTag:
     PART_REGISTER = 1
@@ -32,6 +33,7 @@ cdef enum PartTag:
     PART_DECIMAL_COUNTER = 11  # a counter with a fraction; `part_next` reports it as PART_COUNTER
     PART_EDIT = 12             # writes the register: the value of the write `over`, with patches; only as first part
     PART_REPLACEMENT = 13      # the origin's updates of the key since `after` have replaced it
+    PART_BOUNDED_EXPIRY = 20   # `part_next` reports it as PART_EXPIRY, with IF_GREATER or IF_LESS as its flags
 
 cdef enum RegisterFlag:
     REGISTER_TOMBSTONE = 1
@@ -48,6 +50,8 @@ cdef struct Change:
     Dot dot                    # names this update
     uint64_t previous          # the origin's update of this key before this one; 0: none
     Slice key                  # space byte + key
+    uint64_t basis             # 0: it has no stamp; see keys/delete_wins.pxd
+    Dot deleted                # the newest winning delete that its writer had seen, or its own dot if it is one
     Slice parts
     Slice body                 # all of it
 
@@ -56,7 +60,7 @@ cdef struct Part:
     int tag
     uint8_t flags
     # Register, edit: the write that this one replaces; replacement: the newest that its writer had seen; deadline over:
-    # which one.
+    # which one; bounded expiry: the update whose TTL it was compared with.
     Dot over
     uint64_t after
     Slice value                # of an edit: its patches
@@ -92,6 +96,13 @@ cdef inline int change_parse(Slice body, Change* change) noexcept nogil:
     change.dot.timestamp = get_u64(&r)
     change.previous = get_u64(&r)
     change.key = get_slice(&r)
+    change.basis = change.deleted.origin = change.deleted.timestamp = 0
+    if change.flags == ChangeFlag.CHANGE_STAMPED:
+        change.flags = 0
+        change.basis = get_u64(&r)
+        change.deleted.timestamp = get_varint(&r)
+        change.deleted.origin = get_u64(&r) if change.deleted.timestamp else 0
+        r.failed |= change.basis == 0 or not change.deleted.timestamp <= change.basis <= change.dot.timestamp
     if r.failed or change.flags & ~ChangeFlag.KNOWN_CHANGE_FLAGS or change.flags == ChangeFlag.CHANGE_PART:
         return Status.ERR_DECODE
     if change.key.size < 1 or change.key.size > <size_t>MAX_KEY + 1:
@@ -144,11 +155,13 @@ cdef Dot dot_at(const uint8_t* dots, size_t index) noexcept nogil
 cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil
 
 cdef int put_change(Buffer* into, uint8_t flags, Dot dot, uint64_t previous, Slice key) noexcept nogil
+cdef int put_stamp(Buffer* header, uint64_t basis, Dot deleted) noexcept nogil   # a buffer with only a delta's header
 cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexcept nogil
 cdef int put_edit(Buffer* into, Dot over, const Patch* patches, size_t count) noexcept nogil
 cdef int put_replacement(Buffer* into, Dot over, uint64_t after) noexcept nogil
 cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept nogil
 cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil
+cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound, Dot over) noexcept nogil
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil
 cdef int put_deadline_over(Buffer* into, Dot over) noexcept nogil
 cdef int put_floors(Buffer* into, const Row* rows, size_t size) noexcept nogil   # of the live rows; nothing when none

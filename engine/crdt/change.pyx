@@ -6,59 +6,16 @@ from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.json_format cimport json_name_valid, json_text_of
 from everwrite.crdt.positions cimport position_valid
 from everwrite.crdt.state cimport (
-    CREATION_NAME,
-    DECIMAL_ROW,
-    GIVEN_NAME,
-    KIND_BOUNDED,
-    KIND_JSON,
-    KIND_MAP,
-    KIND_SEQUENCE,
-    KIND_STREAM,
-    KINDS_WITH_ROWS,
-    USED_NAME,
-    ELEMENT_KINDS,
-    MAX_KEY,
-    MAX_VALUE,
-    ContextWalk,
-    Element,
-    Head,
-    Row,
-    context_next,
-    context_walk,
-    element_decode,
-    element_free,
-    element_init,
-    element_value_size,
-    head_context,
-    head_decode,
-    head_find,
-    head_free,
-    head_init,
-    is_element_kind,
-    row_live,
+    BITS_NAME, BITS_WORD, CREATION_NAME, DECIMAL_ROW, ELEMENT_KINDS, GIVEN_NAME, IF_FIRST, IF_GREATER, IF_LESS,
+    KINDS_WITH_ROWS, KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_SEQUENCE, KIND_SORTED_SET,
+    KIND_STREAM, MAX_KEY, MAX_VALUE, USED_NAME, ContextWalk, Element, Head, Row, context_next, context_walk,
+    element_decode, element_free, element_init, element_value_size, head_context, head_decode, head_find, head_free,
+    head_init, is_element_kind, row_live,
 )
 from everwrite.crdt.stream_format cimport stream_name_valid
 from everwrite.util.coding cimport (
-    Buffer,
-    Reader,
-    Slice,
-    get_bytes,
-    get_slice,
-    get_u8,
-    get_u16,
-    get_u64,
-    get_varint,
-    load_u64,
-    put_slice,
-    put_u8,
-    put_u16,
-    put_u64,
-    put_varint,
-    reader_left,
-    reader_of,
-    slice_compare,
-    slice_of,
-    store_varint,
+    Buffer, Reader, Slice, get_bytes, get_slice, get_u16, get_u64, get_u8, get_varint, load_u32_big, load_u64,
+    put_slice, put_u16, put_u64, put_u8, put_varint, reader_left, reader_of, slice_compare, slice_of, store_varint,
 )
 from everwrite.util.fixed_point cimport FIXED_ONE, get_fraction
 from everwrite.util.status cimport Status
@@ -86,12 +43,16 @@ cdef inline bint _value_fits(int kind, Slice value) noexcept nogil:
     cdef int size = element_value_size(kind)
     if kind == KIND_JSON and json_text_of(value).size == 0:
         return False
+    if kind in (KIND_SORTED_SET, KIND_FIELD_TTL) and value.size == <size_t>size + 1:
+        return IF_GREATER <= value.data[size] <= IF_FIRST
     return value.size <= MAX_VALUE if size < 0 else value.size == <size_t>size
 
 
 cdef bint _name_fits(int kind, Slice name) noexcept nogil:
     if kind == KIND_BOUNDED:
         return name.size == CREATION_NAME or name.size == USED_NAME or name.size == GIVEN_NAME
+    if kind == KIND_BITS:
+        return name.size == BITS_NAME and <uint64_t>load_u32_big(name.data) * BITS_WORD < MAX_VALUE
     if kind == KIND_STREAM:
         return name.size <= MAX_KEY and stream_name_valid(name)
     if kind == KIND_JSON:
@@ -127,8 +88,13 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.fraction = get_fraction(r) | DECIMAL_ROW
     elif part.tag == PartTag.PART_FLOORS:
         _floors(r, part)
-    elif part.tag == PartTag.PART_EXPIRY:
-        part.deadline = <int64_t>get_u64(r)
+    elif part.tag == PartTag.PART_EXPIRY or part.tag == PartTag.PART_BOUNDED_EXPIRY:
+        part.deadline, part.flags = <int64_t>get_u64(r), 0
+        if part.tag == PartTag.PART_BOUNDED_EXPIRY:
+            part.tag, part.flags = PartTag.PART_EXPIRY, get_u8(r)
+            part.over.origin = get_u64(r)
+            part.over.timestamp = get_u64(r)
+            r.failed |= part.flags != IF_GREATER and part.flags != IF_LESS
         if part.deadline < 0:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_DEADLINE_OVER:
@@ -291,7 +257,7 @@ cdef Dot dot_at(const uint8_t* dots, size_t index) noexcept nogil:
 cdef void floor_at(const uint8_t* floors, size_t index, Row* row) noexcept nogil:
     cdef const uint8_t* at = floors + index * 24
     row.origin = load_u64(at)
-    row.context = row.seen = 0
+    row.context = row.seen = row.basis = 0
     row.counter = 0
     row.total = 0
     row.floor = load_u64(at + 8)
@@ -306,6 +272,12 @@ cdef int put_dot(Buffer* into, Dot dot) noexcept nogil:
 
 cdef int put_change(Buffer* into, uint8_t flags, Dot dot, uint64_t previous, Slice key) noexcept nogil:
     return put_u8(into, flags) | put_dot(into, dot) | put_u64(into, previous) | put_slice(into, key)
+
+
+cdef int put_stamp(Buffer* header, uint64_t basis, Dot deleted) noexcept nogil:
+    header.data[0] = <uint8_t>ChangeFlag.CHANGE_STAMPED
+    cdef int failed = put_u64(header, basis) or put_varint(header, deleted.timestamp)
+    return failed or (put_u64(header, deleted.origin) if deleted.timestamp else 0)
 
 
 cdef int put_register(Buffer* into, uint8_t flags, Dot over, Slice value) noexcept nogil:
@@ -344,6 +316,11 @@ cdef int put_counter(Buffer* into, int64_t total, uint64_t fraction) noexcept no
 
 cdef int put_expiry(Buffer* into, int64_t deadline) noexcept nogil:
     return put_u8(into, PartTag.PART_EXPIRY) | put_u64(into, <uint64_t>deadline)
+
+
+cdef int put_bounded_expiry(Buffer* into, int64_t deadline, int bound, Dot over) noexcept nogil:
+    cdef int failed = put_u8(into, PartTag.PART_BOUNDED_EXPIRY) or put_u64(into, <uint64_t>deadline)
+    return failed or put_u8(into, <uint8_t>bound) or put_dot(into, over)
 
 
 cdef int put_seen(Buffer* into, const Dot* dots, size_t count) noexcept nogil:
@@ -449,6 +426,7 @@ cdef int change_validate(Slice body, bint state, uint64_t* newest) noexcept nogi
             newest[0] = max(newest[0], max(head.rows[i].context, max(head.rows[i].counter, head.rows[i].seen)))
         if head.has_register:
             newest[0] = max(newest[0], head.dot.timestamp)
+        newest[0] = max(newest[0], head.deleted.timestamp)
         head_free(&head)
     return status
 

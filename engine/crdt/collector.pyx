@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 from libc.string cimport memcmp
 
 from everwrite.crdt.clock cimport (
-    Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
+    Dot, Vector, vector_covers, vector_dict, vector_free, vector_init, vector_load, vector_raise,
 )
 from everwrite.crdt.partitions cimport leaf_set_free, leaf_set_has, leaf_set_load
 from everwrite.crdt.placement cimport PlacementRule
@@ -180,6 +180,7 @@ cdef class Collector(CompactionFilter):
     cdef int _look_at_head(self, Slice key, BlockCache cache) noexcept nogil:
         cdef bint changed = False
         cdef int status = Status.OK
+        cdef Dot deleted = self.head.deleted
         if self._is_settled():
             changed = self._drop_totals(self.head.rows, self.head.size) != 0
             if self.head.has_expiry and head_deadline(&self.head) == 0:
@@ -197,8 +198,12 @@ cdef class Collector(CompactionFilter):
         if status < 0:
             return status
         changed |= status | self._drop_rows()
+        if deleted.timestamp and vector_covers(&self.horizon, deleted.origin, deleted.timestamp):
+            # Every update that it defeats has arrived.
+            self.head.deleted, changed = Dot(0, 0), True
         if not (
             self.head.has_register or self.head.has_expiry or self.head.size or self.head.collection_count
+            or self.head.deleted.timestamp
         ):
             return Collected.DROPPED
         if not changed:
@@ -239,6 +244,8 @@ cdef class Collector(CompactionFilter):
             if row.seen and vector_covers(&self.horizon, row.origin, row.seen):
                 row.seen = 0
                 changed = True
+            if row.basis and vector_covers(&self.horizon, row.origin, row.context):
+                row.basis, changed = 0, True
             if not _is_redundant(&self.head, row, &self.horizon):
                 self.head.rows[kept] = row[0]
                 kept += 1

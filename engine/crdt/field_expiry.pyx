@@ -4,8 +4,8 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.clock cimport dot_compare
 from everwrite.crdt.state cimport (
-    KIND_FIELD_TTL, KIND_MAP, SPACE_FIELD_EXPIRY, Collection, Element, Head, collection_key, element_decode,
-    element_free, element_init, element_key, element_live, head_count, head_find, head_kind,
+    IF_GREATER, IF_LESS, KIND_FIELD_TTL, KIND_MAP, SPACE_FIELD_EXPIRY, Collection, Element, Head, collection_key,
+    element_decode, element_free, element_init, element_key, element_live, head_count, head_find, head_kind,
 )
 from everwrite.storage.lsm cimport Lsm, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_init, walk_next
@@ -45,10 +45,19 @@ cdef void _release(Lookup* lookup) noexcept nogil:
 
 
 cdef int64_t ttl_deadline(const Element* ttl) noexcept nogil:
-    if ttl.size == 0 or ttl.dots[ttl.size - 1].value.size != 8:
-        return 0
-    # Another store may have sent any number.
-    return max(<int64_t>load_u64(ttl.dots[ttl.size - 1].value.data), <int64_t>1)
+    cdef int64_t given, held = 0
+    cdef Slice value
+    cdef int condition
+    cdef size_t i
+    for i in range(ttl.size):
+        value = ttl.dots[i].value
+        if value.size < 8:
+            return 0
+        # Another store may have sent any number.
+        given, condition = max(<int64_t>load_u64(value.data), <int64_t>1), value.data[8] if i and value.size > 8 else 0
+        if not condition or (condition == IF_GREATER and given > held) or (condition == IF_LESS and given < held):
+            held = given
+    return held
 
 
 cdef int64_t field_deadline(Lsm lsm, Slice key, Slice name, const Element* field) noexcept nogil:

@@ -38,6 +38,7 @@ cdef int join_row(Row* mine, const Row* theirs, uint64_t here, uint64_t there) n
     )
     cdef bint floor = theirs.floor > mine.floor
     cdef bint seen = theirs.seen > mine.seen
+    mine.basis = theirs.basis if context else mine.basis
     mine.context = theirs.context if context else mine.context
     mine.counter = theirs.counter if counter else mine.counter
     mine.total = theirs.total if counter else mine.total

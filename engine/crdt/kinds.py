@@ -18,6 +18,7 @@ KIND_NAMES = (
     "stream",
     "",  # field TTLs are no type
     "json",
+    "",  # bit writes are part of a string
 )
 KIND_NUMBERS = {name: number for number, name in enumerate(KIND_NAMES) if name}
 TYPE_NAMES = tuple(KIND_NUMBERS)[1:]

@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcpy
 
-from everwrite.crdt.state cimport Element, Row, row_live
+from everwrite.crdt.state cimport IF_GREATER, IF_LESS, Element, Row, row_live
 from everwrite.util.coding cimport Slice, load_u64, store_u64
 
 cdef extern from "<float.h>" nogil:
@@ -36,7 +36,7 @@ cdef inline double held_finite(double score) noexcept nogil:
 
 cdef inline double score_of(Slice value) noexcept nogil:
     """A score as a value holds it, little-endian. What isn't a number, which only strangers send, counts as 0."""
-    cdef double score = score_of_bits(load_u64(value.data)) if value.size == SCORE_SIZE else 0.0
+    cdef double score = score_of_bits(load_u64(value.data)) if value.size >= SCORE_SIZE else 0.0
     return score + 0.0 if score == score else 0.0
 
 
@@ -53,12 +53,26 @@ cdef inline double row_score(const Row* row) noexcept nogil:
     return held_finite(score_of_bits(<uint64_t>row.total) - score_of_bits(<uint64_t>row.floor_total))
 
 
+cdef inline double written_score(const Element* element) noexcept nogil:
+    """The score that the element's writes leave when they run in the order of their dots; 0 without any."""
+    cdef double score, held = 0.0
+    cdef Slice value
+    cdef int condition
+    cdef size_t i
+    for i in range(element.size):
+        value = element.dots[i].value
+        score, condition = score_of(value), value.data[<int>SCORE_SIZE] if i and value.size > SCORE_SIZE else 0
+        if not condition or (condition == IF_GREATER and score > held) or (condition == IF_LESS and score < held):
+            held = score
+    return held
+
+
 cdef inline double element_score(const Element* element) noexcept nogil:
-    """The newest score that was set, plus all increments: summed in the rows' order, so that equal rows show equally.
+    """The written score plus all increments: summed in the rows' order, so that equal rows show equally.
 
     A sum never leaves the finite numbers: it stays at the largest.
     """
-    cdef double base = score_of(element.dots[element.size - 1].value) if element.size else 0.0
+    cdef double base = written_score(element)
     cdef double sum = 0.0
     cdef size_t i
     for i in range(element.row_count):

@@ -44,15 +44,24 @@ cdef enum Kind:
     KIND_STREAM = 12
     KIND_FIELD_TTL = 13       # no type: TTLs of a map's fields; see field_expiry.pxd
     KIND_JSON = 14
-    KIND_LAST = 14
+    KIND_BITS = 15            # no type: bit writes of the string; see keys/bit_writes.pxd
+    KIND_LAST = 15
 
 cdef enum KindMask:
     # Bit k stands for kind k.
-    ELEMENT_KINDS = 0x7FFC
+    ELEMENT_KINDS = 0xFFFC
     KINDS_WITH_ROWS = 0x4408  # whose elements may hold counter rows: map, sorted set, JSON
 
+# When a score or expiry time replaces that of older, concurrent writes. An optional ninth byte of an element's value.
+cdef enum WriteCondition:
+    IF_GREATER = 1
+    IF_LESS = 2
+    IF_FIRST = 3
+
 cdef enum Limit:
-    ELEMENT_KIND_COUNT = 13
+    ELEMENT_KIND_COUNT = 14
+    BITS_WORD = 8             # bytes of a string that one element of KIND_BITS covers
+    BITS_NAME = 4
     CREATION_NAME = 16        # of a bounded counter's elements: see bounded_counters.pxd
     USED_NAME = 24
     GIVEN_NAME = 32
@@ -70,7 +79,7 @@ cdef inline bint is_element_kind(int kind) noexcept nogil:
 
 
 cdef inline bint is_type_kind(int kind) noexcept nogil:
-    return kind != Kind.KIND_FIELD_TTL
+    return kind != Kind.KIND_FIELD_TTL and kind != Kind.KIND_BITS
 
 
 cdef struct Row:
@@ -87,6 +96,13 @@ cdef struct Row:
     # What the totals have beyond their integers, in the units of fixed_point.pxd; the first with DECIMAL_ROW, or 0.
     uint64_t fraction
     uint64_t floor_fraction
+    uint64_t basis          # of the origin's newest update; 0: that was not stamped. See keys/delete_wins.pxd.
+
+
+cdef inline void reset_row(Row* row) noexcept nogil:
+    """Raise a row's floor to its counter."""
+    if row.counter > row.floor:
+        row.floor, row.floor_total, row.floor_fraction = row.counter, row.total, row.fraction & ~DECIMAL_ROW
 
 
 cdef inline int64_t row_fraction(const Row* row) noexcept nogil:
@@ -125,6 +141,7 @@ cdef struct Head:
     Dot expiry_dot
     int64_t deadline        # Unix ms; 0: no deadline
     Replacement replacement  # the newest; no element has a write of another one
+    Dot deleted             # the newest winning delete; timestamp 0: there is none
     bint has_lost
     Dot lost                # newest register write that lost to a concurrent one (diagnostics, local)
     int64_t field_deadline  # the earliest of the field TTLs, Unix ms; 0: there are none (derived, local)
@@ -189,6 +206,7 @@ cdef bint head_string_live(const Head* head) noexcept nogil
 cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expiry isn't looked at
 cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil
 cdef int64_t head_deadline(const Head* head) noexcept nogil      # the effective one; 0: none
+cdef Dot head_ttl_dot(const Head* head) noexcept nogil           # the update that has set or cleared it
 
 
 cdef inline bint head_is_cleared(const Head* head, int kind) noexcept nogil:

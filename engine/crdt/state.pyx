@@ -27,7 +27,7 @@ cdef enum HeadFlag:
     HAS_COLLECTIONS = 16
     HAS_LOST = 32
     HAS_REPLACEMENT = 64
-    KNOWN_HEAD_FLAGS = 127
+    HAS_DELETED = 128
     HAS_RANKS = 128        # of a collection's kind
 
 cdef enum RowFlag:
@@ -36,7 +36,8 @@ cdef enum RowFlag:
     HAS_SEEN = 4           # in heads only
     HAS_FRACTION = 8
     HAS_FLOOR_FRACTION = 16
-    KNOWN_ROW_FLAGS = 31
+    HAS_BASIS = 32         # in heads only
+    KNOWN_ROW_FLAGS = 63
 
 
 # ---- rows ----
@@ -145,6 +146,8 @@ cdef int _encode_rows(const Row* rows, size_t size, bint with_context, Buffer* i
             flags |= RowFlag.HAS_FRACTION
         if rows[i].floor and rows[i].floor_fraction:
             flags |= RowFlag.HAS_FLOOR_FRACTION
+        if rows[i].basis and with_context:
+            flags |= RowFlag.HAS_BASIS
         failed |= put_u64(into, rows[i].origin)
         failed |= put_u8(into, flags)
         if with_context:
@@ -161,6 +164,8 @@ cdef int _encode_rows(const Row* rows, size_t size, bint with_context, Buffer* i
             failed |= put_u64(into, rows[i].fraction & ~DECIMAL_ROW)
         if flags & RowFlag.HAS_FLOOR_FRACTION:
             failed |= put_u64(into, rows[i].floor_fraction)
+        if flags & RowFlag.HAS_BASIS:
+            failed |= put_u64(into, rows[i].basis)
     return Status.ERR_MEMORY if failed else Status.OK
 
 
@@ -178,7 +183,7 @@ cdef int _decode_rows(
         flags = get_u8(r)
         if r.failed or flags & ~RowFlag.KNOWN_ROW_FLAGS or (i and origin <= previous):
             return Status.ERR_DECODE
-        if flags & RowFlag.HAS_SEEN and not with_context:
+        if flags & (RowFlag.HAS_SEEN | RowFlag.HAS_BASIS) and not with_context:
             return Status.ERR_DECODE
         previous = origin
         row = rows_insert(rows, size, capacity, origin)
@@ -198,6 +203,8 @@ cdef int _decode_rows(
             row.fraction = get_fraction(r) | DECIMAL_ROW
         if flags & RowFlag.HAS_FLOOR_FRACTION:
             row.floor_fraction = get_fraction(r)
+        if flags & RowFlag.HAS_BASIS:
+            row.basis = get_u64(r)
     return Status.ERR_DECODE if r.failed else Status.OK
 
 
@@ -371,7 +378,7 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     cdef Row* row
     cdef int status
     head_clear(head)
-    if r.failed or flags & ~HeadFlag.KNOWN_HEAD_FLAGS:
+    if r.failed:
         return Status.ERR_DECODE
     if flags & HeadFlag.HAS_REGISTER:
         head.has_register = True
@@ -387,6 +394,8 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
     if flags & HeadFlag.HAS_REPLACEMENT:
         head.replacement.dot = _get_dot(&r)
         head.replacement.after = get_u64(&r)
+    if flags & HeadFlag.HAS_DELETED:
+        head.deleted = _get_dot(&r)
     if flags & HeadFlag.HAS_COLLECTIONS:
         status = _decode_collections(head, &r)
         if status < 0:
@@ -419,6 +428,8 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         flags |= HeadFlag.HAS_LOST
     if head.replacement.dot.timestamp:
         flags |= HeadFlag.HAS_REPLACEMENT
+    if head.deleted.timestamp:
+        flags |= HeadFlag.HAS_DELETED
     if head.collection_count:
         flags |= HeadFlag.HAS_COLLECTIONS
     if not (
@@ -429,6 +440,7 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         and head.rows[0].counter == 0
         and head.rows[0].floor == 0
         and head.rows[0].seen == 0
+        and head.rows[0].basis == 0
     ):
         flags |= HeadFlag.HAS_ROWS
     failed = put_u8(into, flags)
@@ -441,6 +453,8 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
         failed |= _put_dot(into, head.lost)
     if flags & HeadFlag.HAS_REPLACEMENT:
         failed |= _put_dot(into, head.replacement.dot) | put_u64(into, head.replacement.after)
+    if flags & HeadFlag.HAS_DELETED:
+        failed |= _put_dot(into, head.deleted)
     if flags & HeadFlag.HAS_COLLECTIONS:
         failed |= _encode_collections(head, into)
     if flags & HeadFlag.HAS_ROWS:
@@ -457,7 +471,7 @@ cdef bint head_string_live(const Head* head) noexcept nogil:
     for i in range(head.size):
         if row_live(&head.rows[i]):
             return True
-    return False
+    return head_count(head, Kind.KIND_BITS) != 0
 
 
 cdef int head_kind(const Head* head) noexcept nogil:
@@ -477,12 +491,12 @@ cdef int head_kind(const Head* head) noexcept nogil:
         if dot_compare(head.dot, best) > 0:
             best = head.dot
     for i in range(head.collection_count):
-        if not is_type_kind(head.collections[i].kind):
+        if head.collections[i].kind == Kind.KIND_FIELD_TTL:
             continue
         if head.collections[i].count and dot_compare(head.collections[i].newest, best) > 0:
             best = head.collections[i].newest
             kind = head.collections[i].kind
-    return kind
+    return Kind.KIND_STRING if kind == Kind.KIND_BITS else kind
 
 
 cdef int64_t head_deadline(const Head* head) noexcept nogil:
@@ -490,6 +504,10 @@ cdef int64_t head_deadline(const Head* head) noexcept nogil:
     if not head.has_expiry or (head.has_register and dot_compare(head.expiry_dot, head.dot) < 0):
         return 0
     return head.deadline
+
+
+cdef Dot head_ttl_dot(const Head* head) noexcept nogil:
+    return head.expiry_dot if head.has_expiry and dot_compare(head.expiry_dot, head.dot) > 0 else head.dot
 
 
 cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:
@@ -523,6 +541,8 @@ cdef int element_value_size(int kind) noexcept nogil:
         return 8
     if kind == Kind.KIND_HYPERLOGLOG:
         return REGISTERS_BYTES
+    if kind == Kind.KIND_BITS:
+        return 2 * BITS_WORD
     return -1
 
 

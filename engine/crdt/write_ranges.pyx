@@ -69,7 +69,7 @@ cdef class WriteRanges:
             body = get_slice(&r)
             blank = change_parse(body, &change) == Status.OK and self.has(placement, change.dot, change.key)
             if blank:
-                body.size -= change.parts.size
+                body.size = change.key.data + change.key.size - body.data
             if put_slice(out, body) != 0:
                 return Status.ERR_MEMORY
             if blank:

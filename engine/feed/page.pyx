@@ -18,13 +18,15 @@ from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score, score_of
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_LAST, KIND_MAP, KIND_MULTI, KIND_NONE,
-    KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, SPACE_USER, Element, Head, element_decode,
-    element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, show, show_element,
+    KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_FLAG, KIND_HYPERLOGLOG, KIND_JSON, KIND_LAST, KIND_MAP, KIND_MULTI,
+    KIND_NONE, KIND_SEQUENCE, KIND_SET, KIND_SORTED_SET, KIND_STREAM, KIND_STRING, SPACE_USER, Element, Head,
+    element_decode, element_live, head_count, head_deadline, head_kind, head_live_kinds, head_string_live, show_element,
 )
 from everwrite.crdt.stream_format cimport STREAM_ENTRY, StreamId, load_id
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.feed.json_changes cimport document_text, edited_values
+from everwrite.keys.bit_writes cimport show_with_bits
+from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.registers cimport extreme_shown
 from everwrite.replica.store cimport Store
@@ -47,7 +49,7 @@ cdef tuple TYPES = tuple(
 cdef enum:
     FULL_STATE_BYTES_MAX = 1 << 20
     COLLECTIONS = 1 << KIND_SET | 1 << KIND_MAP | 1 << KIND_SORTED_SET | 1 << KIND_SEQUENCE | 1 << KIND_STREAM
-    TYPE_KINDS = (2 << KIND_LAST) - 1 - (1 << KIND_FIELD_TTL)
+    TYPE_KINDS = (2 << KIND_LAST) - 1 - (1 << KIND_FIELD_TTL) - (1 << KIND_BITS)
     # What an event and an element count for, beside their bytes.
     EVENT_BYTES = 64
     ELEMENT_BYTES = 16
@@ -115,6 +117,9 @@ cdef class Page:
             if checksum in self.previewed and not _newest_ahead(head, &self.position):
                 del self.previewed[checksum]
         if change.flags & CHANGE_FULL_STATE:
+            self._note_preview()
+            return self._emit_whole(kind)
+        if is_defeated(head, change) and not self._is_later(head.deleted):
             self._note_preview()
             return self._emit_whole(kind)
         _read_effects(change, &does)
@@ -339,6 +344,10 @@ cdef class Page:
         cdef Part part
         cdef dict elements = {}
         cdef dict ttls = {}
+        # A stamped write may also be gone because an earlier delete, collected by now, has defeated it.
+        cdef bint is_history = change.dot.timestamp > self.floor and (
+            not change.basis or self._is_later(self.keys.head.deleted)
+        )
         if change.dot.timestamp <= self.floor:
             self._note_preview(self.floor)
         while part_next(&r, &part) == 1:
@@ -353,7 +362,7 @@ cdef class Page:
                 elements[_shown_name(kind, part.name)] = None
             elif (
                 part.kind == kind and part.flags == ELEMENT_WRITE
-                and (change.dot.timestamp > self.floor or self._element_changes_later())
+                and (is_history or self._element_changes_later())
                 and not _has_dot(&self.keys.element, change.dot)
             ):
                 # Whatever removed this write had seen it, and so follows it in the log.
@@ -419,6 +428,8 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
             does.counts = True
         elif part.tag == PART_EXPIRY:
             does.sets_ttl, does.deadline = True, part.deadline
+        elif part.tag == PART_ELEMENT and part.kind == KIND_BITS:
+            does.counts = True
         elif part.tag == PART_ELEMENT:
             does.named_kinds |= 1 << _type_of(part.kind)
             if part.flags:
@@ -478,9 +489,8 @@ cdef bint _has_dot(const Element* element, Dot dot) noexcept:
 
 
 cdef bytes _string_of(Keyspace keys):
-    cdef Head* head = &keys.head
-    cdef Slice value = empty_slice()
-    check(show(head.has_register and not head.tombstone, head.dot, head.value, head.rows, head.size, keys.text, &value))
+    cdef Slice value
+    check(show_with_bits(keys, &value))
     return slice_bytes(value)
 
 

@@ -14,6 +14,7 @@ cdef enum Rule:
     RULE_TYPE = 2          # of kinds written concurrently the one with the newest write shows
     RULE_EXPIRY = 3        # a deadline was reached somewhere, while others had taken it away or moved it
     RULE_REPLACE = 4       # of two concurrent replacements of a whole key the newer one
+    RULE_DELETE = 5        # a delete has won over concurrent updates
 
 cdef enum:
     # Of notes that nobody has taken yet. Beyond, conflicts are only counted.
@@ -45,8 +46,9 @@ cdef int note_register(
 # The kinds of the loaded key that don't show any more since another one was written concurrently. `known`: they were
 # noted before, so that only what the change has added to them is new.
 cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* change, bint known) noexcept nogil
-# `content`: what a losing replacement, whose newest write is `loser`, had written to the loaded key.
-cdef int note_replaced(Keyspace keys, int kind, Dot loser, Slice content) noexcept nogil
+# `content`: what a losing replacement or defeated origin, whose newest write is `loser`, wrote to the loaded key.
+cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice content) noexcept nogil
+cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil
 # A write of a path of the loaded JSON document has lost. Its value is its content; empty if that is too large.
 cdef int note_path(Keyspace keys, const Written* winner, const Written* loser) noexcept nogil
 cdef int kinds_alive(const Head* head) noexcept nogil     # how many kinds have something alive

@@ -13,9 +13,10 @@ from everwrite.crdt.change cimport CHANGE_FULL_STATE, PART_ELEMENT, Change, Part
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.join cimport Seen
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_JSON, KIND_LAST, KIND_MULTI, KIND_SET, KIND_STRING, SHOWN_BYTES, SPACE_USER, Head, head_count,
-    head_deadline, head_find, head_kind, head_string_live, is_type_kind, rows_sum, show, wide_t,
+    KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_LAST, KIND_MULTI, KIND_SET, KIND_STRING, SPACE_USER, Head, head_count,
+    head_deadline, head_find, head_kind, head_string_live, is_type_kind, rows_sum, wide_t,
 )
+from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.elements cimport kind_content, put_written, sweep_kinds
 from everwrite.keys.json_conflicts cimport put_json_edits
 from everwrite.keys.keyspace cimport Keyspace, Notes
@@ -63,7 +64,6 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
     cdef int status = Status.OK
     cdef int kind
     cdef int i
-    cdef char text[SHOWN_BYTES]
     cdef wide_t total
     cdef Written winner
     cdef Written loser
@@ -74,7 +74,9 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
         # Also of a counter, which has no register.
         if rows_sum(head.rows, head.size, &total, &loser.dot) and dot_compare(loser.dot, string.dot) > 0:
             string.dot = loser.dot
-        status = show(not string.deleted, head.dot, head.value, head.rows, head.size, text, &string.value)
+        status = show_with_bits(keys, &string.value)
+        if head_count(head, KIND_BITS) and dot_compare(head_find(head, KIND_BITS).newest, string.dot) > 0:
+            string.dot = head_find(head, KIND_BITS).newest
         string.deleted = False
         if status < 0:
             return status
@@ -111,11 +113,17 @@ cdef int note_kinds(Notes* notes, Keyspace keys, int64_t now_ms, const Change* c
     return min(status, 0)
 
 
-cdef int note_replaced(Keyspace keys, int kind, Dot loser, Slice content) noexcept nogil:
+cdef int note_discarded(Keyspace keys, int rule, int kind, Dot loser, Slice content) noexcept nogil:
     cdef bint cut = content.size > CONTENT_BYTES_MAX or (kind == KIND_JSON and content.size == 0)
-    cdef Written won = Written(keys.head.replacement.dot, True, slice_of(NULL, 0))
+    cdef Dot winner = keys.head.deleted if rule == RULE_DELETE else keys.head.replacement.dot
+    cdef Written won = Written(winner, True, slice_of(NULL, 0))
     cdef Written lost = Written(loser, False, won.value if cut else content)
-    return _note(&keys.notes, buffer_slice(&keys.key), RULE_REPLACE, kind, keys.clock.now_ms(), &won, &lost, cut)
+    return _note(&keys.notes, buffer_slice(&keys.key), rule, kind, keys.clock.now_ms(), &won, &lost, cut)
+
+
+cdef int note_defeated_register(Keyspace keys, const Head* head, Dot delete) noexcept nogil:
+    cdef Written won = Written(delete, True, slice_of(NULL, 0)), lost = written_in(head)
+    return _note(&keys.notes, buffer_slice(&keys.key), RULE_DELETE, KIND_STRING, keys.clock.now_ms(), &won, &lost)
 
 
 cdef int note_path(Keyspace keys, const Written* winner, const Written* loser) noexcept nogil:
@@ -157,7 +165,7 @@ cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) no
     notes.standing.size = 0
     notes.counts[<int>KIND_STRING] = head_string_live(head)
     if notes.counts[<int>KIND_STRING]:
-        status = _put_string(head, &notes.standing)
+        status = _put_string(keys, &notes.standing)
         if status < 0:
             return status
     notes.ends[<int>KIND_STRING] = notes.standing.size
@@ -175,16 +183,16 @@ cdef int note_standing(Notes* notes, Keyspace keys, Dot over, int64_t now_ms) no
     return min(status, 0)
 
 
-cdef int _put_string(const Head* head, Buffer* into) noexcept nogil:
+cdef int _put_string(Keyspace keys, Buffer* into) noexcept nogil:
     """The dot of the newest write of a string, a counter's included, and what it shows."""
+    cdef const Head* head = &keys.head
     cdef Written string = written_in(head)
-    cdef char text[SHOWN_BYTES]
     cdef wide_t total
     cdef Dot dot
     cdef int status
     if rows_sum(head.rows, head.size, &total, &dot) and (string.deleted or dot_compare(dot, string.dot) > 0):
         string.dot = dot
-    status = show(not string.deleted, head.dot, head.value, head.rows, head.size, text, &string.value)
+    status = show_with_bits(keys, &string.value)
     if status >= 0:
         status = put_bytes(into, &string.dot, sizeof(Dot)) | put_bytes(into, string.value.data, string.value.size)
     return min(status, 0)

@@ -12,6 +12,7 @@ from everwrite.util.coding cimport Slice
 
 # A local update of the loaded key: delta_begin, put_* parts into `delta`, delta_end.
 cdef int delta_begin(Keyspace keys) noexcept nogil
+cdef int delta_begin_delete(Keyspace keys) noexcept nogil  # of one that wins over concurrent, stamped updates
 cdef int delta_end(Keyspace keys) noexcept nogil
 cdef int put_large_register(Keyspace keys, Slice value) noexcept nogil
 
@@ -21,7 +22,7 @@ cdef int put_element(
     Keyspace keys, int kind, Slice name, uint8_t flags, Slice value, int64_t total, bint removes
 ) noexcept nogil
 # Write a tombstone to the key that `begin` named, whether or not anything is there; 1.
-cdef int put_tombstone(Keyspace keys) noexcept nogil
+cdef int put_tombstone(Keyspace keys, bint may_win=*) noexcept nogil
 # Remove what was observed of the key that `begin` named, as an eviction; 1.
 cdef int put_eviction(Keyspace keys) noexcept nogil
 # After the removal of a key was too large for one change: reset the increments of its elements in changes of their own,

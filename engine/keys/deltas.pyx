@@ -5,7 +5,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 from everwrite.crdt.change cimport (
     ELEMENT_FRACTION, ELEMENT_TOTAL, ELEMENT_WRITE, PART_ELEMENT, PART_FLOORS, REGISTER_EXPIRED, REGISTER_TOMBSTONE,
     Change, change_parse, put_change, put_clear, put_deadline_over, put_dot, put_element_reset, put_expiry,
-    put_floor_fraction, put_floor_list, put_floors, put_register, put_seen,
+    put_floor_fraction, put_floor_list, put_floors, put_register, put_seen, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
 from everwrite.crdt.partitions cimport leaf_set_has
@@ -15,6 +15,7 @@ from everwrite.crdt.state cimport (
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
+from everwrite.keys.delete_wins cimport stamp_delta, stamps_writes
 from everwrite.keys.elements cimport cover_elements
 from everwrite.keys.increment_hints cimport lacks_increments
 from everwrite.keys.keyspace cimport Keyspace
@@ -33,6 +34,14 @@ cdef enum:
 
 
 cdef int delta_begin(Keyspace keys) noexcept nogil:
+    return _begin_update(keys, False)
+
+
+cdef int delta_begin_delete(Keyspace keys) noexcept nogil:
+    return _begin_update(keys, True)
+
+
+cdef int _begin_update(Keyspace keys, bint wins) noexcept nogil:
     cdef Dot dot
     cdef uint64_t previous = head_context(&keys.head, keys.own_origin)
     cdef int status
@@ -48,7 +57,10 @@ cdef int delta_begin(Keyspace keys) noexcept nogil:
     dot.timestamp = keys.clock.tick()
     keys.delta.size = 0
     keys.large.size = 0
-    return put_change(&keys.delta, 0, dot, previous, buffer_slice(&keys.key))
+    status = put_change(&keys.delta, 0, dot, previous, buffer_slice(&keys.key))
+    if wins:
+        return status or put_stamp(&keys.delta, dot.timestamp, dot)
+    return status or (stamp_delta(keys, dot) if stamps_writes(keys) else Status.OK)
 
 
 cdef int delta_end(Keyspace keys) noexcept nogil:
@@ -150,7 +162,7 @@ cdef int reset_increments(Keyspace keys, Slice key) noexcept nogil:
 cdef int _put_clears(Keyspace keys, int mask, bint deletes) noexcept nogil:
     cdef size_t start = keys.delta.size
     cdef int status = _put_element_resets(keys, mask, GROUP_BYTES_LIMIT)
-    if deletes and keys.delta.size > start:
+    if deletes and keys.delta.size > start and not keys.delete_wins(keys.loaded_key()):
         # The fields are being counted. Concurrent increments survive a delete, and must still expire.
         mask &= ~(1 << Kind.KIND_FIELD_TTL)
     if mask and status == Status.OK:
@@ -207,7 +219,7 @@ cdef int put_removals(Keyspace keys, int keep) noexcept nogil:
         status = put_deadline_over(&keys.delta, keys.head.expiry_dot)
         if keys.expired:
             status |= _put_lifetime_floor(keys)
-    if keep != Kind.KIND_STRING and head_string_live(&keys.head):
+    if keep != Kind.KIND_STRING and keep != Kind.KIND_BITS and head_string_live(&keys.head):
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(
                 &keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice()
@@ -256,10 +268,11 @@ cdef bint takes_updates(Keyspace keys) noexcept nogil:
     )
 
 
-cdef int put_tombstone(Keyspace keys) noexcept nogil:
-    # Concurrent updates survive a delete, and must still expire.
-    cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) else 0
-    cdef int status = delta_begin(keys)
+cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
+    cdef bint wins = may_win and keys.delete_wins(keys.loaded_key())
+    # Otherwise concurrent updates survive the delete, and must still expire.
+    cdef int64_t deadline = head_deadline(&keys.head) if takes_updates(keys) and not wins else 0
+    cdef int status = delta_begin_delete(keys) if wins else delta_begin(keys)
     if status == Status.OK:
         status = put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
     if status == Status.OK:

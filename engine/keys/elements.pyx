@@ -43,7 +43,7 @@ cdef int _cover(Keyspace keys, uint64_t origin, uint64_t timestamp) noexcept nog
     if row == NULL:
         return Status.ERR_MEMORY
     if row.context < timestamp:
-        row.context = timestamp
+        row.context, row.basis = timestamp, 0   # its updates are stable
     return Status.OK
 
 
@@ -241,7 +241,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     status = status or join_element(&keys.element, keys.head.rows, keys.head.size, &keys.their_element, seen)
     if status < 0:
         return status
-    if status & CONFLICT:
+    if status & CONFLICT and kind != Kind.KIND_BITS:
         keys.conflicts_add_remove += 1
     ended = _is_ended(keys, kind) if keys.element.size else 0
     if ended < 0:

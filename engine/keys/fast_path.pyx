@@ -10,8 +10,8 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers, vector_raise
 from everwrite.crdt.databases cimport count_reserved
 from everwrite.crdt.digest cimport DigestKey, counter_item, digest_key, leaf_replace, no_sum, register_item
 from everwrite.crdt.state cimport (
-    ANEW_COUNTER_BYTES, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER, PLAIN_TOMBSTONE,
-    SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
+    ANEW_COUNTER_BYTES, KIND_BITS, KIND_MULTI, PLAIN_BYTES, PLAIN_COUNTER, PLAIN_COUNTER_BYTES, PLAIN_REGISTER,
+    PLAIN_TOMBSTONE, SPACE_USER, Sum, head_count, head_decode, head_expired, head_is_plain, head_plain_value,
 )
 from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport begins_anew_in
@@ -84,7 +84,10 @@ cdef int get_short(Keyspace keys, Slice key, uint64_t key_hash, bint cached_only
         return fault_corrupt(b"key state", 0, b"the head of a key can't be decoded")
     if keys.head.has_expiry and head_expired(&keys.head, keys.clock.now_ms()):
         return 0
-    if keys.head.field_deadline or (keys.has_policies and head_count(&keys.head, KIND_MULTI)):
+    if keys.head.collection_count and (
+        keys.head.field_deadline or head_count(&keys.head, KIND_BITS)
+        or (keys.has_policies and head_count(&keys.head, KIND_MULTI))
+    ):
         return Status.WOULD_BLOCK
     found = keys.show_string(&keys.head, value)
     return fault_key(found, key) if found < 0 else found
@@ -96,7 +99,7 @@ cdef int _find_plain(
     """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, that origin's, in memory, and to be written."""
     cdef Slice stored
     cdef int found
-    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY:
+    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY or keys.delete_wins(key):
         return Status.WOULD_BLOCK
     room[0] = <uint8_t>SPACE_USER
     memcpy(&room[1], key.data, key.size)
@@ -179,7 +182,7 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
     cdef Plain plain
     cdef Part part
     if (
-        change.flags or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
+        change.flags or change.basis or change.key.data[0] != SPACE_USER or change.previous >= change.dot.timestamp
         or change.dot.origin == keys.own_origin or part_next(&r, &part) != 1 or reader_left(&r)
         or part.tag != PART_REGISTER or part.value.size > SHORT_VALUE
         or not (part.flags == 0 or (part.flags == REGISTER_TOMBSTONE and part.value.size == 0))

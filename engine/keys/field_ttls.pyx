@@ -44,26 +44,28 @@ cdef int op_field_deadline(Keyspace keys, Slice key, Slice field, int64_t* deadl
     return <int>deadline_ms[0] if deadline_ms[0] < 0 else status
 
 
-cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadline_ms) noexcept nogil:
+cdef int op_field_expire_at(Keyspace keys, Slice key, Slice field, int64_t deadline_ms, int bound=0) noexcept nogil:
     cdef int64_t current = 0
     cdef int status = op_field_deadline(keys, key, field, &current)
     if status <= 0 or (current == 0 and deadline_ms == 0):
         return status
     status = delta_begin(keys)
     if status == Status.OK:
-        status = put_field_ttl(keys, field, deadline_ms)
+        status = put_field_ttl(keys, field, deadline_ms, bound if keys.uses_merge_rules(key) else 0)
     if status == Status.OK:
         status = delta_end(keys)
     return status if status < 0 else 1
 
 
-cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms) noexcept nogil:
-    cdef uint8_t value[8]
+cdef int put_field_ttl(Keyspace keys, Slice field, int64_t deadline_ms, int bound=0) noexcept nogil:
+    cdef uint8_t value[9]
+    cdef Slice written = slice_of(value, 9 if bound else 8)
     cdef int found = keys.load_element(KIND_FIELD_TTL, field) if keys.head.field_deadline or deadline_ms else 0
     if found < 0 or not (found or deadline_ms):
         return found
     store_u64(value, <uint64_t>deadline_ms)
-    return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, slice_of(value, 8), 0, True)
+    value[8] = <uint8_t>bound
+    return put_element(keys, KIND_FIELD_TTL, field, ELEMENT_WRITE if deadline_ms else 0, written, 0, True)
 
 
 cdef int put_field_end(Keyspace keys, Slice field) noexcept nogil:

@@ -7,10 +7,10 @@ from everwrite.crdt.clock cimport Dot
 from everwrite.crdt.digest cimport element_item, no_sum, sum_add
 from everwrite.crdt.join cimport Seen, seen_covers
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, KINDS_WITH_ROWS, LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER,
-    SPACE_RANK, SPACE_USER, Collection, ContextWalk, Element, Kind, Row, collection_key, context_next, context_walk,
-    element_decode, element_encode, element_free, element_has_increments, element_init, element_live, head_collection,
-    head_count, head_encode, head_find, head_is_cleared, row_live,
+    KINDS_WITH_ROWS, LEVELS_CLEARED, SPACE_ELEMENT, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_ORDER, SPACE_RANK,
+    SPACE_USER, Collection, ContextWalk, Element, Kind, collection_key, context_next, context_walk, element_decode,
+    element_encode, element_free, element_has_increments, element_init, element_live, head_collection, head_count,
+    head_encode, head_find, head_is_cleared, reset_row,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.increment_hints cimport lacks_increments
@@ -25,17 +25,16 @@ from everwrite.util.status cimport Status, fault_corrupt
 
 cdef enum:
     RANKED_KINDS = 1 << Kind.KIND_SORTED_SET | 1 << Kind.KIND_SEQUENCE | 1 << Kind.KIND_STREAM | 1 << Kind.KIND_JSON
-    DEFERRED_KINDS = RANKED_KINDS | 1 << Kind.KIND_SET | 1 << Kind.KIND_MAP | 1 << Kind.KIND_FIELD_TTL
+    DEFERRED_KINDS = (
+        RANKED_KINDS | 1 << Kind.KIND_SET | 1 << Kind.KIND_MAP | 1 << Kind.KIND_FIELD_TTL | 1 << Kind.KIND_BITS
+    )
 
 
 cdef bint reset_element(Element* element) noexcept nogil:
-    cdef Row* row
     cdef size_t i
     element.size = 0
     for i in range(element.row_count):
-        row = &element.rows[i]
-        if row_live(row):
-            row.floor, row.floor_total, row.floor_fraction = row.counter, row.total, row.fraction & ~DECIMAL_ROW
+        reset_row(&element.rows[i])
     return element.row_count != 0
 
 

@@ -2,8 +2,8 @@
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.change cimport put_expiry
-from everwrite.crdt.state cimport head_deadline, head_kind
+from everwrite.crdt.change cimport put_bounded_expiry, put_expiry
+from everwrite.crdt.state cimport head_deadline, head_kind, head_ttl_dot
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_eviction, put_tombstone, reset_increments
 from everwrite.keys.fast_path cimport delete_quick
 from everwrite.keys.keyspace cimport Keyspace
@@ -21,18 +21,26 @@ cdef int64_t op_count(Keyspace keys) noexcept nogil:
 
 cdef int op_delete(Keyspace keys, Slice key) noexcept nogil:
     cdef int status = delete_quick(keys, key, 0)
-    return status if status != Status.WOULD_BLOCK else _delete(keys, key)
+    return status if status != Status.WOULD_BLOCK else _delete(keys, key, True)
 
 
-cdef int _delete(Keyspace keys, Slice key) noexcept nogil:
+cdef int op_clear(Keyspace keys, Slice key) noexcept nogil:
+    return _delete(keys, key, False)
+
+
+cdef int _delete(Keyspace keys, Slice key, bint may_win) noexcept nogil:
     cdef int status, kind = keys.begin(key)
     # Also if the key or all its fields have expired: another replica may have extended a TTL, and would bring it back.
     if kind < 0 or not head_kind(&keys.head):
         return kind
-    status = put_tombstone(keys)
+    status = put_tombstone(keys, may_win)
     if status == Status.ERR_TOO_LARGE and not keys.log.grouping:
-        status = reset_increments(keys, key) or put_tombstone(keys)
+        status = reset_increments(keys, key) or put_tombstone(keys, may_win)
     return status if kind else min(status, 0)
+
+
+cdef int op_delete_unseen(Keyspace keys, Slice key) noexcept nogil:
+    return min(keys.begin(key) or put_tombstone(keys), 0) if keys.is_shared(key) else 0
 
 
 cdef int op_evict(Keyspace keys, Slice key) noexcept nogil:
@@ -45,14 +53,17 @@ cdef int op_evict(Keyspace keys, Slice key) noexcept nogil:
     return status if kind else min(status, 0)
 
 
-cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms) noexcept nogil:
+cdef int op_expire_at(Keyspace keys, Slice key, int64_t deadline_ms, int bound=0) noexcept nogil:
     cdef int status
     if deadline_ms <= keys.clock.now_ms():
-        return _delete(keys, key)
+        return _delete(keys, key, True)
     status = keys.begin(key)
     if status <= 0:
         return status
-    status = delta_begin(keys) | put_expiry(&keys.delta, deadline_ms)
+    if bound and keys.uses_merge_rules(key):
+        status = delta_begin(keys) or put_bounded_expiry(&keys.delta, deadline_ms, bound, head_ttl_dot(&keys.head))
+    else:
+        status = delta_begin(keys) | put_expiry(&keys.delta, deadline_ms)
     if status == Status.OK:
         status = delta_end(keys)
     return status if status < 0 else 1

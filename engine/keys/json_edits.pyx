@@ -279,7 +279,7 @@ cdef class JsonDocument(JsonView):
         """
         cdef const ElementDot* write
         cdef const Row* row
-        cdef Row own = Row(0, 0, 0, 0, 0, 0, 0, 0, 0)
+        cdef Row own = Row(0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
         self.reload()
         self.check(self.keys.load_element(KIND_JSON, bytes_slice(node.name)))
         write = self.winner(b"" if node.parent is None else node.parent.hidden)

@@ -13,6 +13,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_get
+from everwrite.crdt.databases cimport REGION_TAG_MASK, database_of
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
@@ -41,6 +42,7 @@ cdef enum Policy:
     POLICY_LWW = 1         # the newest write shows, alone
     POLICY_SIBLINGS = 2    # all of them do
     POLICY_CUSTOM = 3      # so they do, and whoever reads them makes one value of them
+    POLICY_DELETE_WINS = 4  # as POLICY_LWW, but a delete wins over concurrent updates of any type
 
 
 cdef struct ExpiredTotals:
@@ -149,6 +151,8 @@ cdef class Keyspace:
     # that a policy may change at any time. None: this store's user knows of no policies, and the kinds are apart.
     cdef Buckets policies
     cdef bint has_policies
+    cdef bint has_other_regions
+    cdef bint has_older_peers           # which cannot decode stamps, bit writes and conditions
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
     cdef bint defers_clears             # the store's user calls `op_free`; see freeing.pxd
     cdef bint all_freed                 # it is known to have no work
@@ -202,6 +206,8 @@ cdef class Keyspace:
     cdef Buffer expiry_key
     cdef Buffer encoded_old          # the value that SET ... GET replaced
     cdef Buffer stream_record
+    cdef Buffer bitmap                  # a string with its bit writes
+    cdef Buffer defeated                # dots: origins that this merge defeats, and up to which update
     cdef char text[SHOWN_BYTES]         # a counter as decimal text
     cdef Notes notes                    # of what joins have discarded
     cdef Claims claims                  # None: races are not detected
@@ -264,11 +270,25 @@ cdef class Keyspace:
     cdef bint includes(self, uint64_t origin, uint64_t timestamp) noexcept nogil
     cdef int begin(self, Slice key) noexcept nogil  # its Kind, expiry applied
     cdef int kind_of(self, Slice key, Head* head) noexcept nogil  # of any decoded head, field TTLs applied
-    # As op_get, of a decoded head that hasn't expired.
+    # As op_get, of a decoded head that hasn't expired. One with bit writes must be the loaded key's.
     cdef int show_string(self, const Head* head, Slice* value) noexcept nogil
 
     cdef inline bint keeps_siblings(self, Slice key) noexcept nogil:
-        return self.has_policies and self.policies.level(key) >= Policy.POLICY_SIBLINGS
+        return self.has_policies and Policy.POLICY_SIBLINGS <= self.policies.level(key) <= Policy.POLICY_CUSTOM
+
+    cdef inline bint delete_wins(self, Slice key) noexcept nogil:
+        return (
+            self.has_policies and self.policies.level(key) == Policy.POLICY_DELETE_WINS
+            and not self.has_older_peers and not database_of(key) & REGION_TAG_MASK
+        )
+
+    cdef inline bint is_shared(self, Slice key) noexcept nogil:
+        """Whether other regions may write the key, too."""
+        return self.has_other_regions and not database_of(key) & REGION_TAG_MASK
+
+    cdef inline bint uses_merge_rules(self, Slice key) noexcept nogil:
+        """Whether updates of the key record their bits and conditions, so that concurrent ones can merge."""
+        return self.is_shared(key) and not self.has_older_peers
 
     cdef inline int begin_as(self, Slice key, int kind) noexcept nogil:
         """As `begin`, but ERR_WRONG_TYPE when the key holds something else than a `kind`."""

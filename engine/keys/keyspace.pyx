@@ -17,6 +17,7 @@ from everwrite.crdt.state cimport (
     head_is_cleared, head_kind, show,
 )
 from everwrite.crdt.write_ranges cimport WriteRanges
+from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.change_log cimport ChangeLog
 from everwrite.keys.freeing cimport reset_element
 from everwrite.storage.lsm cimport pin_init, pin_release
@@ -141,6 +142,8 @@ cdef class Keyspace:
         cdef int kind = self.kind_of(self.loaded_key(), &self.head) if head == &self.head else head_kind(head)
         if kind != Kind.KIND_STRING:
             return Status.ERR_WRONG_TYPE if kind > 0 else kind
+        if head == &self.head and head.collection_count:
+            return show_with_bits(self, value)
         return show(
             head.has_register and not head.tombstone, head.dot, head.value, head.rows, head.size, self.text, value
         )
@@ -210,6 +213,8 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.exported)
     action(&keys.increment_hints)
     action(&keys.stream_record)
+    action(&keys.bitmap)
+    action(&keys.defeated)
     action(&keys.sizes.records)
     action(&keys.notes.taken)
     action(&keys.notes.standing)

@@ -17,12 +17,13 @@ from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, Collection, Replacement,
     Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_expired, head_kind, head_row, put_expiry_key,
+    head_decode, head_encode, head_expired, head_kind, head_row, put_expiry_key, reset_row,
 )
 from everwrite.keys.claims cimport CLAIM_NX, CLAIM_POP
 from everwrite.keys.conflicts cimport (
-    Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
+    RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
+from everwrite.keys.delete_wins cimport defeat_after, defeat_before_delta, defeat_before_state, is_defeated
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
 from everwrite.keys.expired_tally cimport tally_head
 from everwrite.keys.freeing cimport defer_resets
@@ -30,7 +31,7 @@ from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
-from everwrite.keys.replacements cimport discard_replacement
+from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.size_log cimport SizeFlag, SizeRecord, describe_head, log_size
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
 from everwrite.util.coding cimport Reader, Slice, buffer_slice, reader_left, reader_of, slice_of, store_u64
@@ -40,6 +41,10 @@ from everwrite.util.status cimport Status
 
 cdef enum:
     PREFETCHED_PARTS = 16
+    # The parts of which the newest wins. Those of a defeated change must not displace a survivor.
+    COMPETING_PARTS = (
+        1 << PART_REGISTER | 1 << PART_EDIT | 1 << PART_EXPIRY | 1 << PART_DEADLINE_OVER | 1 << PART_REPLACEMENT
+    )
     PREFETCHED_BYTES_MIN = 128  # of a change's parts: a few elements have no cache misses to overlap
 
 
@@ -76,7 +81,7 @@ cdef int _check_guards(Keyspace keys, const Change* change) noexcept nogil:
 
 
 cdef bint lacks_base(Keyspace keys, const Change* change) noexcept nogil:
-    return is_edit(change) and (
+    return is_edit(change) and not is_defeated(&keys.head, change) and (
         not keys.head.has_register or keys.head.tombstone or dot_compare(keys.head.dot, edit_base(change)) != 0
     )
 
@@ -113,7 +118,9 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
     if change.flags & CHANGE_FULL_STATE:
         status = _merge_full(keys, change)
     else:
-        status = _merge_delta(keys, change)
+        status = (defeat_before_delta(keys, change) if change.basis else Status.OK) or _merge_delta(keys, change)
+    if status >= 0:
+        status = defeat_after(keys, change)
     if status >= 0 and keys.notes.json_losers.size:
         status = note_json_losers(keys, change)
     if status >= 0 and keys.head.collection_count:
@@ -186,6 +193,8 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
         seen.dots = part.dots
         seen.dot_count = part.dot_count
         seen.vector = part.tag == PART_CLEAR
+        if is_defeated(&keys.head, change) and 1 << part.tag & COMPETING_PARTS:
+            continue
         if part.tag == PART_REGISTER:
             if part.flags & REGISTER_EXPIRED:
                 if not keys.head.has_register or dot_compare(keys.head.dot, part.over) <= 0:
@@ -198,11 +207,12 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
                 status = join_register(&keys.head, came.dot, came.deleted, came.value, part.over)
-                if status & CONFLICT and not own:
+                # Only a fold of bit writes has elements first, and concurrent folds lose nothing.
+                if status & CONFLICT and not own and first_element:
                     status = _note_lost(keys, &stood, &came)
         elif part.tag == PART_COUNTER:
             row.origin = change.dot.origin
-            row.context = row.seen = 0
+            row.context = row.seen = row.basis = 0
             row.counter = change.dot.timestamp
             row.total = part.total
             row.fraction = part.fraction
@@ -287,8 +297,8 @@ cdef int _patch_register(Keyspace keys, Reader patches) noexcept nogil:
 cdef int _delta_replacement(Keyspace keys, const Change* change, const Part* part) noexcept nogil:
     cdef Replacement loser = join_replacement(&keys.head, Replacement(change.dot, part.after))
     # The writer has deleted the replacement that it had seen. A delete can only leave field TTLs.
-    return discard_replacement(
-        keys, loser, 1 << KIND_FIELD_TTL if dot_compare(loser.dot, part.over) == 0 else ELEMENT_KINDS
+    return discard_writes(
+        keys, loser, 1 << KIND_FIELD_TTL if dot_compare(loser.dot, part.over) == 0 else ELEMENT_KINDS, RULE_REPLACE
     )
 
 
@@ -299,15 +309,17 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     cdef int status = Status.OK
     cdef size_t i
     element_clear(&keys.their_element)
-    if part.flags & ELEMENT_WRITE:
+    if part.flags & ELEMENT_WRITE and not is_defeated(&keys.head, change):
         status = element_add_dot(&keys.their_element, change.dot, part.value)
     if part.flags & ELEMENT_TOTAL:
         row.origin = change.dot.origin
-        row.context = row.seen = 0
+        row.context = row.seen = row.basis = 0
         row.counter = change.dot.timestamp
         row.total = part.total
         row.fraction = part.fraction
         row.floor = 0
+        if is_defeated(&keys.head, change):
+            reset_row(&row)
         status |= join_rows(
             &keys.their_element.rows, &keys.their_element.row_count, &keys.their_element.row_capacity, &row, 1
         )
@@ -375,7 +387,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = head_decode(&keys.theirs, part.value)
     if status < 0:
         return status
-    status = spell_out_context(keys)
+    status = defeat_before_state(keys) or spell_out_context(keys)
     if status < 0:
         return status
     elements = slice_of(r.at, reader_left(&r))
@@ -394,7 +406,7 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     loser = join_replacement(&keys.head, keys.theirs.replacement)
     # Unless both sides include the loser: then the winner's side has removed it, and so has the sweep.
     if loser.dot.timestamp > min(keys.key_context(loser.dot.origin), head_context(&keys.theirs, loser.dot.origin)):
-        status = discard_replacement(keys, loser, ELEMENT_KINDS)
+        status = discard_writes(keys, loser, ELEMENT_KINDS, RULE_REPLACE)
         if status < 0:
             return status
     held, came = written_in(&keys.head), written_in(&keys.theirs)

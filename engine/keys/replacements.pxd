@@ -14,7 +14,8 @@ from everwrite.util.coding cimport Slice
 
 
 # Remove the writes of `loser` from the loaded key's elements of the kinds in `mask`, and note them for the journal.
-cdef int discard_replacement(Keyspace keys, Replacement loser, int mask) noexcept nogil
+# `rule`: RULE_REPLACE, or RULE_DELETE, which also resets its increments.
+cdef int discard_writes(Keyspace keys, Replacement loser, int mask, int rule) noexcept nogil
 # Record that this store's updates of `key` since its timestamp `after`, a delete and then any writes, are one
 # replacement. They must all be in the atomic group that is open.
 cdef int op_end_replacement(Keyspace keys, Slice key, uint64_t after) noexcept nogil

@@ -4,13 +4,13 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport REGISTER_TOMBSTONE, put_dot, put_expiry, put_register, put_replacement
 from everwrite.crdt.clock cimport Dot, dot_compare
-from everwrite.crdt.join cimport Seen
+from everwrite.crdt.join cimport Seen, join_rows
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_JSON, ElementDot, Kind, Replacement, element_clear, element_decode, head_context, head_deadline,
-    head_kind, is_type_kind,
+    KIND_BOUNDED, KIND_JSON, Element, ElementDot, Kind, Replacement, Row, element_clear, element_decode, head_context,
+    head_deadline, head_kind, is_type_kind, reset_row, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
-from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, note_replaced
+from everwrite.keys.conflicts cimport CONTENT_BYTES_MAX, RULE_DELETE, note_discarded
 from everwrite.keys.deltas cimport delta_begin, delta_end
 from everwrite.keys.elements cimport merge_element
 from everwrite.keys.json_view cimport json_content
@@ -27,7 +27,7 @@ cdef struct Losses:
     Dot newest             # timestamp 0: there are none
 
 
-cdef int discard_replacement(Keyspace keys, Replacement loser, int mask) noexcept nogil:
+cdef int discard_writes(Keyspace keys, Replacement loser, int mask, int rule) noexcept nogil:
     cdef uint64_t add_remove = keys.conflicts_add_remove
     cdef Losses losses
     cdef int status = Status.OK
@@ -36,15 +36,16 @@ cdef int discard_replacement(Keyspace keys, Replacement loser, int mask) noexcep
     buffer_init(&losses.content)
     for i in range(keys.head.collection_count if loser.dot.timestamp else 0):
         kind = keys.head.collections[i].kind
-        if status < 0 or not (mask >> kind & 1 and keys.head.collections[i].count):
+        # A stream's count leaves out its consumer groups.
+        if status < 0 or not (mask >> kind & 1 and (keys.head.collections[i].count or kind == Kind.KIND_STREAM)):
             continue
         losses.content.size = losses.newest.timestamp = 0
         if kind == KIND_JSON and keys.notes.wanted:
             status = json_content(keys, &loser, CONTENT_BYTES_MAX, &losses.content)
         if status >= 0:
-            status = _discard_kind(keys, kind, loser, &losses)
+            status = _discard_kind(keys, kind, loser, rule == RULE_DELETE, &losses)
         if status >= 0 and losses.newest.timestamp and is_type_kind(kind):
-            status = note_replaced(keys, kind, losses.newest, buffer_slice(&losses.content))
+            status = note_discarded(keys, rule, kind, losses.newest, buffer_slice(&losses.content))
     buffer_free(&losses.dots)
     buffer_free(&losses.content)
     # An element that both replacements wrote is no add that won over a remove.
@@ -52,7 +53,7 @@ cdef int discard_replacement(Keyspace keys, Replacement loser, int mask) noexcep
     return status
 
 
-cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, Losses* losses) noexcept nogil:
+cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, bint resets, Losses* losses) noexcept nogil:
     cdef Walk walk
     cdef Slice name
     cdef int status = keys.walk_elements(kind, &walk)
@@ -65,8 +66,11 @@ cdef int _discard_kind(Keyspace keys, int kind, Replacement loser, Losses* losse
             status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
         else:
             status = _find_losses(keys, kind, name, loser, losses)
+        element_clear(&keys.their_element)
+        if status >= 0 and resets:
+            status = _find_reset(&keys.element, loser.dot, &keys.their_element)
         # The join also drops a bounded counter's amounts once their creation, which sorts first, is gone.
-        if status >= 0 and (losses.dots.size or kind == KIND_BOUNDED):
+        if status >= 0 and (losses.dots.size or keys.their_element.row_count or kind == KIND_BOUNDED):
             status = _remove_dots(keys, kind, name, buffer_slice(&losses.dots))
     walk_free(&walk, keys.lsm)
     return status
@@ -90,10 +94,19 @@ cdef int _find_losses(Keyspace keys, int kind, Slice name, Replacement loser, Lo
     return Status.ERR_MEMORY if failed else Status.OK
 
 
+cdef int _find_reset(const Element* element, Dot upto, Element* into) noexcept nogil:
+    """Give `into` the floor that resets an origin's increments of `element`, unless it has made later ones."""
+    cdef const Row* found = rows_find(element.rows, element.row_count, upto.origin)
+    if found == NULL or not found.floor < found.counter <= upto.timestamp:
+        return Status.OK
+    cdef Row row = found[0]
+    reset_row(&row)
+    return join_rows(&into.rows, &into.row_count, &into.row_capacity, &row, 1)
+
+
 cdef int _remove_dots(Keyspace keys, int kind, Slice name, Slice dots) noexcept nogil:
     cdef Seen seen = Seen(NULL, 0, dots.data, dots.size // sizeof(Dot), False, Dot(0, 0))
     cdef int status = keys.load_element(kind, name)
-    element_clear(&keys.their_element)
     return status if status <= 0 else merge_element(keys, kind, True, &seen)
 
 

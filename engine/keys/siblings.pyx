@@ -6,8 +6,9 @@ from libc.string cimport memcmp
 from everwrite.crdt.change cimport ELEMENT_WRITE, put_expiry
 from everwrite.crdt.clock cimport Dot, Vector, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
-    MAX_VALUE, Kind, element_add_dot, element_clear, head_deadline, head_string_live, row_live, rows_sum, show, wide_t,
+    MAX_VALUE, Kind, element_add_dot, element_clear, head_deadline, head_string_live, row_live, rows_sum, wide_t,
 )
+from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace, SetFlag
 from everwrite.util.coding cimport Slice, buffer_slice, empty_slice, put_bytes
@@ -40,10 +41,7 @@ cdef int _load_siblings(Keyspace keys, int kind) noexcept nogil:
             not keys.head.has_register or keys.head.tombstone or dot_compare(newest, dot) > 0
         ):
             dot = newest
-        status = show(
-            keys.head.has_register and not keys.head.tombstone, keys.head.dot, keys.head.value, keys.head.rows,
-            keys.head.size, keys.text, &shown,
-        )
+        status = show_with_bits(keys, &shown)
         if status >= 0:
             status = element_add_dot(&keys.element, dot, shown)
     return status if status < 0 else <int>keys.element.size

@@ -11,8 +11,8 @@ from everwrite.crdt.scores cimport (
     store_sortable,
 )
 from everwrite.crdt.state cimport (
-    KIND_SORTED_SET, MAX_KEY, SPACE_ORDER, Element, Row, collection_key, element_live, head_count, head_find,
-    rows_find, rows_insert,
+    IF_FIRST, IF_GREATER, IF_LESS, KIND_SORTED_SET, MAX_KEY, SPACE_ORDER, Element, Row, collection_key, element_live,
+    head_count, head_find, rows_find, rows_insert,
 )
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_removals,
@@ -43,10 +43,16 @@ cdef struct Record:
     size_t size
 
 
-cdef int _put_score(Keyspace keys, Slice member, double score) noexcept nogil:
-    cdef uint8_t value[8]
+cdef int _put_score(Keyspace keys, Slice member, double score, int flags) noexcept nogil:
+    cdef uint8_t value[SCORE_SIZE + 1]
+    cdef uint8_t condition = (
+        IF_GREATER if flags & SortedSetFlag.SCORE_GREATER else IF_LESS if flags & SortedSetFlag.SCORE_LESS
+        else IF_FIRST if flags & SortedSetFlag.SCORE_NEW else 0
+    )
+    cdef size_t size = SCORE_SIZE + (condition != 0 and keys.uses_merge_rules(keys.loaded_key()))
     store_score(value, score)
-    return put_element(keys, KIND_SORTED_SET, member, ELEMENT_WRITE, slice_of(value, SCORE_SIZE), 0, True)
+    value[<int>SCORE_SIZE] = condition
+    return put_element(keys, KIND_SORTED_SET, member, ELEMENT_WRITE, slice_of(value, size), 0, True)
 
 
 cdef int op_sorted_set_add(
@@ -90,7 +96,7 @@ cdef int op_sorted_set_add(
                 status = keys.load_element(KIND_SORTED_SET, members[i])
             if status < 0:
                 return status
-        if _put_score(keys, members[i], scores[i]) != 0:
+        if _put_score(keys, members[i], scores[i], flags) != 0:
             return Status.ERR_MEMORY
         added[0] += not live
         changed[0] += not live or scores[i] != score

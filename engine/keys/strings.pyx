@@ -6,7 +6,7 @@ An operation checks the bucket's policy first, then tries the fast path, and oth
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
-from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_deadline, rows_find
+from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
 from everwrite.keys.claims cimport CLAIM_NX
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
@@ -144,6 +144,7 @@ cdef int _increment(Keyspace keys, Slice key, int64_t amount, int64_t* result) n
 
 cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
     cdef const Row* row
+    cdef uint8_t number[24]
     cdef bint anew = False
     cdef Slice shown
     cdef int64_t current = 0
@@ -157,6 +158,9 @@ cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* 
     if kind and not parse_integer(shown, &current):
         return fault_key(Status.ERR_NOT_INTEGER, key)
     status = sum_checked(current, amount, result)
+    if status == Status.OK and kind and head_count(&keys.head, Kind.KIND_BITS):
+        # Increments add to the register, which lacks the bit writes.
+        return min(set_register(keys, key, slice_of(number, write_decimal(number, result[0]))), 0)
     if status == Status.OK:
         row = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
         anew = begins_anew(keys, row)

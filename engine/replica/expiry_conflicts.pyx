@@ -1,24 +1,25 @@
 """Finding expiry conflicts, and scheduling their repairs; see expiry_conflicts.pxd."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, Change, Part, change_parse,
-    part_next,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_BOUNDED_EXPIRY, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, Change, Part,
+    change_parse, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.state cimport (
-    KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head, Row,
-    element_decode, head_context, head_deadline, head_decode, head_kind, row_live, rows_find,
+    IF_GREATER, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head,
+    Row, element_decode, head_context, head_deadline, head_decode, head_kind, head_ttl_dot, row_live, rows_find,
 )
+from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.elements cimport JOINED_KINDS
 from everwrite.keys.json_view cimport json_shown_entries
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.merge cimport check_guards, merge_change
 from everwrite.replica.expiry_repairs cimport (
-    Extension, Leftovers, LostTtl, Repair, checked, copied, entries_of, field_deadlines_of, is_own,
+    Extension, Leftovers, LostTtl, Repair, UnmetBound, checked, copied, entries_of, field_deadlines_of, is_own,
     own_increment_removals, own_removals, removed_values,
 )
 from everwrite.util.arguments cimport bytes_slice
@@ -57,6 +58,11 @@ cdef class ExpiryConflicts:
             status = check_guards(self.keys, &change)
         if status != Status.OK:
             return status
+        if is_defeated(&self.keys.head, &change):
+            return merge_change(self.keys, &change)
+        cdef int bound = _unmet_bound(self.keys, &change) if self.enabled else 0
+        if bound:
+            return self._queue_unmet_bound(change.dot, bound) or merge_change(self.keys, &change)
         if self.keys.head.field_deadline and self.enabled and not is_own(self.keys, change.dot.origin):
             deadline = max(self.keys.clock.now_ms(), <int64_t>(change.dot.timestamp >> 16))
             if fields_due(&self.keys.head, deadline) and _only_ends_fields(&change):
@@ -227,6 +233,21 @@ cdef class ExpiryConflicts:
             self.keys.errors.stop_writing(error)
             return Status.ERR_FAILED
 
+    cdef int _queue_unmet_bound(self, Dot bounded, int bound) noexcept with gil:
+        cdef UnmetBound repair
+        try:
+            repair = UnmetBound()
+            repair.key = copied(self.keys.loaded_key())
+            repair.deadline, repair.own = head_deadline(&self.keys.head), head_ttl_dot(&self.keys.head)
+            repair.bounded, repair.bound = bounded, bound
+            self.urgent.append(repair)
+            self.has_urgent = True
+            return Status.OK
+        except BaseException as error:
+            # As above.
+            self.keys.errors.stop_writing(error)
+            return Status.ERR_FAILED
+
     cdef int repair_urgent(self) noexcept with gil:
         cdef Repair repair
         urgent, self.urgent, self.has_urgent = self.urgent, [], False
@@ -339,6 +360,19 @@ cdef bint _has_own_ttl(Keyspace keys) noexcept nogil:
     return is_own(keys, keys.head.expiry_dot.origin) and not (
         keys.head.has_register and dot_compare(keys.head.expiry_dot, keys.head.dot) < 0
     )
+
+
+cdef int _unmet_bound(Keyspace keys, const Change* change) noexcept nogil:
+    """The bound of an EXPIRE GT or LT that has not seen this store's TTL, and would have left it alone; else 0."""
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    if change.parts.size == 0 or change.parts.data[0] != PART_BOUNDED_EXPIRY or part_next(&r, &part) != 1:
+        return 0
+    cdef Dot ttl = head_ttl_dot(&keys.head)
+    cdef int64_t held = head_deadline(&keys.head) or INT64_MAX, given = part.deadline or INT64_MAX
+    if not is_own(keys, ttl.origin) or dot_compare(ttl, part.over) <= 0 or not head_kind(&keys.head):
+        return 0
+    return part.flags if (given < held if part.flags == IF_GREATER else given > held) else 0
 
 
 cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:

@@ -3,15 +3,18 @@
 from libc.stdint cimport int64_t, uint8_t
 
 from everwrite.crdt.change cimport (
-    ELEMENT_WRITE, REGISTER_EXPIRED, REGISTER_TOMBSTONE, put_deadline_over, put_expiry, put_floors, put_register,
+    ELEMENT_WRITE, REGISTER_EXPIRED, REGISTER_TOMBSTONE, put_bounded_expiry, put_deadline_over, put_expiry, put_floors,
+    put_register,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare
 from everwrite.crdt.field_expiry cimport field_deadline
 from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.state cimport (
-    DECIMAL_ROW, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SHOWN_BYTES, Element, Head, Row,
-    element_counts, element_decode, element_live, head_deadline, head_decode, head_kind, rows_find, show,
+    DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
+    SHOWN_BYTES, Element, Head, Row, element_counts, element_decode, element_live, head_count, head_deadline,
+    head_decode, head_kind, head_ttl_dot, rows_find, show,
 )
+from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
 from everwrite.keys.elements cimport JOINED_KINDS, put_written
 from everwrite.keys.field_ttls cimport put_field_ttl
@@ -56,6 +59,17 @@ cdef class LostTtl(Repair):
         return _set_deadline(keys, self.deadline)
 
 
+cdef class UnmetBound(Repair):
+    """Restores this store's TTL after a concurrent EXPIRE GT or LT whose condition does not hold for it."""
+
+    cdef int run(self, Keyspace keys) except -1:
+        if dot_compare(head_ttl_dot(&keys.head), self.bounded) != 0:
+            return 0
+        checked(keys, delta_begin(keys))
+        checked(keys, put_bounded_expiry(&keys.delta, self.deadline, self.bound, self.own))
+        return 1 + checked(keys, delta_end(keys))
+
+
 cdef class Extension(Repair):
     """Writes back the content and the TTL that replicas removed without knowing this store's extension."""
 
@@ -91,7 +105,7 @@ cdef class Extension(Repair):
             return 0
         values = self.content[b""] + ([copied(keys.head.value)] if written else [])
         value = values[0]
-        if len(values) > 1 or not keys.absent:
+        if len(values) > 1 or not (keys.absent or head_count(&keys.head, KIND_BITS)):
             for each in values:
                 if not parse_fixed(bytes_slice(each), &number):
                     return 0
@@ -156,6 +170,9 @@ cdef list entries_of(Keyspace keys, int kind):
     cdef Walk walk
     cdef Slice name
     cdef Slice stored
+    if kind == KIND_STRING and head_count(&keys.head, KIND_BITS):
+        checked(keys, show_with_bits(keys, &stored))
+        return [(b"", bytes([PLAIN_REGISTER]).ljust(PLAIN_BYTES, b"\0") + copied(stored))]
     if kind == KIND_STRING:
         pin_release(&keys.element_pin)
         checked(keys, keys.lsm.get(buffer_slice(&keys.key), &keys.element_pin, &stored))
@@ -219,7 +236,7 @@ cdef list removed_values(Keyspace keys, int kind, bytes name, bytes stored):
     if kind == KIND_STRING:
         checked(keys, head_decode(head, bytes_slice(stored)))
         _keep_removed_amounts(head.rows, head.size, keys.head.rows, keys.head.size)
-        base = head.has_register and not head.tombstone and keys.head.tombstone
+        base = head.has_register and not head.tombstone and (keys.head.tombstone or not keys.head.has_register)
         if not show(base, head.dot, head.value, head.rows, head.size, keys.text, &value):
             return []
         return [copied(value)]

@@ -204,6 +204,7 @@ cdef class Restamper:
             if of_head:
                 rows[i].context = self._timestamp(rows[i].origin, rows[i].context)
                 rows[i].seen = self._timestamp(rows[i].origin, rows[i].seen)
+                rows[i].basis = self._timestamp(0, rows[i].basis)
         return 0
 
     cdef int _state(self, bytes key) except -1:
@@ -249,6 +250,7 @@ cdef class Restamper:
             self._dot(&head.lost)
         head.replacement.after = self._timestamp(head.replacement.dot.origin, head.replacement.after)
         self._dot(&head.replacement.dot)
+        self._dot(&head.deleted)
         for i in range(head.collection_count):
             self._dot(&head.collections[i].newest)
         self._rows(head.rows, head.size, True)
@@ -263,7 +265,7 @@ cdef class Restamper:
             write = &self.element.dots[i]
             if kind == KIND_FIELD_TTL and write.dot.timestamp > self.cutoff and self.replacements is not None:
                 deadline = self.new_deadline(write.dot.timestamp, load_u64(write.value.data))
-                values.append(deadline.to_bytes(8, "little", signed=True))
+                values.append(deadline.to_bytes(8, "little", signed=True) + write.value.data[8 : write.value.size])
                 write.value = _slice(values[len(values) - 1])
             elif kind == KIND_JSON:
                 values.append(self._json_write(write.value))

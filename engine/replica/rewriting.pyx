@@ -10,7 +10,7 @@ from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.elements cimport JOINED_KINDS, kind_content, put_next_written
 from everwrite.keys.field_ttls cimport put_field_ttl
-from everwrite.keys.generic cimport op_delete, op_expire_at
+from everwrite.keys.generic cimport op_clear, op_expire_at
 from everwrite.keys.json_edits cimport op_json_write
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.siblings cimport op_siblings
@@ -268,7 +268,7 @@ cdef int _has_write(Keyspace keys, int kind, Slice name, Slice value) noexcept n
 
 cdef int op_copy(Store store, Slice source, Slice target) noexcept nogil:
     cdef Content content
-    cdef int status = op_delete(store.keyspace, target)
+    cdef int status = op_clear(store.keyspace, target)
     if status < 0:
         return status
     content_init(&content)

@@ -248,7 +248,7 @@ class Reader(Client):
             seen = self.connection.pipeline([("EW.TOKEN", token)] * bool(token) + [("GET", key)])[-1]
         except Rejected as error:
             # A write of unknown outcome can be concurrent with the next one.
-            if self.lane.policy == "lww" or not str(error).startswith("SIBLINGS"):
+            if self.lane.policy in ("lww", "delete-wins") or not str(error).startswith("SIBLINGS"):
                 raise
             return
         if (seen or b"") < written:

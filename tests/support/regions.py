@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from everwrite.bindings import siblings, stream_access
 from tests.support import eventually
 from tests.support.differential import Error, Word, commands_of, decode
 from tests.support.serving import Peer, Serving, request, served
@@ -41,8 +42,11 @@ class Region:
 
 
 @contextmanager
-def regions(directory: Path, count: int) -> Iterator[list[Region]]:
-    """`count` servers with empty stores."""
+def regions(directory: Path, count: int, *, shared: bool = False) -> Iterator[list[Region]]:
+    """`count` servers with empty stores. `shared`: they know that there are other regions."""
     with ExitStack() as stack:
         hosts = [stack.enter_context(served(directory / str(number))) for number in range(count)]
+        for number, host in enumerate(hosts if shared else ()):
+            siblings.set_peers(host.store, other_regions=True, older_release=False)
+            stream_access.set_region(host.store, f"region-{number}")
         yield [Region(host, stack.enter_context(host.connect())) for host in hosts]

@@ -51,6 +51,18 @@ def stream_changes(sender: Database, receiver: Database) -> int:
     return pulls
 
 
+def collect_garbage(*stores: Database) -> None:
+    """Make every update stable, and compact."""
+    for _ in range(2):
+        exchange(*stores)
+        for store in stores:
+            store.report()
+    exchange(*stores)
+    for store in stores:
+        store.collect([each.store_id for each in stores])
+        store.compact_all(keep_log=True)
+
+
 def replayed(store: Database) -> Database:
     """A new store that has recovered from the whole log of `store`."""
     store.durable_vector_now()

@@ -1,17 +1,19 @@
 """BITFIELD and BITFIELD_RO.
 
 The operations run on copies of the bytes that they touch, and the copies that changed are written as one edit.
+Where regions share the key, the fields become bit writes instead.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.stdlib cimport free, malloc, qsort
+from libc.stdlib cimport calloc, free, qsort
 from libc.string cimport memcmp
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport wide_t
+from everwrite.keys.bit_writes cimport op_write_bits, read_bits
 from everwrite.keys.edits cimport Edit, op_edit_end
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.string_commands cimport begin_edit, check_string_size, read_string
+from everwrite.server.commands.handlers.string_commands cimport begin_bit_edit, check_string_size, read_base
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.replies cimport is_word, reply_status, reply_syntax_error
 from everwrite.server.commands.resp.resp cimport reply_array, reply_error, reply_integer, reply_null
@@ -50,6 +52,7 @@ cdef struct Bitfields:
     BitfieldOp** by_offset
     Patch* extents          # disjoint copies that hold all fields
     uint8_t* copies
+    uint8_t* masks          # of the written bits in `copies`
     size_t count
     size_t extent_count
     uint64_t written_size   # the bytes that the string needs for the writes; 0: there are none
@@ -131,11 +134,12 @@ cdef int _compare_offsets(const void* a, const void* b) noexcept nogil:
     return (left > right) - (left < right)
 
 
-cdef void _copy_extents(Bitfields* fields, Slice value) noexcept nogil:
+cdef int _copy_extents(Store store, Bitfields* fields, Slice value) noexcept nogil:
     """Copy the bytes of all fields, so that overlapping ones share them. Beyond the value they are zero."""
     cdef uint8_t* room = fields.copies
     cdef Patch* extent = NULL
     cdef BitfieldOp* op
+    cdef int status = Status.OK
     cdef uint64_t at
     cdef size_t i
     qsort(fields.by_offset, fields.count, sizeof(BitfieldOp*), _compare_offsets)
@@ -146,10 +150,12 @@ cdef void _copy_extents(Bitfields* fields, Slice value) noexcept nogil:
             extent[0] = Patch(op.offset >> 3, slice_of(room, 0))
             fields.extent_count += 1
         op.copy = <uint8_t*>extent.bytes.data + ((op.offset >> 3) - extent.offset)
-        for at in range(extent.offset + extent.bytes.size, _end_byte(op)):
-            room[0] = value.data[at] if at < value.size else 0
-            room += 1
+        at = extent.offset + extent.bytes.size
+        if at < _end_byte(op):
+            status = status or read_bits(store.keyspace, value, at, _end_byte(op) - at, room)
+            room += _end_byte(op) - at
         extent.bytes.size = room - extent.bytes.data
+    return status
 
 
 cdef void _run_bitfield_op(Call* call, const BitfieldOp* op) noexcept nogil:
@@ -199,23 +205,35 @@ cdef int _write_extents(Store store, const Edit* edit, Bitfields* fields) noexce
     return op_edit_end(store.keyspace, edit, fields.extents, count) if count else Status.OK
 
 
+cdef int _write_fields(Store store, Bitfields* fields) noexcept nogil:
+    """Write every bit of the written fields, so that concurrent values of one field do not mix."""
+    cdef BitfieldOp op
+    cdef int bit
+    for op in fields.ops[: fields.count]:
+        if op.action != BITFIELD_GET:
+            for bit in range(<int>(op.offset & 7), <int>(op.offset & 7) + op.width):
+                fields.masks[op.copy - fields.copies + (bit >> 3)] |= 0x80 >> (bit & 7)
+    return op_write_bits(store.keyspace, fields.extents, fields.extent_count, fields.masks)
+
+
 cdef void _run_bitfields(Store store, Call* call, Bitfields* fields, bint may_write) noexcept nogil:
     cdef size_t i, mark = call.reply.out.size
     cdef Edit edit
-    cdef int status
+    cdef int status, merges = 0
     if not fields.written_size:
-        if read_string(store, call, call.args[1], &edit.value) < 0:
+        if read_base(store, call, &edit.value) < 0:
             return
     elif not may_write:
         reply_error(call.reply, b"ERR BITFIELD_RO only supports the GET subcommand")
         return
-    elif not (begin_edit(store, call, &edit) and check_string_size(call, fields.written_size)):
+    elif (merges := begin_bit_edit(store, call, &edit)) < 0 or not check_string_size(call, fields.written_size):
         return
-    _copy_extents(fields, edit.value)
+    status = _copy_extents(store, fields, edit.value)
     reply_array(call.reply, fields.count)
     for i in range(fields.count):
         _run_bitfield_op(call, &fields.ops[i])
-    status = _write_extents(store, &edit, fields) if fields.written_size and not call.reply.failed else Status.OK
+    if status == Status.OK and fields.written_size and not call.reply.failed:
+        status = _write_fields(store, fields) if merges else _write_extents(store, &edit, fields)
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)
@@ -224,13 +242,14 @@ cdef void _run_bitfields(Store store, Call* call, Bitfields* fields, bint may_wr
 cdef void _bitfield(Store store, Call* call, bint may_write) noexcept nogil:
     cdef size_t most = call.count // 3 + 1
     cdef Bitfields fields
-    fields.ops = <BitfieldOp*>malloc(most * (sizeof(BitfieldOp) + sizeof(void*) + sizeof(Patch) + BITFIELD_BYTES_MAX))
+    fields.ops = <BitfieldOp*>calloc(most, sizeof(BitfieldOp) + sizeof(void*) + sizeof(Patch) + 2 * BITFIELD_BYTES_MAX)
     if fields.ops == NULL:
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     fields.by_offset = <BitfieldOp**>(fields.ops + most)
     fields.extents = <Patch*>(fields.by_offset + most)
     fields.copies = <uint8_t*>(fields.extents + most)
+    fields.masks = fields.copies + most * BITFIELD_BYTES_MAX
     fields.count = fields.extent_count = fields.written_size = 0
     if _parse_bitfields(call, &fields):
         _run_bitfields(store, call, &fields, may_write)

@@ -4,11 +4,14 @@ from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memset, strlen
 
 from everwrite.crdt.change cimport Patch
+from everwrite.keys.bit_writes cimport op_write_bits, read_bits
 from everwrite.keys.edits cimport Edit, op_edit_end
-from everwrite.keys.generic cimport op_delete
+from everwrite.keys.generic cimport op_clear
 from everwrite.keys.strings cimport op_set
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.handlers.string_commands cimport begin_edit, check_string_size, clamp_range, read_string
+from everwrite.server.commands.handlers.string_commands cimport (
+    begin_bit_edit, check_string_size, clamp_range, read_base, read_string,
+)
 from everwrite.server.commands.resp.dispatch cimport Call
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_count, reply_error_about, reply_status, reply_syntax_error,
@@ -62,30 +65,39 @@ cdef bint _offset(Call* call, int64_t* offset) noexcept nogil:
 cdef void run_getbit(Store store, Call* call) noexcept nogil:
     cdef Slice value
     cdef int64_t offset = 0
-    if _offset(call, &offset) and read_string(store, call, call.args[1], &value) >= 0:
-        reply_integer(call.reply, _bit(value, offset))
+    cdef uint8_t byte = 0
+    cdef int status
+    if _offset(call, &offset) and read_base(store, call, &value) >= 0:
+        status = read_bits(store.keyspace, value, offset >> 3, 1, &byte)
+        reply_count(call.reply, status, _bit(slice_of(&byte, 1), offset & 7))
 
 
 cdef void run_setbit(Store store, Call* call) noexcept nogil:
     cdef Edit edit
     cdef Patch patch
     cdef int64_t offset = 0, wanted = 0
-    cdef uint8_t byte
-    cdef int old
+    cdef uint8_t byte = 0, mask
+    cdef int old, merges, status
     if not _offset(call, &offset):
         return
     if not parse_integer(call.args[3], &wanted) or wanted >> 1:
         reply_error(call.reply, b"ERR bit is not an integer or out of range")
         return
-    if not begin_edit(store, call, &edit):
+    merges = begin_bit_edit(store, call, &edit)
+    if merges < 0:
         return
-    old, patch = _bit(edit.value, offset), Patch(offset >> 3, slice_of(&byte, 1))
-    if old == wanted and patch.offset < edit.value.size:
-        reply_integer(call.reply, old)
+    mask, patch = 0x80 >> (offset & 7), Patch(offset >> 3, slice_of(&byte, 1))
+    status = read_bits(store.keyspace, edit.value, patch.offset, 1, &byte)
+    old = byte & mask != 0
+    if status < 0 or (old == wanted and (byte or patch.offset < edit.value.size)):
+        reply_count(call.reply, status, old)
     elif check_string_size(call, patch.offset + 1):
-        byte = edit.value.data[patch.offset] if patch.offset < edit.value.size else 0
-        byte ^= <uint8_t>((old ^ wanted) << (7 - (offset & 7)))
-        reply_count(call.reply, op_edit_end(store.keyspace, &edit, &patch, 1), old)
+        byte = byte | mask if wanted else byte & ~mask
+        if merges:
+            status = op_write_bits(store.keyspace, &patch, 1, &mask)
+        else:
+            status = op_edit_end(store.keyspace, &edit, &patch, 1)
+        reply_count(call.reply, status, old)
 
 
 cdef bint _unit(Call* call, size_t at, Range* span) noexcept nogil:
@@ -258,6 +270,6 @@ cdef void run_bitop(Store store, Call* call) noexcept nogil:
         if result.size:
             status = op_set(store.keyspace, call.args[2], buffer_slice(&result), 0, 0, NULL, NULL)
         else:
-            status = op_delete(store.keyspace, call.args[2])
+            status = op_clear(store.keyspace, call.args[2])
         reply_count(call.reply, status, result.size)
     buffer_free(&result)

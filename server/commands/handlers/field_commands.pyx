@@ -3,7 +3,7 @@
 from libc.math cimport isfinite
 from libc.stdint cimport INT32_MAX, int64_t
 
-from everwrite.crdt.state cimport KIND_MAP, MAX_KEY
+from everwrite.crdt.state cimport IF_GREATER, IF_LESS, KIND_MAP, MAX_KEY
 from everwrite.keys.collections cimport op_map_get, op_map_set, op_remove_elements
 from everwrite.keys.field_ttls cimport op_field_deadline, op_field_expire_at
 from everwrite.keys.float_increments cimport FloatText, op_map_increment_float, parse_long_double
@@ -120,6 +120,7 @@ cdef void _expire_fields(Store store, Call* call, int64_t scale, bint relative) 
     cdef int64_t now = store.clock.now_ms()
     cdef int64_t deadline = 0, current = 0, removed = 0
     cdef int condition = _condition(call.args[3])
+    cdef int bound = IF_GREATER if condition == IF_LATER else IF_LESS if condition == IF_EARLIER else 0
     cdef size_t first = 5 if condition == ALWAYS else 6
     cdef size_t mark = call.reply.out.size
     cdef size_t i
@@ -140,7 +141,7 @@ cdef void _expire_fields(Store store, Call* call, int64_t scale, bint relative) 
             status = op_remove_elements(store.keyspace, call.args[1], KIND_MAP, &call.args[i], 1, &removed)
             outcome = DELETED
         else:
-            status = op_field_expire_at(store.keyspace, call.args[1], call.args[i], deadline)
+            status = op_field_expire_at(store.keyspace, call.args[1], call.args[i], deadline, bound)
             outcome = CHANGED
         if status < 0:
             _fail(call, mark, status)

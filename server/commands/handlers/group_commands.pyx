@@ -108,6 +108,8 @@ cdef int _has_changed(Keyspace keys, Call* call, Slice key, Slice version) noexc
             noops = _covers(version, keys.own_origin, run.first)
         if not noops:
             return 1
+    elif status == 0 and (run := noop_run_ending_at(call, key, &mark)) != NULL:
+        noops = _covers(version, keys.own_origin, run.before.written)   # deletes of the missing key
     for i in range(keys.head.size if with_context else 0):
         if noops and keys.head.rows[i].origin == keys.own_origin:
             continue

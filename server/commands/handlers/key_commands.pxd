@@ -10,6 +10,8 @@ from everwrite.util.coding cimport Slice
 # Whether TYPE replies `name`, in any case, for a Kind; or did so in release 0.1.0.
 cdef bint is_type_name(Slice name, int kind) noexcept nogil
 
+# As `op_delete_unseen`, and WATCH ignores it.
+cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil
 # As `op_delete`. If that exceeds the command's own group of changes, the group ends here, and a new one follows.
 cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil
 

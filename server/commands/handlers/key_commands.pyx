@@ -4,14 +4,15 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
-from everwrite.crdt.state cimport Kind
+from everwrite.crdt.state cimport IF_GREATER, IF_LESS, Kind
 from everwrite.keys.atomic cimport atomic_begin, atomic_end
 from everwrite.keys.collections cimport op_cardinality
-from everwrite.keys.generic cimport op_deadline, op_delete, op_expire_at, op_persist, op_type
+from everwrite.keys.generic cimport op_deadline, op_delete, op_delete_unseen, op_expire_at, op_persist, op_type
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.keys.size_log cimport head_written_at
 from everwrite.keys.strings cimport op_get
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup
 from everwrite.server.commands.resp.memory_limits cimport ENTRY_OVERHEAD_BYTES, MemoryLimits
 from everwrite.server.commands.resp.replies cimport (
@@ -76,6 +77,13 @@ cdef int delete_key(Store store, const Call* call, Slice key) noexcept nogil:
     return status
 
 
+cdef int delete_unseen(Store store, Call* call, Slice key) noexcept nogil:
+    cdef NoopProbe probe = noop_probe(store.keyspace, call, key)
+    cdef int status = op_delete_unseen(store.keyspace, key)
+    noop_record(store.keyspace, &probe)
+    return status
+
+
 cdef void run_del(Store store, Call* call) noexcept nogil:
     cdef size_t i
     cdef int64_t removed = 0
@@ -85,6 +93,8 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
         store.log.batch_begin()
     for i in range(1, call.count):
         status = delete_key(store, call, call.args[i])
+        if status == 0 and not call.internal:
+            status = delete_unseen(store, call, call.args[i])
         if status < 0:
             break
         removed += status
@@ -213,8 +223,9 @@ cdef void _expire(Store store, Call* call, const char* name, bint seconds, bint 
         if current == DEADLINE_NO_KEY or not _expire_allowed(flags, deadline, current):
             reply_integer(call.reply, 0)
             return
+    cdef int bound = IF_GREATER if flags & EXPIRE_GT else IF_LESS if flags & EXPIRE_LT else 0
     # The store takes positive times; whatever is before 1970 is past all the same.
-    status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1)
+    status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1, bound)
     reply_count(call.reply, status, status)
 
 

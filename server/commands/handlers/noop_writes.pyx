@@ -12,7 +12,7 @@ from everwrite.util.hashing cimport hash64
 
 cdef int load_mark(Keyspace keys, Slice key, KeyMark* mark) noexcept nogil:
     cdef int status = keys.begin(key)
-    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin) if status > 0 else NULL
+    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin) if status >= 0 else NULL
     mark.digest = head_item(&keys.head, digest_key(buffer_slice(&keys.key))) if status > 0 else no_sum()
     mark.written = own.context if own != NULL else 0
     return status
@@ -46,7 +46,7 @@ cdef NoopProbe noop_probe(Keyspace keys, Call* call, Slice key) noexcept nogil:
     cdef NoopProbe probe
     probe.key = key
     probe.run = _run_of(call, key, False)
-    if probe.run != NULL and load_mark(keys, key, &probe.before) <= 0:
+    if probe.run != NULL and load_mark(keys, key, &probe.before) < 0:
         probe.run = NULL
     return probe
 
@@ -54,7 +54,7 @@ cdef NoopProbe noop_probe(Keyspace keys, Call* call, Slice key) noexcept nogil:
 cdef void noop_record(Keyspace keys, const NoopProbe* probe) noexcept nogil:
     cdef NoopRun* run = probe.run
     cdef KeyMark after
-    if run == NULL or load_mark(keys, probe.key, &after) <= 0 or after.written == probe.before.written:
+    if run == NULL or load_mark(keys, probe.key, &after) < 0 or after.written == probe.before.written:
         return
     if not _ends_at(run, &probe.before):
         run.before, run.first = probe.before, after.written

@@ -3,6 +3,7 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
+from everwrite.keys.generic cimport op_clear
 from everwrite.keys.replacements cimport op_end_replacement
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.store_calls cimport StoreCall
@@ -39,7 +40,8 @@ cdef class Replacing:
 
     def __enter__(self):
         self.after = self.call.store.keyspace.last_timestamp()
-        self.call.run("del", self.key)
+        stored = self.call.stored(self.key)
+        self.call.store._check(op_clear(self.call.store.keyspace, bytes_slice(stored)))
 
     def __exit__(self, kind, error, traceback):
         if error is not None:

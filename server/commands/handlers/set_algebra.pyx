@@ -5,7 +5,7 @@ from libc.stdlib cimport qsort
 
 from everwrite.crdt.state cimport KIND_SET
 from everwrite.keys.collections cimport op_cardinality, op_set_add, op_set_contains
-from everwrite.keys.generic cimport op_delete
+from everwrite.keys.generic cimport op_clear
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.algebra_sizes cimport Operation, check_algebra_size
@@ -184,7 +184,7 @@ cdef void _store_members(Store store, Call* call, int operation) noexcept nogil:
     cdef int status = _compute(store, call, operation, 2, call.count - 2, &result)
     if status >= 0:
         members = stack_slices(&result.stack, result.count, &result.array)
-        status = op_delete(store.keyspace, call.args[1]) if members != NULL else Status.ERR_MEMORY
+        status = op_clear(store.keyspace, call.args[1]) if members != NULL else Status.ERR_MEMORY
     if status >= 0 and result.count:
         status = op_set_add(store.keyspace, call.args[1], members, result.count, &added)
         call.aborted = status < 0

@@ -8,7 +8,7 @@ from libc.string cimport memcpy
 from everwrite.crdt.state cimport KIND_SORTED_SET, MAX_KEY, head_count
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.collections cimport op_cardinality, op_remove_elements
-from everwrite.keys.generic cimport op_delete
+from everwrite.keys.generic cimport op_clear
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.sorted_sets cimport (
     BOUND_EXCLUDED, BOUND_INCLUDED, SCORE_GREATER, SCORE_LESS, SCORE_NEW, SCORE_OLD, MemberRange, NameBound, Selection,
@@ -493,7 +493,7 @@ cdef void run_zrevrangebylex(Store store, Call* call) noexcept nogil:
 cdef void store_selection(Store store, Call* call, Slice key, const Selection* found) noexcept nogil:
     cdef int64_t added = 0, changed = 0
     cdef uint64_t after = store.keyspace.last_timestamp()
-    cdef int status = op_delete(store.keyspace, key)
+    cdef int status = op_clear(store.keyspace, key)
     if status >= 0:
         status = op_sorted_set_add(store.keyspace, key, found.members, found.scores, found.count, 0, &added, &changed)
         # The target is deleted already.

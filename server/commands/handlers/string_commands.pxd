@@ -49,6 +49,10 @@ cdef void reply_invalid_expiry(Call* call) noexcept nogil
 cdef void reply_float_sum(Call* call, int status, const FloatText* result, const char* not_float) noexcept nogil
 # As `op_get`, with an empty value for a missing key. A negative result has been replied.
 cdef int read_string(Store store, Call* call, Slice key, Slice* value) noexcept nogil
+# As `read_string`, of args[1] and without its bit writes; see `op_bits_begin`.
+cdef int read_base(Store store, Call* call, Slice* base) noexcept nogil
+# 1: args[1] takes bit writes, and `edit.value` is its base. 0: as `begin_edit`. Negative: the error was replied.
+cdef int begin_bit_edit(Store store, Call* call, Edit* edit) noexcept nogil
 # Read the string args[1] in order to change it. False: the error was replied.
 cdef bint begin_edit(Store store, Call* call, Edit* edit) noexcept nogil
 # Whether a string may have this size. False: the error was replied.

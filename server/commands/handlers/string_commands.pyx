@@ -6,12 +6,16 @@ from libc.string cimport memcmp, strlen
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport KIND_BOUNDED, MAX_VALUE
+from everwrite.keys.bit_writes cimport (
+    BIT_WRITE_BYTES_MAX, op_bits_begin, op_write_bits, read_bits, size_with_bits, takes_bit_writes,
+)
 from everwrite.keys.edits cimport Edit, op_edit_begin, op_edit_end
 from everwrite.keys.float_increments cimport FloatText, op_increment_float, parse_long_double
 from everwrite.keys.generic cimport op_delete, op_expire_at, op_persist, op_type
 from everwrite.keys.keyspace cimport SetFlag
 from everwrite.keys.strings cimport op_get, op_increment, op_set
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.handlers.key_commands cimport delete_unseen
 from everwrite.server.commands.handlers.lattice_commands cimport add_to_bounded
 from everwrite.server.commands.handlers.reply_sizes cimport measure_reply
 from everwrite.server.commands.handlers.xxh3 cimport xxh3
@@ -23,7 +27,7 @@ from everwrite.server.commands.resp.resp cimport (
     reply_array, reply_bulk, reply_error, reply_integer, reply_null, reply_ok,
 )
 from everwrite.server.commands.resp.values cimport integer_argument
-from everwrite.util.coding cimport Slice, empty_slice, slice_of
+from everwrite.util.coding cimport Slice, buffer_reserve, empty_slice, slice_of
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
@@ -388,7 +392,7 @@ cdef void run_delex(Store store, Call* call) noexcept nogil:
             if status < 0:
                 return
     if status > 0:
-        status = op_delete(store.keyspace, call.args[1])
+        status = op_delete(store.keyspace, call.args[1]) or delete_unseen(store, call, call.args[1])
     reply_count(call.reply, status, status)
 
 
@@ -403,11 +407,10 @@ cdef void run_digest(Store store, Call* call) noexcept nogil:
 
 cdef void run_strlen(Store store, Call* call) noexcept nogil:
     cdef Slice value
-    cdef int found = op_get(store.keyspace, call.args[1], &value)
-    if found >= 0:
-        note_lookup(call, found)
-    call.unresolved = found == Status.ERR_SIBLINGS
-    reply_count(call.reply, found, <int64_t>value.size if found > 0 else 0)
+    cdef int64_t size
+    if read_base(store, call, &value) >= 0:
+        size = size_with_bits(store.keyspace, value)
+        reply_count(call.reply, <int>size, size)
 
 
 cdef void _increment(Store store, Call* call, int64_t amount) noexcept nogil:
@@ -492,6 +495,22 @@ cdef bint begin_edit(Store store, Call* call, Edit* edit) noexcept nogil:
     return found >= 0
 
 
+cdef int read_base(Store store, Call* call, Slice* base) noexcept nogil:
+    cdef int found = op_bits_begin(store.keyspace, call.args[1], base)
+    if found < 0:
+        reply_value(call, found, base[0])
+    else:
+        note_lookup(call, found)
+    return found
+
+
+cdef int begin_bit_edit(Store store, Call* call, Edit* edit) noexcept nogil:
+    if store.keyspace.uses_merge_rules(call.args[1]):
+        if op_bits_begin(store.keyspace, call.args[1], &edit.value) >= 0 and takes_bit_writes(store.keyspace):
+            return 1
+    return 0 if begin_edit(store, call, edit) else -1
+
+
 cdef bint check_string_size(Call* call, uint64_t size) noexcept nogil:
     if size > MAX_VALUE:
         reply_error(call.reply, b"ERR string exceeds maximum allowed size (proto-max-bulk-len)")
@@ -511,6 +530,20 @@ cdef void run_append(Store store, Call* call) noexcept nogil:
         _overwrite(store, call, &edit, Patch(edit.value.size, call.args[2]))
 
 
+cdef void _overwrite_bits(Store store, Call* call, Patch patch) noexcept nogil:
+    cdef Edit edit
+    cdef uint64_t end = patch.offset + patch.bytes.size
+    cdef int64_t size
+    cdef int merges = begin_bit_edit(store, call, &edit)
+    if merges == 0:
+        _overwrite(store, call, &edit, patch)
+    elif merges > 0 and check_string_size(call, end):
+        size = size_with_bits(store.keyspace, edit.value)
+        reply_count(
+            call.reply, <int>min(size, 0) or op_write_bits(store.keyspace, &patch, 1, NULL), max(size, <int64_t>end)
+        )
+
+
 cdef void run_setrange(Store store, Call* call) noexcept nogil:
     cdef Edit edit
     cdef int64_t offset = 0
@@ -518,6 +551,8 @@ cdef void run_setrange(Store store, Call* call) noexcept nogil:
         return
     if offset < 0:
         reply_error(call.reply, b"ERR offset is out of range")
+    elif 0 < call.args[3].size <= BIT_WRITE_BYTES_MAX:
+        _overwrite_bits(store, call, Patch(offset, call.args[3]))
     elif not begin_edit(store, call, &edit):
         return
     elif call.args[3].size == 0:
@@ -531,9 +566,14 @@ cdef void run_getrange(Store store, Call* call) noexcept nogil:
     cdef int64_t start = 0, end = 0
     if not integer_argument(call.reply, call.args[2], &start) or not integer_argument(call.reply, call.args[3], &end):
         return
-    if read_string(store, call, call.args[1], &value) < 0:
+    if read_base(store, call, &value) < 0:
         return
-    if end < start < 0 or not clamp_range(value.size, &start, &end):
-        reply_bulk(call.reply, empty_slice())
+    cdef int64_t size = size_with_bits(store.keyspace, value)
+    cdef int status = <int>min(size, 0)
+    size = 0 if status or end < start < 0 or not clamp_range(size, &start, &end) else end - start + 1
+    if size:
+        status = buffer_reserve(call.scratch, size) or read_bits(store.keyspace, value, start, size, call.scratch.data)
+    if status < 0:
+        reply_status(call.reply, status)
     else:
-        reply_bulk(call.reply, slice_of(value.data + start, end - start + 1))
+        reply_bulk(call.reply, slice_of(call.scratch.data, size) if size else empty_slice())

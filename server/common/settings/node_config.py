@@ -90,7 +90,7 @@ class Bucket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = None
     home: Annotated[Name | None, msgspec.Meta(description="Home region, which executes all their writes.")] = None
     policy: Annotated[
-        Literal["lww", "siblings", "custom"] | None,
+        Literal["lww", "siblings", "custom", "delete-wins"] | None,
         msgspec.Meta(description="Conflict policy for concurrent writes."),
     ] = None
     resolver: Annotated[

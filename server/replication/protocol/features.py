@@ -42,6 +42,7 @@ class Feature(enum.IntFlag):
     JSON = 512
     REPLICA_GROUPS = 2048  # rings whose nodes form groups
     REFETCH = 8192  # key ranges for the repair of damaged tables
+    MERGE_RULES = 1 << 20  # winning deletes, bit writes, and conditions of scores and TTLs
     REMOTE_USE = 1 << 22  # reports of the keys that clients use; subscriber counts through hubs
 
 
@@ -51,6 +52,7 @@ CLUSTER_WIDE: Final = int(
     | Feature.REPLACEMENTS
     | Feature.HOME_SEALS
     | Feature.JSON
+    | Feature.MERGE_RULES
     | Feature.REFETCH
 )
 # What every release that marks a cluster as new has. The mark outlives an upgrade, so it cannot vouch for more.

@@ -176,7 +176,7 @@ class Resolvers:
 
     def _several(self, key: bytes) -> Siblings | None:
         """The values of a key with several, in a bucket that keeps them."""
-        if self._policies.policy_of(key).name == "lww":
+        if self._policies.policy_of(key).name in ("lww", "delete-wins"):
             return None
         try:
             found = self._store.siblings(key)

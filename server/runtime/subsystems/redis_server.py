@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from everwrite.bindings import stream_access
+from everwrite.bindings import siblings, stream_access
 from everwrite.errors import StorageError
 from everwrite.server.common.process.descriptors import ClientBudget
 from everwrite.server.common.settings.client_tls import ClientTls
@@ -14,6 +14,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.policies import Policies
 from everwrite.server.control.region_health.health_agent import HealthAgent
 from everwrite.server.control.rings.ring_host import LocalRing
+from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
@@ -91,6 +92,7 @@ class RedisServer:
     def _features_changed(self, usable: int, several_regions: bool) -> None:
         self.frontend.set_features(usable)
         stream_access.set_region(self.store, self.config.region if several_regions else None)
+        siblings.set_peers(self.store, other_regions=several_regions, older_release=not usable & Feature.MERGE_RULES)
 
     async def _run_at_leader(self, command: bytes) -> bytes:
         return await self._remote.run_anywhere(command, Level.LOCAL_QUORUM, 2, self.config.request_timeout_ms / 1000)

@@ -27,7 +27,7 @@ from everwrite.util.terminal import escape
 __all__ = ["bucket", "conflicts", "why"]
 
 VALUE_SHOWN = 60
-RULES = ("lww", "type", "expiry", "replace", "lost", "rollback")
+RULES = ("lww", "type", "expiry", "replace", "delete", "lost", "rollback")
 # The rules whose losers are whole keys, with what has won.
 WHOLE_KEY_RULES = {"replace": "a replacement", "lost": "a new leader", "rollback": "a new leader"}
 
@@ -50,15 +50,15 @@ def show_buckets(address: str, output: str) -> None:
 
 @bucket.command("set")
 @click.argument("prefix")
-@click.argument("settings", nargs=-1, required=True, metavar="policy=lww|siblings|custom [resolver=MODULE:FUNCTION]")
+@click.argument("settings", nargs=-1, required=True, metavar="policy=POLICY [resolver=MODULE:FUNCTION]")
 @node_option
 @output_option
 def set_bucket(prefix: str, settings: tuple[str, ...], address: str, output: str) -> None:
     """Set the policy for the keys with PREFIX.
 
     It applies in all regions. lww: the last writer wins, and losers go to the conflict journal. siblings: concurrent
-    values are kept until a write that has seen them. custom: a resolver merges them on read. Values written under
-    another policy stay readable.
+    values are kept until a write that has seen them. custom: a resolver merges them on read. delete-wins: as lww,
+    but a delete also removes concurrent updates of any type. Values written under another policy stay readable.
     """
     given = dict(setting.partition("=")[::2] for setting in settings)
     if unknown := given.keys() - {"policy", "resolver"}:

@@ -28,7 +28,12 @@ SCOPES = {
 }
 GLOBAL_LEVELS = ("GLOBAL_QUORUM", "SERIAL")
 LEVELS = ("ONE", "LOCAL_QUORUM", "ALL", "session", *GLOBAL_LEVELS)
-POLICIES = {"lww": "lww", "siblings": "siblings", "custom": "combination_resolver:greatest"}
+POLICIES = {
+    "lww": "lww",
+    "delete-wins": "delete-wins",
+    "siblings": "siblings",
+    "custom": "combination_resolver:greatest",
+}
 RESOLVER = "def greatest(siblings):\n    return max(each.value for each in siblings)\n"
 # The end of each key, and the name of an element. The row `empty` also writes the empty key.
 NAMES = {

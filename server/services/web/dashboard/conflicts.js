@@ -53,6 +53,7 @@ function kept({ rule, winner }) {
 function reason({ rule, winner, loser }) {
   if (rule === "lww") return `Last writer wins. ${margin(winner, loser)}`;
   if (rule === "replace") return "Two regions replaced the whole key concurrently, and the newer replacement won.";
+  if (rule === "delete") return "The key was deleted concurrently, and its bucket has the policy delete-wins.";
   if (rule === "lost") return "The write was committed, but a replica lost it, and a new leader went on without it.";
   if (rule === "rollback") return "A deposed leader made the write, and it is not known to have been committed.";
   if (rule === "type") return "The key was written as two types concurrently, and the newer write decided its type.";

@@ -1,0 +1,29 @@
+"""Writes of single bits of a string, which merge across regions. keyspace.pxd has the conventions of `op_*` functions.
+
+A bit write is an element of KIND_BITS, and the string shows its register with all of them applied in the order of their
+dots. Writers *fold* stable ones into the register, which bounds their number.
+"""
+
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from everwrite.crdt.change cimport Patch
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.util.coding cimport Slice
+
+
+cdef enum:
+    BIT_WRITE_BYTES_MAX = 1024      # a longer range is written to the register
+
+
+# Load a string, and give its value without the bit writes: empty for a missing key. Otherwise as `op_get`.
+cdef int op_bits_begin(Keyspace keys, Slice key, Slice* base) noexcept nogil
+
+# The others work on the loaded key.
+cdef bint takes_bit_writes(Keyspace keys) noexcept nogil
+# Copy a range of the string that `op_bits_begin` has loaded. Beyond its end the bytes are zero.
+cdef int read_bits(Keyspace keys, Slice base, uint64_t offset, size_t size, uint8_t* into) noexcept nogil
+cdef int64_t size_with_bits(Keyspace keys, Slice base) noexcept nogil  # of that string in bytes, or an error
+# Write the bits of ascending, disjoint patches. `masks` selects them, with a byte for each of theirs; NULL: all.
+cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const uint8_t* masks) noexcept nogil
+# The whole string, even if it has expired or another type hides it: 1, 0 if there is none, or an error.
+cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil

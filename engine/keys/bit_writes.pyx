@@ -1,0 +1,242 @@
+"""Reading, writing and folding bit writes; see bit_writes.pxd."""
+
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.string cimport memcpy, memset
+
+from everwrite.crdt.change cimport ELEMENT_WRITE, Patch, put_expiry, put_floors, put_register
+from everwrite.crdt.clock cimport Vector, vector_covers
+from everwrite.crdt.state cimport (
+    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_decode, element_free,
+    element_init, head_count, head_deadline, show,
+)
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.strings cimport load_string
+from everwrite.storage.walk cimport Walk, walk_free, walk_next
+from everwrite.util.coding cimport (
+    Buffer, Slice, buffer_reserve, buffer_slice, empty_slice, load_u32_big, load_u64, put_bytes, put_u8, slice_of,
+    store_u32_big, store_u64,
+)
+from everwrite.util.hashing cimport hash64
+from everwrite.util.status cimport Status, fault_corrupt
+
+cdef enum:
+    FOLD_WRITES_MIN = 256
+    FOLD_BYTES_PER_WRITE = 256      # a fold logs the whole string, and waits for enough writes to share that cost
+    FOLD_REMOVALS_BYTES = 16 << 20
+    FOLD_LOOK_PERIOD_MIN = 32
+
+
+# ---- reading ----
+
+
+cdef int _show_base(Keyspace keys, Slice* value) noexcept nogil:
+    cdef const Head* head = &keys.head
+    value[0] = empty_slice()
+    return show(head.has_register and not head.tombstone, head.dot, head.value, head.rows, head.size, keys.text, value)
+
+
+cdef inline bint _needs_bits(Keyspace keys) noexcept nogil:
+    """Whether the base from `op_bits_begin` lacks some writes. Among siblings it is a whole value."""
+    return not keys.absent and head_count(&keys.head, KIND_BITS) != 0 and head_count(&keys.head, KIND_MULTI) == 0
+
+
+cdef int op_bits_begin(Keyspace keys, Slice key, Slice* base) noexcept nogil:
+    cdef int kind = keys.begin(key)
+    base[0] = empty_slice()
+    if kind <= 0:
+        return kind
+    if kind != KIND_STRING or head_count(&keys.head, KIND_MULTI):
+        return load_string(keys, key, base)
+    _show_base(keys, base)
+    return 1
+
+
+cdef void _apply_word(const Element* word, uint64_t start, uint64_t offset, size_t size, uint8_t* into) noexcept nogil:
+    """Apply the writes of the word at byte `start` to a copy of the range at `offset`."""
+    cdef const uint8_t* mask
+    cdef uint64_t at
+    cdef size_t i
+    for i in range(word.size):
+        for at in range(max(start, offset), min(start + BITS_WORD, offset + size)):
+            mask = word.dots[i].value.data + (at - start)
+            into[at - offset] = into[at - offset] & ~mask[0] | mask[<int>BITS_WORD] & mask[0]
+
+
+cdef int _next_word(Keyspace keys, Walk* walk, Slice* name, Element* word) noexcept nogil:
+    cdef int status = walk_next(walk, keys.lsm, name)
+    if status > 0 and (name.size != BITS_NAME or element_decode(word, keys.lsm.value(walk.it)) < 0):
+        return fault_corrupt(b"key state", 0, b"an element can't be decoded")
+    return status
+
+
+cdef uint64_t _word_end(Slice name, const Element* word) noexcept nogil:
+    """The size that a string needs for the writes of a word."""
+    cdef uint64_t mask = 0, end = <uint64_t>load_u32_big(name.data) * BITS_WORD
+    cdef size_t i
+    for i in range(word.size):
+        mask |= load_u64(word.dots[i].value.data)
+    while mask:
+        mask, end = mask >> 8, end + 1
+    return end
+
+
+cdef int read_bits(Keyspace keys, Slice base, uint64_t offset, size_t size, uint8_t* into) noexcept nogil:
+    cdef uint8_t name[BITS_NAME]
+    cdef uint64_t index
+    cdef int status
+    memset(into, 0, size)
+    if offset < base.size:
+        memcpy(into, base.data + offset, min(<uint64_t>size, base.size - offset))
+    if _needs_bits(keys):
+        for index in range(offset // BITS_WORD, (offset + size + BITS_WORD - 1) // BITS_WORD):
+            store_u32_big(name, <uint32_t>index)
+            status = keys.load_element(KIND_BITS, slice_of(name, BITS_NAME))
+            if status < 0:
+                return status
+            _apply_word(&keys.element, index * BITS_WORD, offset, size, into)
+    return Status.OK
+
+
+cdef int64_t size_with_bits(Keyspace keys, Slice base) noexcept nogil:
+    cdef uint64_t size = base.size
+    cdef Walk walk
+    cdef Slice name
+    if not _needs_bits(keys):
+        return size
+    cdef int status = keys.walk_elements(KIND_BITS, &walk) or put_u8(&walk.edge, 0xFF)
+    walk.reverse = True
+    status = status or _next_word(keys, &walk, &name, &keys.element)
+    if status > 0:
+        size = max(size, _word_end(name, &keys.element))
+    walk_free(&walk, keys.lsm)
+    return status if status < 0 else <int64_t>size
+
+
+cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil:
+    cdef Buffer* shown = &keys.bitmap
+    cdef Element word   # `keys.element` may hold the caller's siblings
+    cdef Walk walk
+    cdef Slice name
+    cdef uint64_t end
+    cdef int status = _show_base(keys, value)
+    if head_count(&keys.head, KIND_BITS) == 0:
+        return status
+    shown.size = 0
+    element_init(&word)
+    status = keys.walk_elements(KIND_BITS, &walk) or put_bytes(shown, value.data, value.size)
+    while status >= 0:
+        status = _next_word(keys, &walk, &name, &word)
+        if status <= 0:
+            break
+        end = _word_end(name, &word)
+        if end > shown.size:
+            if buffer_reserve(shown, end - shown.size) < 0:
+                status = Status.ERR_MEMORY
+                break
+            memset(shown.data + shown.size, 0, end - shown.size)
+            shown.size = end
+        _apply_word(&word, <uint64_t>load_u32_big(name.data) * BITS_WORD, 0, shown.size, shown.data)
+    walk_free(&walk, keys.lsm)
+    element_free(&word)
+    value[0] = buffer_slice(shown)
+    return status or 1
+
+
+# ---- writing ----
+
+
+cdef bint takes_bit_writes(Keyspace keys) noexcept nogil:
+    cdef Slice key = keys.loaded_key()
+    return keys.uses_merge_rules(key) and not keys.keeps_siblings(key) and head_count(&keys.head, KIND_MULTI) == 0
+
+
+cdef int _put_word(Keyspace keys, uint64_t index, uint64_t mask, uint64_t bits) noexcept nogil:
+    """The part that writes some bits of a word, and removes the writes that this hides entirely."""
+    cdef uint8_t name[BITS_NAME]
+    cdef uint8_t value[2 * BITS_WORD]
+    cdef Element* word = &keys.element
+    cdef size_t i, hidden = 0
+    if mask == 0:
+        return Status.OK
+    store_u32_big(name, <uint32_t>index)
+    store_u64(value, mask)
+    store_u64(&value[<int>BITS_WORD], bits & mask)
+    cdef int status = keys.load_element(KIND_BITS, slice_of(name, BITS_NAME))
+    if status < 0:
+        return status
+    for i in range(word.size):
+        if load_u64(word.dots[i].value.data) & ~mask == 0:
+            word.dots[hidden] = word.dots[i]
+            hidden += 1
+    word.size = hidden
+    return put_element(
+        keys, KIND_BITS, slice_of(name, BITS_NAME), ELEMENT_WRITE, slice_of(value, sizeof(value)), 0, True
+    )
+
+
+cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const uint8_t* masks) noexcept nogil:
+    cdef uint64_t at, index = 0, mask = 0, bits = 0
+    cdef size_t i, j, done = 0
+    cdef int status = _fold_if_due(keys) or delta_begin(keys) or put_removals(keys, KIND_BITS)
+    for i in range(count):
+        for j in range(patches[i].bytes.size):
+            at = patches[i].offset + j
+            if at // BITS_WORD != index:
+                status = status or _put_word(keys, index, mask, bits)
+                index, mask, bits = at // BITS_WORD, 0, 0
+            mask |= <uint64_t>(0xFF if masks == NULL else masks[done + j]) << at % BITS_WORD * 8
+            bits |= <uint64_t>patches[i].bytes.data[j] << at % BITS_WORD * 8
+        done += patches[i].bytes.size
+    return status or _put_word(keys, index, mask, bits) or delta_end(keys)
+
+
+# ---- folding ----
+
+
+cdef int64_t _stable_writes(Keyspace keys, bint removes) noexcept nogil:
+    """Count the writes that can be folded, and with `removes` put their removals into the delta.
+
+    Every concurrent fold includes a stable write. One that follows an unstable write of its word stays, to hide that.
+    """
+    cdef const Vector* horizon = keys.background()
+    cdef Element* word = &keys.element
+    cdef Walk walk
+    cdef Slice name
+    cdef int64_t total = 0
+    cdef size_t i
+    cdef int status = keys.walk_elements(KIND_BITS, &walk)
+    while status >= 0 and not (removes and keys.delta.size > FOLD_REMOVALS_BYTES):
+        status = _next_word(keys, &walk, &name, word)
+        if status <= 0:
+            break
+        i = 0
+        while i < word.size and vector_covers(horizon, word.dots[i].dot.origin, word.dots[i].dot.timestamp):
+            i += 1
+        word.size, total = i, total + <int64_t>i
+        if removes and i:
+            status = put_element(keys, KIND_BITS, name, 0, empty_slice(), 0, True)
+    walk_free(&walk, keys.lsm)
+    return status if status < 0 else total
+
+
+cdef int _fold_if_due(Keyspace keys) noexcept nogil:
+    cdef uint64_t period = max(head_count(&keys.head, KIND_BITS) // 2, <uint64_t>FOLD_LOOK_PERIOD_MIN)
+    cdef int64_t stable, size, deadline = head_deadline(&keys.head)
+    cdef Slice value
+    # Counting reads every word, so only a sample of the writes does it.
+    if not _needs_bits(keys) or hash64(slice_of(&keys.local_changes, sizeof(uint64_t)), 0) % period:
+        return Status.OK
+    stable, size = _stable_writes(keys, False), size_with_bits(keys, keys.head.value)
+    if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, <int64_t>FOLD_WRITES_MIN):
+        return <int>min(stable, size, 0)
+    cdef int status = delta_begin(keys) or <int>min(_stable_writes(keys, True), 0)
+    status = status or min(show_with_bits(keys, &value), 0) or put_register(&keys.delta, 0, keys.head.dot, value)
+    status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size)
+    if deadline:
+        status = status or put_expiry(&keys.delta, deadline)
+    status = status or delta_end(keys)
+    # The head's value is borrowed from the delta, which the caller is about to overwrite.
+    keys.bitmap.size, value = 0, keys.loaded_key()
+    status = status or put_bytes(&keys.bitmap, value.data, value.size)
+    return status or min(keys.begin(buffer_slice(&keys.bitmap)), 0)

@@ -1,0 +1,172 @@
+"""Bit writes, conditions of scores and TTLs, and deletes of missing keys, across regions."""
+
+from itertools import permutations
+from random import Random
+
+import pytest
+
+from everwrite.bindings import contents, discarded, siblings
+from tests.support.differential import random_commands
+from tests.support.regions import regions
+from tests.support.sampling import seeds, sized
+from tests.support.stores import assert_join_laws, collect_garbage, join_state, replayed, stream_changes
+
+FAR = 9_000_000_000
+
+
+@pytest.fixture
+def three(tmp_path):
+    with regions(tmp_path, 3, shared=True) as found:
+        yield found
+
+
+@pytest.fixture
+def single(tmp_path):
+    with regions(tmp_path / "single", 1) as (found,):
+        yield found
+
+
+def converge(some):
+    for sender, receiver in [*permutations(some, 2)] * 3:
+        stream_changes(sender.store, receiver.store)
+    assert len({region.store.digest() for region in some}) == 1
+
+
+def shown(store):
+    return contents.read_content(store, b"k")
+
+
+@pytest.mark.parametrize("seed", seeds(1, 50))
+def test_bit_writes_read_like_a_plain_string(three, single, seed):
+    templates = f"""
+        setbit k N 0|1 / setbit k N 0|1 / setrange k N TEXT / bitfield k set TYPE N N get TYPE N incrby TYPE N N
+        bitfield k overflow fail incrby TYPE N 300 / getbit k N / bitfield_ro k get TYPE N / strlen k / get k / type k
+        getrange k N -1|-3|9 / bitcount k / bitpos k 0|1 / append k TEXT / incr k / incrbyfloat k 0.5 / set k TEXT get
+        del k / getdel k / copy k j replace / bitop xor j k j / mget k j / lcs k j len / sadd k m / dump k / dbsize
+        expireat k {FAR} / expiretime k / setrange k 0 7
+    """
+    pools = {"N": [0, 1, 6, 7, 8, 60, 63, 64, 130], "TEXT": ["", "12", "eleven bytes"], "TYPE": ["u1", "i7", "i64"]}
+    for words in random_commands(seed, templates, pools, sized(500, 3000)):
+        assert three[0](*words) == single(*words), words
+    assert list(three[0].store.scan()) == list(single.store.scan())
+    assert three[0].store.verify().ok
+
+
+@pytest.mark.parametrize("seed", seeds(1, 50))
+@pytest.mark.parametrize(
+    "templates", ["zadd k gt N a|b", "zadd k lt N a|b", "setbit k N 1 / bitfield k set u9 N N / setrange k N N"]
+)
+def test_regions_end_like_one_server_that_ran_their_commands_in_time_order(three, single, templates, seed):
+    draw = Random(seed)
+    for words in random_commands(seed, templates, {"N": range(40)}, 40):
+        region, other = draw.sample(three, 2)
+        before = region.store.last_timestamp
+        region.after(*three)(*words)
+        if region.store.last_timestamp != before or words[0] == b"zadd":
+            single(*words)
+        if draw.random() < 0.2:
+            stream_changes(region.store, other.store)
+        elif draw.random() < 0.1:
+            join_state(region.store, other.store, b"k")
+    assert assert_join_laws([region.store for region in three], b"k", shown) == shown(single.store)
+    converge(three)
+    assert [shown(region.store) for region in three] == [shown(single.store)] * 3
+
+
+def test_concurrent_folds_bound_the_bit_writes_and_lose_none(three, single):
+    stores = [region.store for region in three]
+    discarded.keep_notes(stores[0])
+    for region in (three[0], single):
+        region.run(f"setbit k 9 1 / expireat k {FAR}")
+    for step in range(3):
+        collect_garbage(*stores)
+        for number, region in enumerate(three[:2]):
+            commands = [("setbit", "k", 64 * (step * 20 + n // 20) + n % 20 * 2 + number, 1) for n in range(400)]
+            commands += [("setbit", "k", 2 * step + number, 0)]
+            region.pipeline(commands)
+            single.pipeline(commands)
+        assert assert_join_laws(stores, b"k", shown) == shown(single.store)
+    collect_garbage(*stores)
+    assert [shown(store) for store in stores] == [shown(single.store)] * 3
+    assert stores[0].verify().entries < 30
+    assert discarded.take_notes(stores[0])[0] == []
+
+
+def test_bit_writes_are_in_the_feed_and_the_log(three):
+    east, west, _ = three
+    feed = east.store.watch(b"k")
+    east("setbit", "k", 1, 1)
+    west("setbit", "k", 7, 1)
+    converge(three)
+    last = feed.poll(timeout=0)[-1]
+    assert (last.op, last.type, last.value) == ("set", "string", b"A")
+    with replayed(east.store) as copy:
+        assert copy[b"k"] == copy.why(b"k")["value"] == b"A"
+
+
+def test_an_extended_bitmap_survives_its_expiry_elsewhere(three):
+    east, west, _ = three
+    east.run("setbit k 1 1 / expire k 100")
+    converge(three)
+    east("expire", "k", 1000)
+    later = east.store.now_ms() + 200_000
+    for region in three:
+        region.store.set_time(later)
+    west("setbit", "k", 7, 1)
+    assert west("get", "k") == b"\x01"
+    collect_garbage(*(region.store for region in three))
+    assert [region("get", "k") for region in three] == [b"A"] * 3
+
+
+@pytest.mark.parametrize(("option", "sign"), [("gt", 1), ("lt", -1)])
+def test_the_furthest_of_three_bounded_ttls_applies(three, option, sign):
+    for order in permutations((1, 2, 3)):
+        three[0]("set", "k", "v", "exat", FAR)
+        converge(three)
+        for region, step in zip(three, order, strict=True):
+            region.after(*three)("expireat", "k", FAR + sign * step, option)
+        converge(three)
+        assert [region("expiretime", "k") for region in three] == [FAR + sign * 3] * 3
+
+
+def test_a_bounded_ttl_that_overtakes_its_predecessor_is_not_undone(three):
+    east, west, south = three
+    east("set", "k", "v", "exat", FAR + 9)
+    converge(three)
+    west("expireat", "k", FAR)
+    stream_changes(west.store, south.store)
+    south("expireat", "k", FAR + 1, "gt")
+    stream_changes(south.store, east.store)
+    converge(three)
+    assert east("expiretime", "k") == FAR + 1
+
+
+@pytest.mark.parametrize("command", ["del", "unlink", "delex"])
+def test_a_delete_removes_an_earlier_fill_that_has_not_arrived(three, command):
+    east, west, _ = three
+    west.run(f"set stale old / incr hits / expireat hits {FAR}")
+    assert east.after(west).run(f"{command} stale / {command} fresh / {command} hits") == [0, 0, 0]
+    west.after(east)("set", "fresh", "new")
+    converge(three)
+    assert east.run("mget stale fresh hits / expiretime hits") == [[None, b"new", b"1"], FAR]
+
+
+def test_deleting_a_missing_key_leaves_no_trace(three, single):
+    stores = [region.store for region in three]
+    collect_garbage(*stores)
+    empty = stores[0].verify().entries
+    assert three[0].run("watch k / del k / multi / exists k / exec")[-1] == [0]
+    collect_garbage(*stores)
+    assert stores[0].verify().entries == empty
+    single("del", "k")
+    assert single.store.last_timestamp == 0
+
+
+def test_the_last_writer_wins_until_every_node_can_decode_the_rules(three):
+    three[0]("set", "t", "v", "exat", FAR)
+    converge(three)
+    for n, region in zip((3, 2, 1), three, strict=True):
+        siblings.set_peers(region.store, other_regions=True, older_release=True)
+        region.after(*three).run(f"setbit k {n} 1 / zadd z gt {n} m / expireat t {FAR + n} gt")
+    converge(three)
+    assert three[0].run("bitcount k / zscore z m / expiretime t") == [1, b"1", FAR + 1]
