@@ -14,6 +14,7 @@ from unittest import mock
 import click
 
 from everwrite.server.commands.handlers.command_table import GROUP_OF, SUBCOMMANDS, TABLE
+from everwrite.server.commands.handlers.merges import Merge, Outcome
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.common.settings import global_settings
 from everwrite.server.common.settings.config import SETTINGS
@@ -58,16 +59,23 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "".join("| " + " | ".join(escape(cell).replace("|", "\\|") for cell in cells) + " |\n" for cells in lines)
 
 
+def merge_cell(merge: Merge, rules: list[str]) -> str:
+    """The outcome of a command and of its options, each with the number of its rule."""
+    options = [f"{', '.join(names.split())}: {merge_cell(rule, rules)}" for names, rule in merge.options]
+    return "; ".join([f"{merge.outcome.name.lower()} ({rules.index(merge.text) + 1})", *options])
+
+
 def command_group(group: str, rows: list[Row]) -> str:
     """The table of one group of Redis commands, followed by its merge rules."""
-    rules = list(dict.fromkeys(row.merge for row in rows if row.merge))
+    merges = [row.merge for row in rows if row.merge]
+    rules = list(dict.fromkeys(rule.text for merge in merges for rule in (merge, *dict(merge.options).values())))
     columns = ["Command", "Summary", "Categories", *["Across regions"] * bool(rules)]
     lines = [
         [
             f"`{row.name.upper().replace('|', ' ')}`",
             f"{row.summary}. {row.differs}".strip(),
             " ".join(category[1:] for category in row.categories),
-            str(rules.index(row.merge) + 1) if row.merge else "",
+            merge_cell(row.merge, rules) if row.merge else "",
         ][: len(columns)]
         for row in sorted(rows, key=lambda row: row.name)
     ]
@@ -83,7 +91,11 @@ def redis_commands() -> str:
         only_contains = row.name in SUBCOMMANDS and not row.accepts(1)
         if not (only_contains or row.name.endswith("|help") or "internal" in row.flags):
             groups.setdefault(GROUP_OF[row], []).append(row)
-    return "\n".join(command_group(group, rows) for group, rows in groups.items())
+    outcomes = table(
+        ["Across regions", "If two regions run the command concurrently"],
+        ([outcome.name.lower(), outcome.value] for outcome in Outcome),
+    )
+    return "\n".join([outcomes, *(command_group(group, rows) for group, rows in groups.items())])
 
 
 def node_settings() -> str:

@@ -54,7 +54,9 @@ class FeatureChecks:
         """Upgraded nodes log these in a new format, but only once the others can decode it."""
 
         def has(client: redis.Redis, name: str, text: bytes) -> bool:
-            return client.get(f"{name}:text") == text and client.smembers(f"{{{name}}}:swapped") == {text[-9:]}
+            merged = client.get(f"{name}:bits"), client.zscore(f"{name}:best", "m"), client.ttl(f"{name}:best") > 0
+            swapped = client.smembers(f"{{{name}}}:swapped")
+            return (client.get(f"{name}:text"), swapped, merged) == (text, {text[-9:]}, (b"@", 9, True))
 
         with ExitStack() as stack:
             clients = {node: stack.enter_context(node.client()) for node in self._nodes}
@@ -63,6 +65,9 @@ class FeatureChecks:
                 text = name.encode() * 500
                 writer.set(f"{name}:text", text[:-9])
                 writer.append(f"{name}:text", text[-9:])
+                writer.setbit(f"{name}:bits", 1, 1)
+                writer.zadd(f"{name}:best", {"m": 9}, gt=True)
+                writer.expire(f"{name}:best", 86400, lt=True)
                 writer.sadd(f"{{{name}}}:new", text[-9:])
                 writer.rename(f"{{{name}}}:new", f"{{{name}}}:swapped")
                 for node, reader in clients.items():

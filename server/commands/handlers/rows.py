@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
+    from everwrite.server.commands.handlers.merges import Merge
     from everwrite.server.commands.handlers.store_calls import StoreCall
 
 __all__ = ["KeySpec", "Native", "Row", "key", "key_after", "key_count", "key_range", "keys_after"]
@@ -129,7 +130,7 @@ class Row:
         *,
         keys: tuple[KeySpec, ...] = (),
         run: Native | Callable[[StoreCall], object] | None = None,
-        merge: str = "",
+        merge: Merge | None = None,
         differs: str = "",
         split: Literal["in_order", "sum", "all_ok"] | None = None,
         event: str | None = None,

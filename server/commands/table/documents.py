@@ -3,11 +3,9 @@
 from typing import Final
 
 from everwrite.server.commands.handlers import json_commands as run
-from everwrite.server.commands.handlers.merges import INCREMENTS_ADD, REMOVES_SEEN
+from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.rows import Row, key, key_range
 
-_PATHS: Final = "Writes to different paths survive; for one path the last writer wins, and the loser is journalled."
-_INSERTS: Final = "All inserted items survive, each between its neighbours."
 _READ: Final = (key(1, "RO access"),)
 _UPDATE: Final = (key(1, "RW access update"),)
 _INSERT: Final = (key(1, "RW insert"),)
@@ -15,42 +13,43 @@ _DELETE: Final = (key(1, "RW delete"),)
 
 ROWS: tuple[Row, ...] = (
     Row("json.set", -4, "write denyoom", "@json", "1.0.0", "Set the value at a path",
-        keys=(key(1, "RW update"),), run=run.put, merge=_PATHS, differs="FPHA is accepted, and numbers stay doubles."),
+        keys=(key(1, "RW update"),), run=run.put,
+        merge=merges.JSON_SET, differs="FPHA is accepted, and numbers stay doubles."),
     Row("json.mset", -4, "write denyoom", "@json", "2.6.0", "Set values in several documents",
-        keys=(key_range(1, -1, 3, "RW update"),), run=run.put_many, merge=_PATHS,
+        keys=(key_range(1, -1, 3, "RW update"),), run=run.put_many, merge=merges.PATHS,
         differs="It is atomic, so its keys must be in one replica set."),
     Row("json.merge", 4, "write denyoom", "@json", "2.6.0", "Apply a merge patch (RFC 7396) at a path",
-        keys=(key(1, "RW update"),), run=run.merge, merge=_PATHS),
+        keys=(key(1, "RW update"),), run=run.merge, merge=merges.PATHS),
     Row("json.get", -2, "readonly", "@json", "1.0.0", "Get the values at paths as JSON text", keys=_READ, run=run.get,
         differs="There is no FORMAT option."),
     Row("json.mget", -3, "readonly", "@json", "1.0.0", "Get the values at a path from several documents",
         keys=(key_range(1, -2, 1, "RO access"),), run=run.get_many, split="in_order"),
     Row("json.del", -2, "write", "@json", "1.0.0", "Delete the values at a path",
-        keys=_DELETE, run=run.delete, merge=REMOVES_SEEN),
+        keys=_DELETE, run=run.delete, merge=merges.REMOVES_SEEN),
     Row("json.forget", -2, "write", "@json", "1.0.0", "The same as JSON.DEL", keys=_DELETE, run=run.delete,
-        merge=REMOVES_SEEN, event="json.del"),
+        merge=merges.REMOVES_SEEN, event="json.del"),
     Row("json.clear", -2, "write", "@json", "2.0.0", "Empty containers and set numbers to 0",
-        keys=_DELETE, run=run.clear, merge=REMOVES_SEEN),
+        keys=_DELETE, run=run.clear, merge=merges.REMOVES_SEEN),
     Row("json.type", -2, "readonly", "@json", "1.0.0", "Get the types of values", keys=_READ, run=run.type_of),
     Row("json.resp", -2, "readonly", "@json", "1.0.0", "Get values as nested RESP arrays", keys=_READ, run=run.resp),
     Row("json.numincrby", 4, "write denyoom", "@json", "1.0.0", "Add to numbers",
-        keys=_UPDATE, run=run.increment, merge=INCREMENTS_ADD, differs="Increments have 17 decimal places."),
+        keys=_UPDATE, run=run.increment, merge=merges.INCREMENTS_ADD, differs="Increments have 17 decimal places."),
     Row("json.nummultby", 4, "write denyoom", "@json", "1.0.0", "Multiply numbers",
-        keys=_UPDATE, run=run.multiply, merge=_PATHS),
+        keys=_UPDATE, run=run.multiply, merge=merges.REWRITES),
     Row("json.toggle", -2, "write denyoom", "@json", "2.0.0", "Negate booleans",
-        keys=_UPDATE, run=run.toggle, merge=_PATHS),
+        keys=_UPDATE, run=run.toggle, merge=merges.REWRITES),
     Row("json.strappend", -3, "write denyoom", "@json", "1.0.0", "Append to strings",
-        keys=_INSERT, run=run.append_text, merge=_PATHS),
+        keys=_INSERT, run=run.append_text, merge=merges.REWRITES),
     Row("json.strlen", -2, "readonly", "@json", "1.0.0", "Get the lengths of strings in bytes",
         keys=_READ, run=run.text_length),
     Row("json.arrappend", -4, "write denyoom", "@json", "1.0.0", "Append values to arrays",
-        keys=_INSERT, run=run.append, merge=_INSERTS),
+        keys=_INSERT, run=run.append, merge=merges.INSERTS),
     Row("json.arrinsert", -5, "write denyoom", "@json", "1.0.0", "Insert values into arrays before an index",
-        keys=_INSERT, run=run.insert, merge=_INSERTS),
+        keys=_INSERT, run=run.insert, merge=merges.INSERTS),
     Row("json.arrpop", -2, "write", "@json", "1.0.0", "Remove and return an item of arrays",
-        keys=(key(1, "RW access delete"),), run=run.pop, merge=REMOVES_SEEN),
+        keys=(key(1, "RW access delete"),), run=run.pop, merge=merges.POPS),
     Row("json.arrtrim", 5, "write", "@json", "1.0.0", "Keep a range of the items of arrays",
-        keys=_DELETE, run=run.trim, merge=REMOVES_SEEN),
+        keys=_DELETE, run=run.trim, merge=merges.REMOVES_RANGE),
     Row("json.arrindex", -4, "readonly", "@json", "1.0.0", "Find a value in arrays", keys=_READ, run=run.index_of),
     Row("json.arrlen", -2, "readonly", "@json", "1.0.0", "Get the lengths of arrays", keys=_READ, run=run.array_length),
     Row("json.objkeys", -2, "readonly", "@json", "1.0.0", "Get the names in objects", keys=_READ, run=run.object_keys),

@@ -11,7 +11,7 @@ ONE_TARGET: Final = "Repeating STORE or STOREDIST with another key is a syntax e
 
 ROWS: tuple[Row, ...] = (
     Row("geoadd", -5, "write denyoom", "@geo", "3.2.0", "Add members with their positions", keys=(key(1, "RW update"),),
-        run=GEO, merge="An add wins over a concurrent remove; for one member the last position wins.", event="zadd"),
+        run=GEO, merge=merges.SCORES, event="zadd"),
     Row("geopos", -2, "readonly", "@geo", "3.2.0", "Get the positions of members", keys=READS, run=GEO),
     Row("geohash", -2, "readonly", "@geo", "3.2.0", "Get the positions of members as geohashes", keys=READS, run=GEO),
     Row("geodist", -4, "readonly", "@geo", "3.2.0", "Get the distance between two members", keys=READS, run=GEO),

@@ -4,32 +4,30 @@ from typing import Final
 
 from everwrite.server.commands.handlers import merges
 from everwrite.server.commands.handlers.rows import Native, Row, key
-from everwrite.server.commands.table.strings import FLOAT_INCREMENTS
 
 _RUN: Final = Native("field_commands")
 _READS: Final = (key(1, "RO access"),)
 _UPDATES: Final = (key(1, "RW update"),)
-_NEWEST: Final = "The newest TTL wins, unless a newer HSET of the field has cleared it."
 
 ROWS: tuple[Row, ...] = (
     Row("hincrbyfloat", 4, "write denyoom fast", "@hash", "2.6.0", "Add a float to a counter in a hash",
-        keys=(key(1, "RW access update"),), run=_RUN, merge=FLOAT_INCREMENTS),
+        keys=(key(1, "RW access update"),), run=_RUN, merge=merges.FLOATS_ADD),
     Row("hexpire", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the TTL of fields in seconds",
-        keys=_UPDATES, run=_RUN, merge=_NEWEST),
+        keys=_UPDATES, run=_RUN, merge=merges.HEXPIRE),
     Row("hpexpire", -6, "write denyoom fast atomic", "@hash", "7.4.0", "Set the TTL of fields in milliseconds",
-        keys=_UPDATES, run=_RUN, merge=_NEWEST),
+        keys=_UPDATES, run=_RUN, merge=merges.HEXPIRE),
     Row("hexpireat", -6, "write denyoom fast atomic", "@hash", "7.4.0",
-        "Set the expiry time of fields in Unix seconds", keys=_UPDATES, run=_RUN, merge=_NEWEST),
+        "Set the expiry time of fields in Unix seconds", keys=_UPDATES, run=_RUN, merge=merges.HEXPIRE),
     Row("hpexpireat", -6, "write denyoom fast atomic", "@hash", "7.4.0",
-        "Set the expiry time of fields in Unix milliseconds", keys=_UPDATES, run=_RUN, merge=_NEWEST),
+        "Set the expiry time of fields in Unix milliseconds", keys=_UPDATES, run=_RUN, merge=merges.HEXPIRE),
     Row("hpersist", -5, "write fast atomic", "@hash", "7.4.0", "Remove the TTL of fields", keys=_UPDATES, run=_RUN,
-        merge="Removes the TTLs that it has seen; one that was set concurrently applies."),
+        merge=merges.HPERSIST),
     Row("hgetex", -5, "write fast atomic", "@hash", "8.0.0", "Get fields and change their TTL",
-        keys=(key(1, "RW access update"),), run=_RUN, merge=_NEWEST),
+        keys=(key(1, "RW access update"),), run=_RUN, merge=merges.FIELD_TTL),
     Row("hsetex", -6, "write denyoom fast atomic", "@hash", "8.0.0", "Set fields with a TTL or a condition",
-        keys=_UPDATES, run=_RUN, merge=merges.FIELD_LAST_WRITER, differs="Valkey's NX and XX are accepted too."),
+        keys=_UPDATES, run=_RUN, merge=merges.HSETEX, differs="Valkey's NX and XX are accepted too."),
     Row("hgetdel", -5, "write fast atomic", "@hash", "8.0.0", "Get fields and delete them",
-        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.REMOVES_SEEN, event="hdel"),
+        keys=(key(1, "RW access delete"),), run=_RUN, merge=merges.TAKES, event="hdel"),
     Row("httl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in seconds", keys=_READS, run=_RUN),
     Row("hpttl", -5, "readonly fast", "@hash", "7.4.0", "Get the TTL of fields in milliseconds", keys=_READS,
         run=_RUN),

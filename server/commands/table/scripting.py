@@ -14,7 +14,6 @@ WRITTEN_KEYS = (key_count(2, "RW access update"),)
 READ_KEYS = (key_count(2, "RO access"),)
 LIMITS = "A script that exceeds its memory limit, or a time limit if one is set, is stopped and rolled back."
 KILLS_IN_REGION = "It acts on a busy node of the region, from any node."
-LIBRARY_WINS = "For one library the last writer wins."
 
 ROWS = (
     Row("eval", -3, f"{WRITES} script_body", "@scripting", "2.6.0", "Run a Lua script", keys=WRITTEN_KEYS, run=RUN,
@@ -30,7 +29,7 @@ ROWS = (
     Row("fcall_ro", -3, READS, "@scripting", "7.0.0", "Call a function that does not write", keys=READ_KEYS, run=RUN),
     Row("script", -2, "", "", "2.6.0", "Manage Lua scripts"),
     Row("script|load", 3, "noscript stale may_replicate routed everywhere", "@scripting", "2.6.0",
-        "Store a script at every node", run=commands.script_load, merge="All loaded scripts survive."),
+        "Store a script at every node", run=commands.script_load, merge=merges.SCRIPTS),
     Row("script|exists", -3, "noscript routed", "@scripting", "2.6.0", "Check which scripts are stored",
         run=commands.script_exists),
     Row("script|flush", -2, "noscript may_replicate routed everywhere audit", "@scripting", "2.6.0",
@@ -41,15 +40,15 @@ ROWS = (
         run=commands.script_debug, differs="Only NO is accepted."),
     Row("function", -2, "", "", "7.0.0", "Manage function libraries"),
     Row("function|load", -3, "write denyoom noscript routed everywhere", "@scripting", "7.0.0",
-        "Store a library at every node", run=commands.function_load, merge=LIBRARY_WINS),
+        "Store a library at every node", run=commands.function_load, merge=merges.LIBRARIES),
     Row("function|delete", 3, "write noscript routed everywhere", "@scripting", "7.0.0", "Remove a library",
-        run=commands.function_delete, merge=LIBRARY_WINS),
+        run=commands.function_delete, merge=merges.LIBRARIES),
     Row("function|flush", -2, "write noscript routed everywhere audit", "@scripting", "7.0.0", "Remove all libraries",
         run=commands.function_flush, merge=merges.REMOVES_SEEN),
     Row("function|dump", 2, "noscript routed", "@scripting", "7.0.0", "Serialize all libraries in Redis's format",
         run=commands.function_dump),
     Row("function|restore", -3, "write denyoom noscript routed everywhere", "@scripting", "7.0.0",
-        "Store the libraries of a dump", run=commands.function_restore, merge=LIBRARY_WINS),
+        "Store the libraries of a dump", run=commands.function_restore, merge=merges.LIBRARIES),
     Row("function|list", -2, "noscript routed", "@scripting", "7.0.0", "Describe the libraries",
         run=commands.function_list),
     Row("function|stats", 2, "noscript allow_busy routed", "@scripting", "7.0.0", "Count the libraries and functions",

@@ -14,14 +14,12 @@ POPS: Final = (key(1, "RW access delete"),)
 COMBINES: Final = (key_count(1, "RO access"),)
 STORES: Final = (key(1, "OW update"), key_count(2, "RO access"))
 
-SCORE_WRITE: Final = "An add wins over a concurrent remove; the last score wins, and concurrent increments add to it."
-POP: Final = "Two regions can pop the same member, unless the key has a home region; a concurrent add survives."
 ONE_CHANGE: Final = "Fails without effect if its change exceeds 144 MiB, which is about 3 million short members."
 
 ROWS: tuple[Row, ...] = (
     Row("zadd", -4, "write denyoom fast", "@sortedset", "1.2.0", "Add members to a sorted set, or change their scores",
         keys=(key(1, "RW update"),), run=NATIVE,
-        merge=f"{SCORE_WRITE} NX, XX, GT and LT test the local region's score.",
+        merge=merges.ZADD,
         differs="A score of -0 is stored as 0."),
     Row("zincrby", 4, "write denyoom fast", "@sortedset", "1.2.0", "Add to the score of a member",
         keys=(key(1, "RW access update"),), run=NATIVE, merge=merges.INCREMENTS_ADD,
@@ -30,17 +28,17 @@ ROWS: tuple[Row, ...] = (
     Row("zrem", -3, "write fast quiet_at_zero", "@sortedset", "1.2.0", "Remove members from a sorted set", keys=REMOVES,
         run=NATIVE, merge=merges.REMOVES_SEEN),
     Row("zremrangebyrank", 4, "write", "@sortedset", "2.0.0", "Remove the members in a range of ranks", keys=REMOVES,
-        run=NATIVE, merge=merges.REMOVES_SEEN, differs=ONE_CHANGE),
+        run=NATIVE, merge=merges.REMOVES_RANGE, differs=ONE_CHANGE),
     Row("zremrangebyscore", 4, "write", "@sortedset", "1.2.0", "Remove the members in a range of scores", keys=REMOVES,
         run=NATIVE, merge=merges.REMOVES_SEEN, differs=ONE_CHANGE),
     Row("zremrangebylex", 4, "write", "@sortedset", "2.8.9", "Remove the members in a range of names", keys=REMOVES,
         run=NATIVE, merge=merges.REMOVES_SEEN, differs=ONE_CHANGE),
     Row("zpopmin", -2, "write fast", "@sortedset", "5.0.0", "Remove and return the members with the lowest scores",
-        keys=POPS, run=NATIVE, merge=POP),
+        keys=POPS, run=NATIVE, merge=merges.POPS),
     Row("zpopmax", -2, "write fast", "@sortedset", "5.0.0", "Remove and return the members with the highest scores",
-        keys=POPS, run=NATIVE, merge=POP),
+        keys=POPS, run=NATIVE, merge=merges.POPS),
     Row("zmpop", -4, "write", "@sortedset", "7.0.0", "Pop members from the first sorted set that is not empty",
-        keys=(key_count(1, "RW access delete"),), run=NATIVE, merge=POP),
+        keys=(key_count(1, "RW access delete"),), run=NATIVE, merge=merges.POPS),
     Row("zcard", 2, "readonly fast", "@sortedset", "1.2.0", "Count the members of a sorted set", keys=(key(1, "RO"),),
         run=NATIVE),
     Row("zcount", 4, "readonly fast", "@sortedset", "2.0.0", "Count the members in a range of scores", keys=READS,

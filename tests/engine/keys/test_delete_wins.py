@@ -82,7 +82,7 @@ def test_only_updates_that_have_seen_the_delete_survive(three, kind, send):
     assert [shown(store) for store in three] == [expected] * 3
 
 
-@pytest.mark.parametrize("seed", seeds(3, 300))
+@pytest.mark.parametrize("seed", seeds(300, 2))
 @pytest.mark.parametrize("collects", [False, True])
 def test_random_histories_converge(three, seed, collects):
     draw = Random(seed)

@@ -36,7 +36,8 @@ def shown(store):
     return contents.read_content(store, b"k")
 
 
-@pytest.mark.parametrize("seed", seeds(1, 50))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(50, 1))
 def test_bit_writes_read_like_a_plain_string(three, single, seed):
     templates = f"""
         setbit k N 0|1 / setbit k N 0|1 / setrange k N TEXT / bitfield k set TYPE N N get TYPE N incrby TYPE N N
@@ -52,7 +53,8 @@ def test_bit_writes_read_like_a_plain_string(three, single, seed):
     assert three[0].store.verify().ok
 
 
-@pytest.mark.parametrize("seed", seeds(1, 50))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(50, 1))
 @pytest.mark.parametrize(
     "templates", ["zadd k gt N a|b", "zadd k lt N a|b", "setbit k N 1 / bitfield k set u9 N N / setrange k N N"]
 )
@@ -73,6 +75,7 @@ def test_regions_end_like_one_server_that_ran_their_commands_in_time_order(three
     assert [shown(region.store) for region in three] == [shown(single.store)] * 3
 
 
+@pytest.mark.slow
 def test_concurrent_folds_bound_the_bit_writes_and_lose_none(three, single):
     stores = [region.store for region in three]
     discarded.keep_notes(stores[0])
