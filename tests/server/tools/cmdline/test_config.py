@@ -45,7 +45,10 @@ def test_pairs_are_taken_by_what_each_may_be() -> None:
         ("buckets.policy=lww", "no such setting"),
         ("features.x.alerts=on", "no such setting"),
         (f"buckets.{'x' * 600}.policy=lww", "no such setting"),
-        ("buckets.a.policy=newest", "buckets.a.policy = 'newest': must be one of lww, siblings, custom, none"),
+        (
+            "buckets.a.policy=newest",
+            "buckets.a.policy = 'newest': must be one of lww, siblings, custom, delete-wins, none",
+        ),
         ("buckets.a.resolver=x", "must be MODULE:FUNCTION"),
         ("regions.eu.weight=-1", "must be a number, 0 or more"),
         ("regions.eu.weight=nan", "must be a number, 0 or more"),
