@@ -7,7 +7,7 @@ from libc.stdlib cimport calloc, free
 import os
 
 from everwrite.crdt.databases cimport count_reserved
-from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, sum_add
+from everwrite.crdt.digest cimport DigestKey, digest_key, head_item, sum_add, sum_subtract
 from everwrite.crdt.state cimport (
     SPACE_ELEMENT, SPACE_EXPIRY, SPACE_FIELD_EXPIRY, SPACE_FREEING, SPACE_SYSTEM, SPACE_USER, Head, collection_key,
     head_deadline, head_decode, head_free, head_init, head_is_cleared, head_kind, put_entry_key, put_expiry_key,
@@ -32,6 +32,9 @@ __all__ = ["KeyRanges", "MergedTables", "lost_ranges"]
 
 # Each range costs a round trip. Beyond this number, neighbours are fetched together with the keys between them.
 RANGES_MAX = 256
+
+cdef enum:
+    STEPS_BEFORE_SEEK = 32
 
 
 @cython.final
@@ -225,6 +228,26 @@ cdef class LostKeyFilter(CompactionFilter):
     def __dealloc__(self):
         head_free(&self.head)
 
+    def supersede(self, MergedTables old not None, MergedTables new not None):
+        """Prepare a merge of `new`, which has no holes: take the heads that it replaces in `old` out of the totals."""
+        cdef BlockCache cache = BlockCache(old.files, 0, bypass=True)
+        cdef uint8_t space = SPACE_USER
+        cdef int status
+        self.holes = KeyRanges(())
+        with nogil:
+            status = merge_seek(&old.merge, cache, slice_of(&space, 1))
+            if status == 1:
+                status = merge_seek(&new.merge, cache, slice_of(&space, 1))
+            while status == 1 and merge_key(&new.merge).data[0] == SPACE_USER and not self.cancelled:
+                status = _advance_to(&old.merge, cache, merge_key(&new.merge))
+                if status == 1 and slice_compare(merge_key(&old.merge), merge_key(&new.merge)) == 0:
+                    status = _decode_merged_head(&self.head, &old.merge) or 1
+                    if status == 1:
+                        _count_head(self, merge_key(&old.merge), -1)
+                if status == 1:
+                    status = merge_next(&new.merge, cache)
+        check(Status.ERR_CLOSED if self.cancelled else status)
+
     cdef int looks(self, const Merge* m, BlockCache cache) noexcept nogil:
         cdef Slice entry = merge_key(m)
         cdef int space = entry.data[0]
@@ -240,15 +263,34 @@ cdef class LostKeyFilter(CompactionFilter):
         return status if status < 0 else Collected.KEPT
 
 
+cdef int _advance_to(Merge* m, BlockCache cache, Slice key) noexcept nogil:
+    """As `merge_seek`, but only forward, and without reading the block again for a key that is near."""
+    cdef int status = 1, _
+    for _ in range(STEPS_BEFORE_SEEK):
+        if status != 1 or slice_compare(merge_key(m), key) >= 0:
+            return status
+        status = merge_next(m, cache)
+    return merge_seek(m, cache, key) if status == 1 else status
+
+
+cdef void _count_head(LostKeyFilter kept, Slice entry, int change) noexcept nogil:
+    """Add the decoded head to the digest and the counts (1), or take it out of them (-1)."""
+    cdef DigestKey hashes = digest_key(entry)
+    cdef size_t leaf = kept.patch.leaf_to_write(entry, hashes)
+    if change > 0:
+        sum_add(&kept.patch.leaves[leaf], head_item(&kept.head, hashes))
+    else:
+        sum_subtract(&kept.patch.leaves[leaf], head_item(&kept.head, hashes))
+    if head_kind(&kept.head):
+        kept.patch.live_keys += change
+        count_reserved(kept.patch.reserved_keys, slice_of(entry.data + 1, entry.size - 1), change)
+
+
 cdef int _keep_head(LostKeyFilter kept, Slice entry) noexcept nogil:
     cdef Slice key = slice_of(entry.data + 1, entry.size - 1)
-    cdef DigestKey hashes = digest_key(entry)
     cdef Buffer* name = &kept.slimmed
     cdef int i, kind, status
-    sum_add(&kept.patch.leaves[kept.patch.leaf_to_write(entry, hashes)], head_item(&kept.head, hashes))
-    if head_kind(&kept.head):
-        kept.patch.live_keys += 1
-        count_reserved(kept.patch.reserved_keys, key, 1)
+    _count_head(kept, entry, 1)
     status = _keep_expiry(kept, key, head_deadline(&kept.head)) or _keep_expiry(kept, key, kept.head.field_deadline)
     for i in range(kept.head.collection_count):
         kind = kept.head.collections[i].kind

@@ -15,15 +15,20 @@ from everwrite.errors import LockedError
 from everwrite.fs.files import Files
 from everwrite.integrity.inspection import place
 
-__all__ = ["JOURNAL_DIRECTORIES", "node_files"]
+__all__ = ["JOURNAL_DIRECTORIES", "STATE_FILES", "mirror_name", "node_files"]
 
 logger = logging.getLogger("everwrite.backup")
 
 # Each is replaced atomically, so a copy is never torn.
-_FILES: Final = ("bootstrap", "config-votes", "features", "missed", "ring", "ring-votes")
+STATE_FILES: Final = ("bootstrap", "config-votes", "features", "missed", "ring", "ring-votes")
 # The conflict journal is a store of its own.
 _JOURNAL: Final = "conflicts"
 JOURNAL_DIRECTORIES: Final = (f"{_JOURNAL}/tables", f"{_JOURNAL}/wal", _JOURNAL)
+
+
+def mirror_name(name: str) -> str:
+    """The name of a state file's second copy."""
+    return f"mirror.{name}"
 
 
 @contextmanager
@@ -33,7 +38,7 @@ def node_files(files: Files, path: str) -> Iterator[list[str]]:
     The conflict journal stays locked during the block. If it is in use it cannot be copied consistently, and is left
     out with a warning. Raises StorageError.
     """
-    names = [name for name in _FILES if files.exists(place(path, name))]
+    names = [name for name in (*STATE_FILES, *map(mirror_name, STATE_FILES)) if files.exists(place(path, name))]
     lock = None
     if files.exists(place(path, _JOURNAL, "IDENTITY")):
         try:

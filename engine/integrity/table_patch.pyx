@@ -10,7 +10,7 @@ import msgpack
 
 from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport Vector, vector_dict, vector_free, vector_init, vector_load, vector_raise
-from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.crdt.digest cimport LEAF_BITS, LEAVES, sum_add
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport SPACE_USER
@@ -229,13 +229,29 @@ cdef class TablePatch:
         cache = BlockCache(tables.files, 0, bypass=True)
         return merge_to_table(tables.files, cache, path, number, (0, number), &tables.merge, True, self.survivors)
 
+    def merge_newer(self, MergedTables tables not None, MergedTables survivors not None, str path, uint64_t number):
+        """The same for intact `tables` that were flushed on top of the `survivors`. Deletion markers are kept."""
+        cache = BlockCache(tables.files, 0, bypass=True)
+        self.survivors.supersede(survivors, tables)
+        return merge_to_table(tables.files, cache, path, number, (number, number), &tables.merge, False, self.survivors)
+
+    def add_totals(self, TablePatch other not None):
+        """Add the digest and the key counts of `other`."""
+        cdef size_t i
+        for i in range(LEAVES):
+            sum_add(&self.keys.leaves[i], other.keys.leaves[i])
+        for i in range(sizeof(self.keys.reserved_keys) // sizeof(uint64_t)):
+            self.keys.reserved_keys[i] += other.keys.reserved_keys[i]
+        self.keys.live_keys += other.keys.live_keys
+        self.keys.displaced |= other.keys.displaced
+
     def flush(self):
         """Write the rebuilt keys to table files, and return the scratch store's `Manifest`."""
         self.scratch._checkpoint()
         return self.keys.lsm.manifest
 
     def summary(self):
-        """A checkpoint of the scratch store. After `merge_survivors`, its digest and counts cover all keys."""
+        """A checkpoint of the scratch store. After `add_totals`, its digest and counts cover all keys."""
         return msgpack.unpackb(encode_checkpoint(self.keys, 0), strict_map_key=False)
 
 

@@ -40,6 +40,7 @@ _USER: Final = b"\x02"
 _ENDLESS: Final = (1 << 63) - 1
 
 Range = tuple[bytes, bytes]
+_File = tuple[str, manifests.TableInfo]
 T = TypeVar("T")
 
 
@@ -55,11 +56,26 @@ def leaf_bitmap(leaves: int) -> bytes:
 
 
 class Copy(NamedTuple):
-    """The `leaves` (a bit mask) of which a replica has sent all keys in a range, and its vectors at that time."""
+    """The `leaves` (a bit mask) of which a replica has sent all keys in a range, and its vectors at that time.
+
+    `shared`: other replicas, each with the leaves in which the copy of `source` counts only together with theirs.
+    """
 
     leaves: int
     applied: dict[int, int]
     horizon: dict[int, int]
+    source: str = ""
+    shared: tuple[tuple[str, int], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Survivors:
+    """The `table` that has all but the lost keys of `merged`. `patch` has their totals and derived entries."""
+
+    merged: tuple[manifests.TableInfo, ...]
+    table: list[_File]
+    patch: TablePatch
+    scratch: Store
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +89,7 @@ class _Tail:
 
 
 class TableRepair:
-    """One repair of the store in the directory `path`: `diagnose`, `plan`, `add_states` and `add_copy`, `install`.
+    """One repair of the store in `path`: `diagnose`, `plan`, `add_states` and `add_copy`, `merge`, `install`.
 
     Call `close` at the end, also after an error. Methods raise `StorageError`. Only `cancel` is thread-safe.
 
@@ -106,6 +122,7 @@ class TableRepair:
         self._copies: dict[Range, list[Copy]] = {}
         self._state_vectors: list[dict[int, int]] = []  # of the scratch store's states, also from partial transfers
         self._patches: list[TablePatch] = []
+        self._survivors: _Survivors | None = None
         self._cancelled = False
         self._cleanup = ExitStack()
         if store is None:
@@ -139,7 +156,7 @@ class TableRepair:
             if not self._salvaged:
                 return False
             self._holes = KeyRanges(holes)
-            self._copies = {each: [] for each in lost_ranges(self._readable_tables(), self._holes)}
+            self._copies = {each: [] for each in lost_ranges(self._readable(self._manifest.tables), self._holes)}
         self._begin_patch()
         return True
 
@@ -163,9 +180,7 @@ class TableRepair:
         found = {}
         for keys, copies in self._copies.items():
             leaves = self._wanted if keys[0] >= _USER else ALL_LEAVES
-            for copy in copies:
-                leaves &= ~copy.leaves
-            if leaves:
+            if leaves := leaves & ~_covered(copies):
                 found[keys] = leaves
         return found
 
@@ -196,7 +211,9 @@ class TableRepair:
 
     def add_copy(self, keys: Range, copy: Copy) -> None:
         """Note that all states of an accepted copy of a range in `missing` have been added."""
-        self._copies[keys].append(copy)
+        # A stalled repair fetches the same unverified copies again and again.
+        kept = [each for each in self._copies[keys] if (each.source, each.leaves) != (copy.source, copy.leaves)]
+        self._copies[keys] = [*kept, copy]
 
     @property
     def ready(self) -> bool:
@@ -207,6 +224,30 @@ class TableRepair:
     def positions(self) -> dict[int, int]:
         """A vector that covers the copies."""
         return merge(*(copy.applied for copies in self._copies.values() for copy in copies))
+
+    def merge(self) -> None:
+        """Do the part of `install` that rewrites the present tables, while an open store goes on flushing."""
+        with self._live.unmerged() if self._live else nullcontext():
+            self._read_manifest()
+            self._survivors = self._merge_survivors()
+
+    def _merge_survivors(self) -> _Survivors:
+        (scratch, patch), tables = self._new_patch(self._cleanup), self._manifest.tables
+        path = place(self._path, _SCRATCH, "survivors")
+        info = patch.merge_survivors(self._readable(tables), path, self._manifest.next_number)
+        return _Survivors(tables, [(path, info)] if info else [], patch, scratch)
+
+    def _surviving_tables(self) -> list[_File]:
+        """Tables with all but the lost keys at the checkpoint, newest first. Adds their totals to the patch."""
+        old, tables = self._survivors, self._manifest.tables
+        if old is None or tables[-len(old.merged) :] != old.merged or old.scratch.placement.encode() != self.placement:
+            old = self._merge_survivors()
+        self._survivors, path, info = None, place(self._path, _SCRATCH, "newer"), None
+        if newer := tables[: -len(old.merged)]:
+            below = MergedTables(self._files, [(each, table.size) for each, table in old.table])
+            info = old.patch.merge_newer(self._readable(newer), below, path, self._manifest.next_number)
+        self._patch.add_totals(old.patch)
+        return [*([(path, info)] if info else []), *_flushed(old.scratch, old.patch), *old.table]
 
     def install(self) -> None:
         """Replace the tables. Raises `CorruptionError`, with nothing changed, if the copies do not suffice."""
@@ -219,8 +260,7 @@ class TableRepair:
                 self._replay_whole_log()
             else:
                 self._replay_on_copies()
-            number, merged = max(unused, self._manifest.next_number), place(self._path, _SCRATCH, "survivors")
-            survivors = self._patch.merge_survivors(self._readable_tables(), merged, number)
+            survivors = self._surviving_tables()
             if from_log and _digest(self._patch.summary()) != _digest(self._checkpoint):
                 raise self._insufficient()
             self._patch.flush()
@@ -228,26 +268,23 @@ class TableRepair:
                 self._read_tail()
                 if not from_log:
                     self._fit_to_tail()
-                self._switch([(merged, survivors)] if survivors else [], number)
+                self._switch(survivors, max(unused, self._manifest.next_number))
 
-    def _switch(self, tables: list[tuple[str, manifests.TableInfo]], number: int) -> None:
+    def _switch(self, tables: list[_File], number: int) -> None:
         """Add the rebuilt keys to `tables`, check that the log replays on them, and change the manifest."""
-        rebuilt, summary = self._patch.flush(), self._patch.summary()
+        tables, summary = _flushed(self._scratch, self._patch) + tables, self._patch.summary()
         checkpoint = {name: value for name, value in self._checkpoint.items() if name != "reserved_keys"}
         checkpoint |= {name: summary[name] for name in ("digest", "live_keys", "reserved_keys") if name in summary}
         checkpoint["clock"] = max(checkpoint["clock"], summary["clock"])
         if "placement" in checkpoint:
             checkpoint["placement"] = [self.placement, checkpoint["placement"][1] or summary["placement"][1]]
         self._patch.rehearse(self._patch.frames(checkpoint["position"], self._tail.end), checkpoint)
-        tables[:0] = [
-            (place(self._scratch.path, "tables", table_name(info.number)), replace(info, number=number + info.number))
-            for info in rebuilt.tables
-        ]
+        tables = [(path, replace(info, number=number + len(tables) - at)) for at, (path, info) in enumerate(tables)]
         for path, info in tables:
             self._files.rename_file(path, self._table_path(info.number))
         self._files.sync_folder(place(self._path, "tables"))
         infos = tuple(info for _, info in tables)
-        manifest = manifests.Manifest(infos, number + rebuilt.next_number, msgpack.packb(checkpoint))
+        manifest = manifests.Manifest(infos, number + len(infos) + 1, msgpack.packb(checkpoint))
         if self._live:
             self._live.install(manifest, checkpoint["clock"], self.positions)
         else:
@@ -294,10 +331,10 @@ class TableRepair:
         entries = (entry for block in blocks for entry in block)
         return write_table(self._files, self._table_path(info.number, _SCRATCH), info.number, (0, 0), entries)
 
-    def _readable_tables(self) -> MergedTables:
+    def _readable(self, infos: Iterable[manifests.TableInfo]) -> MergedTables:
         tables = [
             (self._table_path(info.number, "tables" if readable is info else _SCRATCH), readable.size)
-            for info in self._manifest.tables
+            for info in infos
             if (readable := self._salvaged.get(info.number, info))
         ]
         return MergedTables(self._files, tables)
@@ -305,21 +342,26 @@ class TableRepair:
     def _begin_patch(self) -> None:
         self._scratch_cleanup.close()
         self._copies, self._state_vectors = {each: [] for each in self._copies}, []
+        self._scratch, self._patch = self._new_patch(self._scratch_cleanup)
+
+    def _new_patch(self, cleanup: ExitStack) -> tuple[Store, TablePatch]:
         # `Files` cannot remove directories, so those of earlier repairs may be left.
         number = 0
         while self._files.exists(path := place(self._path, _SCRATCH, f"store-{number}")):
             number += 1
-        self._scratch = Store(
+        scratch = Store(
             path, "os", files=self._files, background=False,
             max_clock_drift_ms=self._drift_ms, now_ms=self._now_ms, store_id=1, block_cache_bytes=16 << 20,
             mapped_reads=False, log_keep_bytes=0, segment_bytes=1 << 20,
         )  # fmt: skip
-        self._scratch_cleanup.callback(_remove_tree, self._files, path)
-        self._scratch_cleanup.callback(self._scratch.close)
-        self._scratch_cleanup.callback(self._scratch.stop_writing, ClosedError("nothing of it has to be flushed"))
-        lost = KeyRanges(self._copies)
-        self._patch = TablePatch(self._scratch, self._path, self._checkpoint, self._holes, lost, self._store)
-        self._patches.append(self._patch)
+        cleanup.callback(_remove_tree, self._files, path)
+        cleanup.callback(scratch.close)
+        cleanup.callback(scratch.stop_writing, ClosedError("nothing of it has to be flushed"))
+        patch = TablePatch(scratch, self._path, self._checkpoint, self._holes, KeyRanges(self._copies), self._store)
+        self._patches.append(patch)
+        if self._cancelled:
+            patch.cancel()
+        return scratch, patch
 
     # ---- the log ----
 
@@ -382,7 +424,24 @@ class TableRepair:
         ranges = list(self._copies)
         for key in keys:
             leaf, copies = self._patch.leaf_of(key), self._copies[ranges[bisect(ranges, (_USER + key, b"\xff")) - 1]]
-            self._patch.note_absent(key, next(copy.horizon for copy in copies if copy.leaves >> leaf & 1))
+            self._patch.note_absent(key, merge(*(copy.horizon for copy in copies if copy.leaves >> leaf & 1)))
+
+
+def _covered(copies: list[Copy]) -> int:
+    """The leaves of which the copies together have every key."""
+    sent, covered = dict[str, int](), 0
+    for copy in copies:
+        sent[copy.source] = sent.get(copy.source, 0) | copy.leaves
+    for copy in copies:
+        leaves = copy.leaves
+        for name, shared in copy.shared:
+            leaves &= ~shared | sent.get(name, 0)
+        covered |= leaves
+    return covered
+
+
+def _flushed(scratch: Store, patch: TablePatch) -> list[_File]:
+    return [(place(scratch.path, "tables", table_name(info.number)), info) for info in patch.flush().tables]
 
 
 def remove_scratch(files: Files, path: str) -> None:
@@ -392,7 +451,7 @@ def remove_scratch(files: Files, path: str) -> None:
 
 def _remove_tree(files: Files, scratch: str) -> None:
     if isinstance(files, PosixFiles):
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError, NotADirectoryError):
             shutil.rmtree(scratch)
         return
     pending = [scratch] if files.exists(scratch) else []

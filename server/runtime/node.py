@@ -37,6 +37,8 @@ from everwrite.server.common.util.cadence import next_beat, poll_interval
 from everwrite.server.common.util.native_loop import NativeLoop
 from everwrite.server.control.healing.closed_store import ClosedStoreRepair
 from everwrite.server.control.healing.healer import HealingRecord
+from everwrite.server.control.healing.quarantine import Quarantine
+from everwrite.server.control.healing.scrubber import heal_state_files
 from everwrite.server.control.region_health.agent_check import AgentCheck
 from everwrite.server.control.region_health.endpoints import own_listeners
 from everwrite.server.control.rings.ring_keeper import RingKeeper
@@ -53,6 +55,7 @@ from everwrite.server.runtime.subsystems.failover import Failover
 from everwrite.server.runtime.subsystems.memory import assemble_eviction
 from everwrite.server.runtime.subsystems.messaging import Messaging
 from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.rebuild import RebuildGate
 from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.reloading import Reloader
@@ -111,6 +114,7 @@ class Node:
             key_pages=multi_node.key_pages, budget=budget, ports=self.ports, lab=lab,
         )  # fmt: skip
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
+        self._rebuild = RebuildGate(core, failover, self.web)
         self._connect_commands()
         self._started_at = trio.current_time()
         self._nursery: trio.Nursery | None = None
@@ -207,9 +211,8 @@ class Node:
             opened.callback(close_all, peers)
             agent = listen(*split_address(config.agent_check), "agent_check") if config.agent_check else []
             opened.callback(close_all, agent)
-            if config.redis_socket is not None:
-                unix = opened.enter_context(listen_unix(config.redis_socket, "redis_socket"))
-                frontend.add_listener(unix)
+            path = config.redis_socket
+            unix = [opened.enter_context(listen_unix(path, "redis_socket"))] if path is not None else []
             opened.callback(close_frontend, frontend)
             opened.callback(self.conflicts.journal.close)
             listening = {"redis": redis, "http": http, "peer": peers, "cluster": clustered, "sentinel": sentinel}
@@ -227,8 +230,18 @@ class Node:
                 loop = NativeLoop()
                 await nursery.start(self.messaging.transport.run, trio_listeners(peers), loop)
                 context = tls.redis_context if tls is not None else None
-                for sock in (*redis, *clustered, *sentinel):
-                    frontend.add_listener(sock, context, sock in clustered, sock in sentinel)
+                clients = [*unix, *redis, *clustered, *sentinel]
+
+                def admit() -> None:
+                    for sock in clients if self.state != "draining" else ():
+                        frontend.add_listener(
+                            sock, None if sock in unix else context, sock in clustered, sock in sentinel
+                        )
+
+                if self._rebuild.closed:
+                    nursery.start_soon(self._rebuild.run, clients, admit)
+                else:
+                    admit()
                 if tls is not None:
                     nursery.start_soon(tls.run)
                 self.store.writers_look = True
@@ -413,13 +426,16 @@ async def run_node(
             async with _opened(config) as store:
                 list(store.system_items(b""))  # a node must not start half-way on damaged ones
                 check_folder(store)
+                repair.record.repaired_files += heal_state_files(config.data, store.files)[0]
                 node = Node(config, store, lab, load, repair.record)
                 await node.run(task_status=task_status)
             return
         except Exception as error:
-            if (node is not None and node.state == "draining") or not await repair.recover(error):
+            if (node is not None and node.state == "draining") or not await repair.recover(
+                error, opened=store is not None
+            ):
                 raise
-        logger.warning("starting again after a damaged table has stopped the node [event=restarting]")
+        logger.warning("starting again after damage has stopped the node [event=restarting]")
         if node is not None and node.state != "starting":
             task_status = trio.TASK_STATUS_IGNORED
 
@@ -441,6 +457,7 @@ async def _opened(config: NodeConfig) -> AsyncIterator[everwrite.Database]:
 
 
 def _open(config: NodeConfig) -> everwrite.Database:
+    Quarantine(config.data).resume()
     return everwrite.open(
         config.data,
         config.durability,

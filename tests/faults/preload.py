@@ -20,18 +20,21 @@ VARIABLE: Final = "EVERWRITE_TEST_SWITCHES"
 
 SOURCE: Final = r"""
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
+#include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
 
-struct switches { volatile int64_t sync_ms_min, sync_ms_max, hangs, clock_ms; };
+struct switches { volatile int64_t sync_ms_min, sync_ms_max, hangs, clock_ms, bad_device, bad_inode, bad_offset; };
 static struct switches *switches;
 
 __attribute__((constructor)) static void begin(void) {
@@ -73,6 +76,23 @@ int fdatasync(int file) { stall(file); return syscall(SYS_fdatasync, file); }
 int sync_file_range(int file, off64_t from, off64_t size, unsigned int flags) {
     stall(file);
     return syscall(SYS_sync_file_range, file, from, size, flags);
+}
+
+static int is_unreadable(int file, off64_t from, size_t size) {
+    struct stat found;
+    if (!switches || !switches->bad_inode || (uint64_t)(switches->bad_offset - from) >= size) return 0;
+    if (fstat(file, &found) || found.st_dev != switches->bad_device || found.st_ino != switches->bad_inode) return 0;
+    errno = EIO;
+    return 1;
+}
+
+ssize_t pread64(int file, void *data, size_t size, off64_t from) {
+    return is_unreadable(file, from, size) ? -1 : syscall(SYS_pread64, file, data, size, from);
+}
+
+ssize_t preadv64v2(int file, const struct iovec *parts, int count, off64_t from, int flags) {
+    if (count && is_unreadable(file, from, parts[0].iov_len)) return -1;
+    return syscall(SYS_preadv2, file, parts, count, from, 0L, flags);
 }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
@@ -120,9 +140,11 @@ class Switches:
     """
 
     def __init__(self, path: Path) -> None:
-        path.write_bytes(bytes(mmap.PAGESIZE))
+        path.touch()
         self.path = path
         with path.open("r+b") as file:
+            file.write(bytes(mmap.PAGESIZE))  # without truncating: a process may have it mapped
+            file.flush()
             self._page = mmap.mmap(file.fileno(), mmap.PAGESIZE)
 
     def set(
@@ -130,6 +152,14 @@ class Switches:
     ) -> None:
         """Have all be as told from now on."""
         self._page[:32] = struct.pack("=4q", *sync_ms, 1 if hangs else 2 if stuck else 0, clock_ms)
+
+    def fail_reads(self, path: Path, offset: int) -> None:
+        """Make reads of one byte of a file fail with EIO, instead of the last one. A file that replaces it is good."""
+        found = path.stat()
+        # The link keeps the inode from being reused.
+        if not (link := self.path.with_name(f"unreadable-{found.st_ino}")).exists():
+            link.hardlink_to(path)
+        self._page[32:56] = struct.pack("=3q", found.st_dev, found.st_ino, offset)
 
     def close(self) -> None:
         """Give the page back. The file stays as it is."""

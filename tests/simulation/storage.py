@@ -1,20 +1,25 @@
 """A region with leaders in which one node has a bad disk. All checks of `leases.py` and `transactions.py` hold.
 
-A node that refuses to start gets an empty directory, as the manual says.
+A store that cannot open is replaced once a neighbour agrees. If none does, an operator empties it, as the manual says.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from everwrite.bindings.discarded import LOST, Discarded
-from everwrite.errors import StorageError
+from everwrite.errors import ClockDriftError, StorageError
 from everwrite.server.common.placement.file import RingFile
+from everwrite.server.control.healing.quarantine import needs_new_store
+from everwrite.server.control.healing.scrubber import heal_state_files
+from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
+from everwrite.server.replication.protocol.effects import SendFrame
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.ring_setup import check_ring_file
+from everwrite.server.replication.replicator.refetch import ask_to_rebuild
 from tests.reference.vocabulary import Dot
 from tests.simulation.disks import DATA, Disk, EngineDisk
 from tests.simulation.leases import LeaseNode, LeaseScenario
@@ -29,6 +34,31 @@ from tests.simulation.transactions import TransactionNode, TransactionScenario
 SHAPES: Final = ((3, 3), (3, 3), (3, 3), (4, 3), (5, 5))
 # Added to the store id of an emptied node.
 STORE_ID_STEP: Final = 100
+NODE_FILES: Final = ("ring", "ring-votes", "features")
+OPERATOR_SECONDS: Final = 15.0
+
+
+def converse(node: Node, peer: Node, exchange: Generator[Any, Any, str]) -> str:
+    """Run an exchange of refetch.py in no virtual time, on a connection that may break. Returns its result."""
+    connection, effects = peer.replicator.accepted(peer.enter(), node.identity)
+    request, decoder, result = next(exchange), FrameDecoder(FRAME_BYTES_MAX), "the connection broke"
+    try:
+        while node.world.random.random() > 0.05:
+            for effect in peer.replicator.received(peer.enter(), connection, encode_frame(request)):
+                if isinstance(effect, SendFrame) and effect.connection == connection:
+                    decoder.feed(effect.data)
+                else:
+                    effects.append(effect)
+            answer = decoder.next_message()
+            assert answer is not None
+            request = exchange.send(answer)
+    except StopIteration as end:
+        result = end.value
+    except ClockDriftError as error:
+        result = str(error)
+    peer.perform(effects + peer.replicator.disconnected(peer.enter(), connection, "closed"))
+    node.world.tell(f"{node} has asked {peer}: {result}")
+    return result
 
 
 class StorageNode(LeaseNode):
@@ -40,17 +70,20 @@ class StorageNode(LeaseNode):
         super().__init__(scenario, disk)
         self.disk.boots = 1
         self.bad_disk = False
+        self._closed_since: float | None = None
         self.journal: list[Discarded] = []
 
     def ring_setup(self) -> RingSetup:
         setup = super().ring_setup()
-        ring, votes, features = (RingFile(Path(DATA), n, self.disk.files) for n in ("ring", "ring-votes", "features"))
+        ring, votes, features = (RingFile(Path(DATA), n, self.disk.files) for n in NODE_FILES)
+        self.world.count("restored node files", heal_state_files(Path(DATA), self.disk.files)[0])
         lost = check_ring_file(REGION, self.store.database, setup.initial, ring, votes)
         initial = None if lost else setup.initial
         return replace(setup, initial=initial, storage=ring, votes=votes, features=features, lost=lost)
 
     def begin(self) -> None:
         super().begin()
+        self._closed_since = None
         self.tenures.void_writes.keep = self._keep
         self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
 
@@ -68,11 +101,26 @@ class StorageNode(LeaseNode):
 
     def refused_start(self, error: StorageError) -> None:
         super().refused_start(error)
-        if self.bad_disk:
-            assert DATA in str(error), f"the error names no file: {error}"
+        if not self.bad_disk:
+            return
+        assert DATA in str(error), f"the error names no file: {error}"
+        self._closed_since = self._closed_since or self.world.now
+        peers = (peer for peer in self.peers if peer.awake and not self.network.is_cut(self, peer))
+        if needs_new_store(Path(DATA), error) and not all(converse(self, peer, ask_to_rebuild()) for peer in peers):
+            self.world.count("rebuilt stores")
+            self._replace_disk(NODE_FILES)
+        elif self.world.now > self._closed_since + OPERATOR_SECONDS:
             self.world.count("emptied directories")
-            self.disk = EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
-            self.disk.boots = 1
+            self._replace_disk(())
+
+    def _replace_disk(self, kept: Iterable[str]) -> None:
+        old, self.disk = self.disk, EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
+        self.disk.boots = 1
+        old.heal()
+        self.disk.files.mkdir(DATA)
+        for name in kept:
+            for path in (*paths_of(old.files, DATA, name), *paths_of(old.files, DATA, f"mirror.{name}")):
+                self.disk.files.replace_file(path, old.files.read_file(path))
 
     def end(self, how: str) -> None:
         """End the process by a "stop", a "kill" or a "power cut"."""

@@ -21,6 +21,7 @@ FILE_KINDS: Final = {
     "ring": "ring",
     "ring votes": "ring-votes",
     "features": "features",
+    "mirror": "mirror.*",
 }
 BLOCK_BYTES: Final = 512
 TAIL_BYTES: Final = 60

@@ -6,21 +6,19 @@ No directory is ever emptied. A repair takes no virtual time, and a node for whi
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any
 
 from everwrite.crdt.clock import covers
-from everwrite.errors import ClockDriftError, CorruptionError
+from everwrite.errors import CorruptionError
 from everwrite.integrity.table_repair import TableRepair
-from everwrite.server.replication.protocol.codec import FRAME_BYTES_MAX, FrameDecoder, encode_frame
-from everwrite.server.replication.protocol.effects import SendFrame
 from everwrite.server.replication.replicator.refetch import held_leaves, refetch
 from tests.simulation.disks import DATA, Disk, EngineDisk
 from tests.simulation.leases import LeaseNode, LeaseScenario
 from tests.simulation.node import Node
 from tests.simulation.scenario import Plan
 from tests.simulation.sharded import ShardNode
-from tests.simulation.storage import SHAPES
+from tests.simulation.storage import SHAPES, converse
 from tests.simulation.storage_faults import FAULTS, damage, table_paths
 from tests.simulation.transactions import TransactionNode, TransactionScenario
 
@@ -55,7 +53,7 @@ class HealingNode(LeaseNode):
                 repair.plan()
                 for peer in self.world.random.sample(self.peers, len(self.peers)):
                     if repair.missing() and peer.awake and not self.network.is_cut(self, peer):
-                        self._fetch(repair, peer)
+                        converse(self, peer, refetch(repair))
                 source = "the log" if repair.missing() else "peers"
                 try:
                     repair.install()
@@ -67,22 +65,6 @@ class HealingNode(LeaseNode):
                 self.world.count(f"{'open' if self.up else 'closed'} stores repaired from {source}")
         self.damaged = False
         return True
-
-    def _fetch(self, repair: TableRepair, peer: Node) -> None:
-        connection, effects = peer.replicator.accepted(peer.enter(), self.identity)
-        exchange, decoder = refetch(repair), FrameDecoder(FRAME_BYTES_MAX)
-        request = next(exchange)
-        with suppress(StopIteration, ClockDriftError):
-            while self.world.random.random() > 0.05:  # or the connection breaks
-                for effect in peer.replicator.received(peer.enter(), connection, encode_frame(request)):
-                    if isinstance(effect, SendFrame) and effect.connection == connection:
-                        decoder.feed(effect.data)
-                    else:
-                        effects.append(effect)
-                answer = decoder.next_message()
-                assert answer is not None
-                request = exchange.send(answer)
-        peer.perform(effects + peer.replicator.disconnected(peer.enter(), connection, "closed"))
 
 
 class TableScenario(LeaseScenario):

@@ -52,7 +52,7 @@ def test_histories_are_correct_with_a_bad_disk(mode):
 @pytest.mark.parametrize("mode", ["storage", "storage-transactions"])
 def test_histories_are_correct_with_a_bad_disk_in_many_runs(mode):
     counts = run_seeds(mode, "engine", seed_range(150))
-    for what in ("damaged tails", "emptied directories", *(f"log: {fault}" for fault in FAULTS)):
+    for what in ("damaged tails", "rebuilt stores", "restored node files", *(f"log: {fault}" for fault in FAULTS)):
         assert counts[what], f"no run had any {what}"
 
 
@@ -85,7 +85,9 @@ def damage_the_second_copy(kind, fault, members=3, end="kill"):
 def test_damage_to_one_of_two_copies_loses_no_write(kind, fault, members):
     region, reply = damage_the_second_copy(kind, fault, members)
     assert reply in (None, 3)
+    assert "rebuilt stores" not in region.world.counts, "the only other copy is out of reach"
     assert_intact(region, reply or 2)
+    assert "emptied directories" not in region.world.counts
 
 
 def test_a_flipped_bit_is_noticed_after_a_power_cut_too():
@@ -156,8 +158,8 @@ def test_a_leader_that_has_lost_its_features_file_flushes_no_uncommitted_write()
     region, leader, second, _ = started()
     isolate(region, leader)
     assert region.incr(leader) is None
+    leader.ring_setup().features.remove()
     leader.end("kill")
-    leader.damage("features", "missing file", tail=True)
     leader.start()
     leader.store.compact(keep_log=True)
     assert region.incr(second) == 2

@@ -26,3 +26,8 @@ def test_histories_are_correct_with_damaged_tables_in_many_runs(mode):
         *map("table: {}".format, FAULTS),
     ):
         assert counts[what], f"no run had any {what}"
+
+
+@pytest.mark.soak
+def test_a_closed_store_is_repaired_while_the_surveys_of_its_peers_wait_for_it():
+    assert run_seeds("tables", "engine", [12])["closed stores repaired from peers"]

@@ -1,18 +1,23 @@
-"""The files `ring` and `ring-votes` in a node's data folder: the rings that it knows, and what it has promised of the
-next one, across restarts (docs/internals/formats/ring.md)."""
+"""A node's state files, such as `ring` and `ring-votes` (docs/internals/formats/ring.md).
+
+Each is stored twice, because no peer can give a node its votes back (Alagappan et al., FAST 2018).
+"""
 
 from __future__ import annotations
 
 import struct
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
 import msgspec
 
-from everwrite.errors import CorruptionError, FormatError
+from everwrite.errors import CorruptionError, FormatError, StorageError
 from everwrite.fs.files import Files, PosixFiles
+from everwrite.integrity.node_state import mirror_name
 from everwrite.server.common.placement.ring import Ring
+from everwrite.storage.checked_table import is_damage
 from everwrite.util.checksum import checksum
 
 __all__ = ["RingFile", "RingStorage", "decode_rings", "encode_rings"]
@@ -20,6 +25,8 @@ __all__ = ["RingFile", "RingStorage", "decode_rings", "encode_rings"]
 _MAGIC: Final = b"EWRTRING"
 _VERSION: Final = 1
 _HEADER: Final = struct.Struct("<8sII")
+# By path: a scrub must not write an older content over a concurrent save.
+_LOCKS: Final[dict[Path, threading.RLock]] = {}
 
 
 class RingStorage(Protocol):
@@ -45,44 +52,92 @@ def decode_rings(data: bytes) -> list[Ring]:
 
 
 class RingFile:
-    """The storage of a node that has a data folder: a file in it, replaced as a whole."""
+    """A state file in a data directory, and its mirror. The mirror is read only if the file is damaged or missing."""
 
     def __init__(self, folder: Path, name: str, files: Files | None = None) -> None:
         self.path: Final = folder / name
+        self.mirror: Final = folder / mirror_name(name)
         self._files = files if files is not None else PosixFiles()
+        self._lock = _LOCKS.setdefault(self.path, threading.RLock())
 
     def load(self) -> bytes | None:
-        """See `RingStorage`. Raises CorruptionError or FormatError, StorageError when the file can't be read."""
-        if not self._files.exists(self.path):
+        """See `RingStorage`. Raises FormatError, and CorruptionError or StorageError if neither copy can be read."""
+        for path in (self.path, self.mirror):
+            if (data := self._intact(path)) is not None:
+                return data
+        return self._read(self.path if self._files.exists(self.path) else self.mirror)
+
+    def save(self, data: bytes) -> None:
+        """See `RingStorage`. Raises ReadOnlyError when the disk is full, StorageError when it fails otherwise."""
+        with self._lock:
+            self._files.replace_file(self.path, _framed(data))
+            try:
+                self._write_mirror(_framed(data))
+            except StorageError:
+                # The save has happened, so an older mirror must not stay. The next scrub writes it again.
+                if self._files.exists(self.mirror):
+                    self._files.remove(self.mirror)
+
+    def _write_mirror(self, content: bytes) -> None:
+        """In place, which saves a sync: the file is intact if a crash tears this write."""
+        if not self._files.exists(self.mirror):
+            self._files.replace_file(self.mirror, content)
+            return
+        with self._files.open_file(self.mirror, "fresh") as mirror:
+            mirror.write(0, content)
+            mirror.sync()
+
+    def heal(self) -> Path | None:
+        """Rewrite a copy that is damaged, missing or out of date, and return its path. Raises as `load` and `save`."""
+        with self._lock:
+            if (data := self.load()) is not None:
+                for path in (self.path, self.mirror):
+                    if self._intact(path) != data:
+                        self._files.replace_file(path, _framed(data))
+                        return path
+        return None
+
+    def remove(self) -> None:
+        """Delete both copies. Raises StorageError."""
+        for path in (self.mirror, self.path):
+            if self._files.exists(path):
+                self._files.remove(path)
+
+    def _intact(self, path: Path) -> bytes | None:
+        try:
+            return self._read(path)
+        except StorageError as error:
+            if not is_damage(error):
+                raise
             return None
-        data = self._files.read_file(self.path)
+
+    def _read(self, path: Path) -> bytes | None:
+        if not self._files.exists(path):
+            return None
+        data = self._files.read_file(path)
         if len(data) < _HEADER.size or data[:8] != _MAGIC:
-            self._damaged("not a file about rings", 0)
+            _damaged(path, "not a file about rings", 0)
         _, version, expected = _HEADER.unpack_from(data)
         payload = data[_HEADER.size :]
         if checksum(payload, checksum(data[:12])) != expected:
-            self._damaged("checksum mismatch", 12)
+            _damaged(path, "checksum mismatch", 12)
         if version != _VERSION:
             raise FormatError(
-                f"{self.path}: a file about rings of format version {version}, this release knows {_VERSION}; "
+                f"{path}: a file about rings of format version {version}, this release knows {_VERSION}; "
                 "open it with the release that wrote it, or a newer one"
             )
         return payload
 
-    def save(self, data: bytes) -> None:
-        """See `RingStorage`. Raises ReadOnlyError when the disk is full, StorageError when it fails otherwise."""
-        start = _HEADER.pack(_MAGIC, _VERSION, 0)[:12]
-        self._files.replace_file(self.path, start + struct.pack("<I", checksum(data, checksum(start))) + data)
 
-    def remove(self) -> None:
-        """Delete the file if it exists. Raises StorageError."""
-        if self._files.exists(self.path):
-            self._files.remove(self.path)
+def _framed(data: bytes) -> bytes:
+    start = _HEADER.pack(_MAGIC, _VERSION, 0)[:12]
+    return start + struct.pack("<I", checksum(data, checksum(start))) + data
 
-    def _damaged(self, what: str, offset: int) -> NoReturn:
-        raise CorruptionError(
-            f"{self.path}: {what} (damaged at byte offset {offset}): replace this node by one with an empty data "
-            "directory (everwrite ring apply --replace), because its consensus votes are lost",
-            path=str(self.path),
-            offset=offset,
-        )
+
+def _damaged(path: Path, what: str, offset: int) -> NoReturn:
+    raise CorruptionError(
+        f"{path}: {what} (damaged at byte offset {offset}): replace this node by one with an empty data "
+        "directory (everwrite ring apply --replace), because its consensus votes are lost",
+        path=str(path),
+        offset=offset,
+    )

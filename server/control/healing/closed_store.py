@@ -1,6 +1,9 @@
-"""Repairs the tables of a node that the damage has stopped, or keeps from starting."""
+"""Repairs the store of a node that damage has stopped, or keeps from starting."""
 
 from __future__ import annotations
+
+import logging
+from typing import Final
 
 import trio
 
@@ -8,43 +11,45 @@ from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.integrity.table_repair import TableRepair
 from everwrite.server.common.placement.file import RingFile, decode_rings
+from everwrite.server.common.placement.ring import Ring
 from everwrite.server.common.settings.node_config import NodeConfig
-from everwrite.server.control.healing.fetching import RepairRun
+from everwrite.server.control.healing.fetching import RepairRun, ask_peer
 from everwrite.server.control.healing.healer import HealingRecord, TableFaults
+from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.replicator.refetch import held_leaves
+from everwrite.server.replication.replicator.refetch import ask_to_rebuild, held_leaves
 
 __all__ = ["ClosedStoreRepair"]
 
+logger = logging.getLogger("everwrite.healing")
+
+ASK_AGAIN_SECONDS: Final = 1.0
+NEXT_STEP: Final = "restart on the result of `everwrite doctor DIRECTORY --salvage NEW`, or on an empty directory"
+
 
 class ClosedStoreRepair:
-    """Decides whether a node starts again after an error, and repairs its tables first."""
+    """Decides whether a node starts again after an error, and repairs its store first."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.record = HealingRecord()
         self._config, self._faults = config, TableFaults(config.data)
         self._unrepaired_at = -1  # `repaired_files` when the node last started with damage
 
-    async def recover(self, error: Exception) -> bool:
-        """Whether `error` comes from damaged tables, and the node should start again. Its store must be closed.
+    async def recover(self, error: Exception, *, opened: bool) -> bool:
+        """Whether `error` comes from damage, and the node should start again. Its store must be closed.
 
-        Without a good copy the node starts once more, to serve its other keys. If that fails too, this waits for a
-        copy. Raises `CorruptionError` if there is no peer to wait for.
+        `opened`: the error came after the store had opened. Without a good copy of a table the node starts once more,
+        to serve its other keys. If that fails too, this waits for a copy. Raises `CorruptionError` if there is no peer
+        to wait for.
         """
+        if not opened and needs_new_store(self._config.data, error):
+            return await self._replace_store(error)
         missing = isinstance(error, CorruptionError) and error.path.endswith(".table")
         if not (self._faults.take() or missing) or ExceptionGroup("", [error]).subgroup(StorageError) is None:
             return False
-        config, stored = self._config, RingFile(self._config.data, "ring").load()
-        rings = {ring.region: ring for ring in decode_rings(stored)} if stored else {}
-        held = held_leaves(rings.get(config.region), config.node)
-        addresses: dict[tuple[str, str | None], str] = {
-            (region, name): ring.nodes[name].address for region, ring in rings.items() for name in ring.data_nodes()
-        }
-        addresses |= {(peer.region, peer.node): peer.address for peer in config.peers}
-        addresses.pop((config.region, config.node), None)
-        usable = config.certs is not None and was_active(RingFile(config.data, "features"), Feature.REFETCH)
-        sources = [PeerAddress(*name, address) for name, address in addresses.items() if address and usable]
+        config, sources = self._config, self._sources()
+        held = held_leaves(self._rings().get(config.region), config.node)
 
         def begin() -> TableRepair:
             drift_ms = config.max_clock_drift_ms
@@ -66,6 +71,48 @@ class ClosedStoreRepair:
         self._faults.take()
         self.record.repaired_files += len(repaired or ())
         return repaired != []
+
+    async def _replace_store(self, error: Exception) -> bool:
+        """Set the store aside once a neighbour confirms that the region has its acknowledged writes."""
+        config, quarantine, logged = self._config, Quarantine(self._config.data), ""
+        neighbours = [peer for peer in self._sources() if peer.region == config.region]
+        if obstacle := quarantine.obstacle() if neighbours else "no other node of its region can be asked for a copy":
+            logger.error("the store is not rebuilt, because %s: %s [event=rebuild_refused]", obstacle, NEXT_STEP)
+            return False
+        while refusals := await self._refusals(neighbours):
+            if refusals != logged:
+                logger.error(
+                    "%s. It may be the last copy of some writes (%s): start the other replicas, or %s "
+                    "[event=repair_stalled]", error, logged := refusals, NEXT_STEP,
+                )  # fmt: skip
+            await trio.sleep(ASK_AGAIN_SECONDS)
+        await trio.to_thread.run_sync(quarantine.set_aside)
+        logger.error("%s. The store is now in %s [event=store_set_aside]", error, quarantine.path)
+        self.record.repaired_files += 1
+        return True
+
+    async def _refusals(self, neighbours: list[PeerAddress]) -> str:
+        """Why no neighbour agrees to a rebuild; empty if one does."""
+        refusals = []
+        for peer in neighbours:
+            if not (reason := await ask_peer(self._config, peer, ask_to_rebuild())):
+                return ""
+            refusals.append(f"{peer.node or peer.address}: {reason}")
+        return "; ".join(refusals)
+
+    def _rings(self) -> dict[str, Ring]:
+        stored = RingFile(self._config.data, "ring").load()
+        return {ring.region: ring for ring in decode_rings(stored)} if stored else {}
+
+    def _sources(self) -> list[PeerAddress]:
+        config, rings = self._config, self._rings()
+        addresses: dict[tuple[str, str | None], str] = {
+            (region, name): ring.nodes[name].address for region, ring in rings.items() for name in ring.data_nodes()
+        }
+        addresses |= {(peer.region, peer.node): peer.address for peer in config.peers}
+        addresses.pop((config.region, config.node), None)
+        usable = config.certs is not None and was_active(RingFile(config.data, "features"), Feature.REFETCH)
+        return [PeerAddress(*name, address) for name, address in addresses.items() if address and usable]
 
 
 class _NoCopy(Exception):

@@ -26,7 +26,7 @@ from everwrite.server.replication.replicator.connection import CONNECTION_ERRORS
 from everwrite.server.replication.replicator.refetch import refetch
 from everwrite.server.replication.replicator.tls_socket import TlsSocket
 
-__all__ = ["RepairRun"]
+__all__ = ["RepairRun", "ask_peer"]
 
 logger = logging.getLogger("everwrite.healing")
 
@@ -51,6 +51,7 @@ class RepairRun:
         sources: The peers that may be asked.
         stalled: Gets why an attempt has failed, and the seconds to wait. Returns whether to go on.
         before_install: Gets a vector that covers the fetched states.
+        fetched: Called when all lost keys have a copy.
     """
 
     config: NodeConfig
@@ -58,6 +59,7 @@ class RepairRun:
     sources: Callable[[], Sequence[PeerAddress]]
     stalled: Callable[[str, float], Awaitable[bool]]
     before_install: Callable[[dict[int, int]], Awaitable[object]] | None = None
+    fetched: Callable[[], object] = lambda: None
 
     def __post_init__(self) -> None:
         self._delay, self._logged = RETRY_SECONDS[0], ""
@@ -73,12 +75,13 @@ class RepairRun:
                 lost, damage = repair.describe(), "; ".join(map(str, repair.findings))
                 if attempt == 0:
                     logger.error("%s; rebuilding %s [event=table_damaged]", damage, lost)
-                while refusals := await self._fetch(repair, attempt):
-                    if not await self._stall(
-                        f"{damage}; no good copy of {repair.describe()} ({refusals}): {NEXT_STEP}"
-                    ):
-                        return None
-                    await _in_thread(repair, repair.plan)
+                if not await self._fetch_all(repair, attempt, damage):
+                    return None
+                await _in_thread(repair, repair.merge)
+                # During a long merge the log may be cut past the copies.
+                await _in_thread(repair, repair.plan)
+                if not await self._fetch_all(repair, attempt, damage):
+                    return None
                 if self.before_install is not None:
                     await self.before_install(repair.positions)
                 await _in_thread(repair, repair.install)
@@ -94,6 +97,15 @@ class RepairRun:
                 break
         return None
 
+    async def _fetch_all(self, repair: TableRepair, attempt: int, damage: str) -> bool:
+        """Returns False if `stalled` has given up."""
+        while refusals := await self._fetch(repair, attempt):
+            if not await self._stall(f"{damage}; no good copy of {repair.describe()} ({refusals}): {NEXT_STEP}"):
+                return False
+            await _in_thread(repair, repair.plan)
+        self.fetched()
+        return True
+
     async def _stall(self, problem: str) -> bool:
         if problem != self._logged:
             logger.error("%s [event=repair_stalled]", problem)
@@ -108,33 +120,39 @@ class RepairRun:
         for peer in sources[first:] + sources[:first]:
             if not repair.missing():
                 break
-            try:
-                reason = await self._ask(repair, peer)
-            except StorageError:
-                raise  # an OSError, but a local one
-            except (*CONNECTION_ERRORS, trio.TooSlowError):
-                reason = "it is unreachable"
-            except EverwriteError as error:
-                reason = str(error)
+            reason = await ask_peer(self.config, peer, refetch(repair))
             refusals.append(f"{peer.node or peer.address}: {reason}")
         return "" if repair.ready else "; ".join(refusals) or "no other replica can be asked"
 
-    async def _ask(self, repair: TableRepair, peer: PeerAddress) -> str:
-        assert self.config.certs is not None, "a node with peers has certificates"
-        context = certs.client_context(self.config.certs)
-        with trio.fail_after(DIAL_SECONDS) as timeout:
-            with closing(TlsSocket(await trio.open_tcp_stream(*split_address(peer.address)), context)) as tls:
-                await tls.handshake()
-                cluster, region, node = certs.peer_identity(tls)
-                if (cluster, region, node) != (self.config.cluster, peer.region, peer.node or node):
-                    raise PeerError(f"{peer.address} has another node's certificate", cause="identity")
-                timeout.deadline = math.inf
-                exchange, decoder = refetch(repair), FrameDecoder(FRAME_BYTES_MAX)
-                request: Refetch | str = next(exchange)
-                while isinstance(request, Refetch):
-                    tls.write(encode_frame(request))
-                    request = await trio.to_thread.run_sync(partial(_step, exchange, await _answer(tls, decoder)))
-                return request
+
+async def ask_peer(config: NodeConfig, peer: PeerAddress, exchange: Generator[Refetch, Message, str]) -> str:
+    """Run `exchange` on a new connection. Returns its result, or why it broke off. Raises a local `StorageError`."""
+    try:
+        return await _converse(config, peer, exchange)
+    except StorageError:
+        raise  # an OSError, but a local one
+    except (*CONNECTION_ERRORS, trio.TooSlowError):
+        return "it is unreachable"
+    except EverwriteError as error:
+        return str(error) or "it has closed the connection"
+
+
+async def _converse(config: NodeConfig, peer: PeerAddress, exchange: Generator[Refetch, Message, str]) -> str:
+    assert config.certs is not None, "a node with peers has certificates"
+    context = certs.client_context(config.certs)
+    with trio.fail_after(DIAL_SECONDS) as timeout:
+        with closing(TlsSocket(await trio.open_tcp_stream(*split_address(peer.address)), context)) as tls:
+            await tls.handshake()
+            cluster, region, node = certs.peer_identity(tls)
+            if (cluster, region, node) != (config.cluster, peer.region, peer.node or node):
+                raise PeerError(f"{peer.address} has another node's certificate", cause="identity")
+            timeout.deadline = math.inf
+            decoder = FrameDecoder(FRAME_BYTES_MAX)
+            request: Refetch | str = next(exchange)
+            while isinstance(request, Refetch):
+                tls.write(encode_frame(request))
+                request = await trio.to_thread.run_sync(partial(_step, exchange, await _answer(tls, decoder)))
+            return request
 
 
 async def _answer(tls: TlsSocket, decoder: FrameDecoder) -> Message:

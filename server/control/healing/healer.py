@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +25,8 @@ from everwrite.util.status import last_table_fault
 __all__ = ["Healer", "HealingRecord", "TableFaults"]
 
 CATCH_UP_SECONDS: Final = 0.5
+# Commands wait this long for a new leader, or for a second attempt, even if the repair stalls at once.
+HANDOVER_SECONDS: Final = 1.5
 # Between two checks of all tables, if the first has found nothing.
 FALSE_ALARM_SECONDS: Final = 1.0
 
@@ -62,6 +65,7 @@ class Healer:
         self.damaged, self.stalled, self.record = False, "", record
         self.changed: Callable[[], object] = lambda: None
         self._config, self._store, self._replicator = config, store, replicator
+        self._false_alarm, self._since = False, 0.0
         self._faults = TableFaults(config.data)
         self._wake, self._attempted = trio.Event(), trio.Event()
         store.tolerate_damage(lambda: self.damaged)
@@ -74,9 +78,10 @@ class Healer:
     def suspect(self) -> bool:
         """Start a repair unless one is running. Returns whether a command that has met damage should wait for it."""
         if not self.damaged:
-            self.damaged = True
+            self.damaged, self._since = True, time.monotonic()
             self._wake.set()
-        return not self.stalled
+        handing_over = time.monotonic() < self._since + HANDOVER_SECONDS
+        return (handing_over or not self.stalled) and not self._false_alarm
 
     async def attempt(self) -> None:
         """If tables are damaged, wait until a repair has succeeded or failed. A stalled one is retried at once."""
@@ -92,14 +97,17 @@ class Healer:
             await self._wake.wait()
             self._wake = trio.Event()
             self.changed()
-            repaired = await RepairRun(self._config, self._begin, self._sources, self._stall, self._catch_up).run()
+            repair = RepairRun(self._config, self._begin, self._sources, self._stall, self._catch_up, self._resume)
+            repaired = await repair.run()
             self.record.repaired_files += len(repaired or ())
             self._faults.take()  # those of the repair itself
             self.damaged, self._wake = False, trio.Event()
             self._report("")
             self.changed()
             if not repaired:
+                self._false_alarm = True
                 await trio.sleep(FALSE_ALARM_SECONDS)
+                self._false_alarm = False
 
     def _begin(self) -> TableRepair:
         store, config, membership = self._store, self._config, self._replicator.membership
@@ -120,6 +128,9 @@ class Healer:
         self.stalled = stalled
         self._attempted.set()
         self._attempted = trio.Event()
+
+    def _resume(self) -> None:
+        self.stalled = ""
 
     async def _stall(self, problem: str, seconds: float) -> bool:
         self._wake = trio.Event()

@@ -5,25 +5,46 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
+from pathlib import Path
 from typing import Final
 
 import trio
 
 from everwrite.api.database import Database
-from everwrite.errors import ClosedError, EverwriteError, StorageError
-from everwrite.integrity.inspection import place
-from everwrite.integrity.scrub import Finding, finding_of, scrub_store
+from everwrite.errors import ClosedError, CorruptionError, EverwriteError, StorageError
+from everwrite.fs.files import Files
+from everwrite.integrity.inspection import fault_of, place
+from everwrite.integrity.node_state import STATE_FILES
+from everwrite.integrity.scrub import Finding, scrub_store
 from everwrite.integrity.table_patch import LiveTables
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.common.settings.node_config import NodeConfig
 from everwrite.server.control.healing.healer import Healer
+from everwrite.server.control.healing.quarantine import Quarantine
 
-__all__ = ["Scrubber"]
+__all__ = ["Scrubber", "heal_state_files"]
 
 logger = logging.getLogger("everwrite.healing")
 
 FIRST_PASS_SECONDS: Final = 60.0
-STATE_FILES: Final = ("config-votes", "features", "ring", "ring-votes")
+# Waking a thread and the event loop costs twice as much CPU as verifying one step.
+STEPS_AT_ONCE: Final = 4
+
+
+def heal_state_files(directory: Path, files: Files) -> tuple[int, list[Finding]]:
+    """Give each state file two equal copies. Returns how many were restored from their mirrors, and the failures."""
+    restored, failures = 0, []
+    for file in (RingFile(directory, name, files) for name in (*STATE_FILES, "joined")):
+        try:
+            # A mirror can be missing or behind without any damage: after a crash, or an earlier release.
+            if file.heal() == file.path:
+                logger.error("%s was damaged or missing, and is restored [event=file_damaged]", file.path)
+                restored += 1
+        except StorageError as error:
+            fault = fault_of(error) if isinstance(error, CorruptionError) else str(error)
+            failures.append(Finding(str(file.path), fault))
+    return restored, failures
 
 
 class Scrubber:
@@ -40,7 +61,7 @@ class Scrubber:
         """The damage that is not repaired yet, each with the next step."""
         tables = [self._healer.stalled or "a table file is being repaired"] if self._healer.damaged else []
         advice = "check the disk, and replace the node with `everwrite ring apply --replace`"
-        return tables + [f"{each}; {advice}" for each in self._unrepaired]
+        return tables + [f"{each}; {advice}" for each in self._unrepaired] + Quarantine(self._config.data).problems()
 
     async def run(self) -> None:
         """Make a pass after every `scrub_interval_seconds`, until cancelled."""
@@ -57,29 +78,29 @@ class Scrubber:
 
     async def scrub(self, bytes_per_second: float) -> None:
         """Make one pass, and repair what it finds. Raises `StorageError` for other causes than damage."""
-        steps, unrepaired = self._steps(), []
-        while (step := await trio.to_thread.run_sync(lambda: next(steps, None))) is not None:
-            if not isinstance(step, Finding):
-                self.record.scrubbed_bytes += step
-                await trio.sleep(step / bytes_per_second)
-            elif step.path.startswith(place(self._store.path, "tables")) and step.path.endswith(".table"):
-                self._healer.suspect()
-                await self._healer.attempt()
-            else:
-                logger.error("%s [event=file_damaged]", step)
-                if await trio.to_thread.run_sync(self._rewrite, step.path):
-                    self.record.repaired_files += 1
-                else:
-                    unrepaired.append(step)
+        restored, unrepaired = await trio.to_thread.run_sync(heal_state_files, self._config.data, self._store.files)
+        self.record.repaired_files += restored
+        steps = self._steps()
+        while some := await trio.to_thread.run_sync(lambda: list(islice(steps, STEPS_AT_ONCE))):
+            unrepaired += [step for step in some if isinstance(step, Finding) and not await self._repair(step)]
+            size = sum(step for step in some if isinstance(step, int))
+            self.record.scrubbed_bytes += size
+            await trio.sleep(size / bytes_per_second)
         self._unrepaired, self.record.scrubbed_at_ms = unrepaired, self._store.wall_ms()
+
+    async def _repair(self, finding: Finding) -> bool:
+        """Returns False if the file stays damaged, unless the healer reports that."""
+        if finding.path.startswith(place(self._store.path, "tables")) and finding.path.endswith(".table"):
+            self._healer.suspect()
+            await self._healer.attempt()
+            return True
+        logger.error("%s [event=file_damaged]", finding)
+        repaired = await trio.to_thread.run_sync(self._rewrite, finding.path)
+        self.record.repaired_files += repaired
+        return repaired
 
     def _steps(self) -> Iterator[int | Finding]:
         yield from scrub_store(self._store)
-        for file in (RingFile(self._config.data, name) for name in STATE_FILES):
-            try:
-                yield len(file.load() or b"")
-            except StorageError as error:
-                yield finding_of(str(file.path), error)
         if (journal := self._journal()) is not None:
             with suppress(ClosedError):
                 yield from scrub_store(journal)

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from everwrite.errors import EverwriteError, StorageError
+from everwrite.errors import CorruptionError, EverwriteError, StorageError
 from everwrite.fs.files import PosixFiles
+from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.region_health.rpo import Account, Missed, Phase
 from everwrite.server.replication.protocol.messages import Batch, Message, Relayed
 from everwrite.server.replication.protocol.reports import origin_names
@@ -55,8 +56,7 @@ class MissedAgent:
     ) -> None:
         self._past: Counter[str] = Counter()  # of accounts that others have followed
         self._store = store
-        self._path = folder / "missed"
-        self._files = PosixFiles()
+        self._file = RingFile(folder, "missed")
         self._handlers = handlers
         self._hears = hears
         self._positions = positions
@@ -138,20 +138,25 @@ class MissedAgent:
 
     def _load(self) -> list[Missed]:
         try:
-            if self._files.exists(self._path):
-                return msgspec.msgpack.decode(self._files.read_file(self._path), type=list[Missed])
+            try:
+                saved = self._file.load()
+            except CorruptionError:
+                # Releases before 0.4 wrote no header.
+                self._save(saved := PosixFiles().read_file(self._file.path))
+            return [] if saved is None else msgspec.msgpack.decode(saved, type=list[Missed])
         except (EverwriteError, msgspec.DecodeError) as error:
-            logger.error("%s is unreadable, and is recreated: %s [event=missed_unreadable]", self._path, error)
-        return []
+            logger.error("%s is unreadable, and is recreated: %s [event=missed_unreadable]", self._file.path, error)
+            self._save(msgspec.msgpack.encode([]))
+            return []
 
     def _encoded(self) -> bytes:
         return msgspec.msgpack.encode([account.missed for account in self._accounts.values()])
 
     def _save(self, encoded: bytes) -> None:
         try:
-            self._files.replace_file(self._path, encoded)
+            self._file.save(encoded)
         except StorageError as error:
-            logger.error("%s can't be written: %s [event=missed_unwritten]", self._path, error)
+            logger.error("%s can't be written: %s [event=missed_unwritten]", self._file.path, error)
 
     def shown(self) -> list[dict[str, Any]]:
         """Of each region that has ended what had not left it, as /v1/regions/missed shows it."""

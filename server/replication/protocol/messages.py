@@ -527,7 +527,8 @@ class Monitor(msgspec.Struct, array_like=True, frozen=True, tag=39):
 class Refetch(msgspec.Struct, array_like=True, frozen=True, tag=41):
     """In place of a `Hello`, from a node with damaged tables: asks for the next states of the heads in [first, stop).
 
-    `leaves`: a bitmap of the wanted Merkle leaves, under the encoded rule `placement`.
+    `leaves`: a bitmap of the wanted Merkle leaves, under the encoded rule `placement`. An empty `stop` asks instead
+    whether the region can rebuild the speaker's whole store.
     """
 
     first: bytes
@@ -540,7 +541,8 @@ class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
     """The answer to a `Refetch`, which is repeated while there is `more`.
 
     A `batch` has committed states of the `leaves` that the speaker holds in full, as of the vectors `applied` and
-    `horizon`. `refused`: why the speaker cannot send the rest of the range.
+    `horizon`. `refused`: why the speaker cannot send the rest of the range. `shared`, in the last answer: for each
+    other replica as REGION/NODE, the leaves that it holds of those that the speaker, `source`, has not verified.
     """
 
     more: bool
@@ -549,6 +551,8 @@ class Refetched(msgspec.Struct, array_like=True, frozen=True, tag=42):
     applied: Vector = {}
     horizon: Vector = {}
     refused: Annotated[str, msgspec.Meta(max_length=1024)] = ""
+    source: str = ""
+    shared: dict[str, Annotated[bytes, msgspec.Meta(max_length=2048)]] = {}
 
 
 Message = (

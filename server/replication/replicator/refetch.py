@@ -12,12 +12,13 @@ from dataclasses import dataclass
 from everwrite.bindings.committed_view import CommittedView
 from everwrite.errors import LogCutError, PeerError, StorageError, TooLargeError
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
-from everwrite.server.common.placement.ring import Ring
+from everwrite.server.common.placement.ring import Ring, quorum_of
 from everwrite.server.replication.protocol.membership import Membership
 from everwrite.server.replication.protocol.messages import Goodbye, Message, Refetch, Refetched
+from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.session import Session
 
-__all__ = ["RefetchSource", "held_leaves", "refetch"]
+__all__ = ["RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
 
 _FIRST_USER_KEY = b"\x02"
 
@@ -25,6 +26,18 @@ _FIRST_USER_KEY = b"\x02"
 def held_leaves(ring: Ring | None, node: str) -> int:
     """The leaves that a node has to store, as a bit mask."""
     return ALL_LEAVES if ring is None else leaves_of(ring.holdings(node), ring.bits)
+
+
+def ask_to_rebuild() -> Generator[Refetch, Message, str]:
+    """Ask a neighbour whether this node may give up its store. Returns why not, or "". Raises `PeerError`."""
+    return _expected((yield Refetch(b"", b"", b"", b""))).refused
+
+
+def _expected(answer: Message) -> Refetched:
+    if not isinstance(answer, Refetched):
+        text = answer.message if isinstance(answer, Goodbye) else "it sent an unexpected message"
+        raise PeerError(text, cause="illegal_message")
+    return answer
 
 
 def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
@@ -35,10 +48,7 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
     reason = "it does not hold all of these partitions"
     for keys, leaves in repair.missing().items():
         while True:
-            answer = yield Refetch(*keys, leaf_bitmap(leaves), repair.placement)
-            if not isinstance(answer, Refetched):
-                text = answer.message if isinstance(answer, Goodbye) else "it sent an unexpected message"
-                raise PeerError(text, cause="illegal_message")
+            answer = _expected((yield Refetch(*keys, leaf_bitmap(leaves), repair.placement)))
             if answer.refused:
                 reason = answer.refused
                 break
@@ -49,18 +59,23 @@ def refetch(repair: TableRepair) -> Generator[Refetch, Message, str]:
                 return "this node's log does not bridge the difference between the two replicas"
             repair.add_states(answer.batch, copy)
             if not answer.more:
-                repair.add_copy(keys, copy)
+                shared = tuple((name, int.from_bytes(each, "little")) for name, each in answer.shared.items())
+                repair.add_copy(keys, copy._replace(source=answer.source, shared=shared))
+                if shared:
+                    reason = f"its copy is unverified, and counts only with those of {', '.join(answer.shared)}"
                 break
     return reason
 
 
 @dataclass(slots=True)
 class _Transfer:
-    """One connection's view, the leaves that were complete when it began, and the range that is being sent."""
+    """One connection's view, the leaves that were filled when it began, and the range that is being sent."""
 
     view: CommittedView
     replay: Iterator[bytes]
     leaves: int
+    unverified: int
+    shared: dict[str, int]  # as in `Refetched`
     request: Refetch | None = None
     answers: Iterator[Refetched] | None = None
 
@@ -79,12 +94,11 @@ class RefetchSource:
             raise PeerError(f"{session.who} has a certificate of another cluster", cause="wrong_cluster")
         if membership.database is None or membership.ring is None or not membership.stores:
             return Refetched(False, refused="it stores no data")
+        if not request.stop:
+            return Refetched(False, refused=self._need_for(peer, membership.ring))
         if (transfer := self._transfers.get(session.connection)) is None:
-            # Until its survey ends, a node may lack keys of other regions although its vector covers them.
-            trusted = membership.vouches or peer.region == membership.identity.region
-            leaves = leaves_of(membership.filled - membership.unverified if trusted else (), membership.ring.bits)
             view = CommittedView(membership.database, b"")
-            transfer = self._transfers[session.connection] = _Transfer(view, view.catch_up(), leaves)
+            transfer = self._transfers[session.connection] = self._begin(view, peer, membership.ring)
         if transfer.answers is None or transfer.request != request:
             transfer.request, transfer.answers = request, self._answers(transfer, request)
         try:
@@ -93,13 +107,46 @@ class RefetchSource:
             self.link_lost(session.connection)
             return Refetched(False, refused=f"it cannot read them either ({str(error).partition(';')[0][:900]})")
 
+    def _need_for(self, peer: Identity, ring: Ring) -> str:
+        """Why the region may need the store of `peer`. Empty if every quorum has a complete replica that is up."""
+        membership = self._membership
+        if peer.region != membership.identity.region:
+            return "it is in another region"
+        heard = membership.heard() - {peer.node}
+        filled = {node: state.filled for node, state in membership.states.items() if node in heard}
+        for partition in ring.holdings(peer.node):
+            replicas = ring.read_set(partition)
+            lacking = {node for node in replicas if partition not in filled.get(node, ())}
+            if peer.node in replicas and len(lacking) >= quorum_of(len(replicas)):
+                others = ", ".join(sorted(lacking - {peer.node}))
+                return f"down or catching up: {others}"[:1000] if others else "some partitions have no other replica"
+        return ""
+
+    def _begin(self, view: CommittedView, peer: Identity, ring: Ring) -> _Transfer:
+        membership, rings = self._membership, self._membership.rings()
+        filled, unverified = (leaves_of(each, ring.bits) for each in (membership.filled, membership.unverified))
+        # Until its survey ends, a node may lack keys of other regions although its vector covers them.
+        doubtful = unverified if membership.vouches or peer.region == membership.identity.region else filled
+        if not {each.region for each in membership.peers if not each.former} <= rings.keys():
+            filled &= ~doubtful
+        # That survey may be waiting for the damaged node, which therefore asks the same replicas itself.
+        shared = {
+            f"{region}/{node}": doubtful & held_leaves(each, node)
+            for region, each in rings.items()
+            for node in each.data_nodes()
+            if doubtful and (region, node) not in (peer[1:], membership.identity[1:])
+        }
+        return _Transfer(view, view.catch_up(), filled, unverified, shared)
+
     def _answers(self, transfer: _Transfer, request: Refetch) -> Iterator[Refetched]:
         for _ in transfer.replay:
             yield Refetched(True)
         applied, horizon, unfilled = transfer.view.extent()
         leaves = int.from_bytes(request.leaves, "little")
+        shared = {}
         if request.stop > _FIRST_USER_KEY:
-            leaves &= transfer.leaves & ~unfilled
+            leaves &= transfer.leaves & (~unfilled | transfer.unverified) if unfilled >= 0 else 0
+            shared = {name: leaf_bitmap(each & leaves) for name, each in transfer.shared.items() if each & leaves}
         if not leaves or (leaves != ALL_LEAVES and request.placement != self._membership.placement.encode()):
             yield Refetched(False, refused="it has no complete copy of these partitions")
             return
@@ -109,7 +156,7 @@ class RefetchSource:
         for following in batches:
             yield Refetched(True, batch, bitmap, applied, horizon)
             batch = following
-        yield Refetched(False, batch, bitmap, applied, horizon)
+        yield Refetched(False, batch, bitmap, applied, horizon, "", "/".join(self._membership.identity[1:]), shared)
 
     def link_lost(self, connection: int) -> None:
         """Release the view of a connection."""

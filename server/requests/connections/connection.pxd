@@ -168,6 +168,7 @@ cdef struct Connection:
     int bypass                  # whether its reads go past the cache: a Bypass
     bint asking                 # the commands at its head wait until other replicas have answered, or the disk
     int64_t disk_wait_ns        # monotonic time at which its next command first waited for the disk; 0: it has not
+    bint met_damage             # that command has met a damaged table
     bint held                   # its replies wait until the writes that they tell of are durable
     int refusal                 # why the commands of `credit` are refused, 0: they run
     uint64_t ask_number         # of the question that it waits for

@@ -16,6 +16,10 @@ from everwrite.server.requests.reactor.readahead cimport Readahead
 from everwrite.util.coding cimport Buffer, Slice
 
 
+# The error for a command that has `met_damage`, once it has waited long enough; else NULL.
+cdef const char* repair_refusal(const Connection* c) noexcept nogil
+
+
 cdef struct ParkedCommand:
     Connection* connection
     int64_t due_ns                      # monotonic

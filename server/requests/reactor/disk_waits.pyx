@@ -19,8 +19,8 @@ cdef enum DiskWaitTuning:
     DISK_WAIT_NS_MAX = 1_000_000_000
     # Shared by the parked commands. Starting a read blocks once the device's queue is full.
     DISK_READS_MAX = 64
-    DAMAGE_POLL_NS = 10_000_000
-    DAMAGE_WAIT_NS_MAX = 1_500_000_000  # below the default request timeout, so that the client learns the cause
+    DAMAGE_POLL_NS_MAX = 50_000_000
+    DAMAGE_WAIT_MS_MAX = 30_000         # for a client that has set no timeout
 
 
 cdef bint _park_until(DiskWaits waits, Connection* c, int64_t due_ns) noexcept nogil:
@@ -37,11 +37,21 @@ cdef bint _is_being_repaired(DiskWaits waits) noexcept with gil:
 
 
 cdef bint _park_for_repair(DiskWaits waits, Connection* c) noexcept nogil:
-    cdef int64_t now = monotonic_ns()
+    cdef int64_t now = monotonic_ns(), interval
     c.disk_wait_ns = c.disk_wait_ns or now
-    if now - c.disk_wait_ns > DAMAGE_WAIT_NS_MAX or not _is_being_repaired(waits):
+    # Even if the repair has stalled, a second dispatch may send the command to another replica.
+    if not _is_being_repaired(waits) and c.met_damage:
         return False
-    return _park_until(waits, c, now + DAMAGE_POLL_NS)
+    c.met_damage = True
+    interval = min((now - c.disk_wait_ns) // DISK_POLL_DIVISOR, <int64_t>DAMAGE_POLL_NS_MAX)
+    return _park_until(waits, c, now + DISK_POLL_NS_MIN + interval)
+
+
+cdef const char* repair_refusal(const Connection* c) noexcept nogil:
+    cdef int64_t patience = c.limit_ns or c.each_ns or c.timeout_ns or <int64_t>DAMAGE_WAIT_MS_MAX * 1_000_000
+    if monotonic_ns() - c.disk_wait_ns < patience:
+        return NULL
+    return b"LOADING the node is repairing a damaged table that this command needs; nothing was done"
 
 
 cdef inline bint _is_reply(Slice reply, const char* start) noexcept nogil:

@@ -32,7 +32,7 @@ from everwrite.server.requests.connections.databases cimport call_database, key_
 from everwrite.server.requests.connections.subscriptions cimport is_subscription, may_chain
 from everwrite.server.requests.eviction.evictor cimport Evictor
 from everwrite.server.requests.reactor.command_stats cimport CommandStats
-from everwrite.server.requests.reactor.disk_waits cimport DiskWaits
+from everwrite.server.requests.reactor.disk_waits cimport DiskWaits, repair_refusal
 from everwrite.server.requests.reactor.events cimport Events
 from everwrite.server.requests.reactor.lookahead cimport look_ahead
 from everwrite.server.requests.reactor.python_commands cimport PythonCommands
@@ -346,7 +346,7 @@ cdef class Executor:
                 c.readmitted = False
                 if c.muted == Muting.MUTE_NEXT:
                     c.muted = Muting.MUTE_CURRENT
-                c.disk_wait_ns = 0
+                c.disk_wait_ns, c.met_damage = 0, False
                 at += taken
             if self.blocking.signals.size and not self.waking:
                 self._run_woken(c)
@@ -413,6 +413,8 @@ cdef class Executor:
                 refusal = ONLY_DATABASE_0
             elif not is_instance(c.database) and self.levels.databases[c.database] & REGION_TAG_MASK:
                 refusal = NOW_REGIONAL  # the client's node has yet to hear of it
+        if c.met_damage and refusal == NULL:
+            refusal = repair_refusal(c)
         level = self.levels.shared_level(c, command, &c.parser) if self.quorums.members > 1 else 0
         if command != NULL and self.blocking.may_block[command.index] and c.token == 0 and refusal == NULL:
             self.blocking.begin(c, text)
@@ -501,7 +503,7 @@ cdef class Executor:
         buffer_reset(&c.request)
         if blocking and c.tracking:
             self.events.track_blocked(c, True)
-        c.disk_wait_ns = 0
+        c.disk_wait_ns, c.met_damage = 0, False
         return taken - request.size
 
     cdef void _run_woken(self, Connection* running) noexcept nogil:

@@ -44,6 +44,10 @@ cdef class Levels:
         if c.tracking and level == LEVEL_ONE and command != NULL and command.family == FAMILY_READ:
             # The leader sends the invalidations, and another replica may not have the change by then.
             return LEVEL_LOCAL_QUORUM
+        if c.met_damage and level == LEVEL_ONE and self.leaders.leased and command != NULL and command.keyed:
+            # A node with a damaged table gives up its leadership, so the leader has another copy.
+            if not self.leaders.quorums.short_of[<int>LEVEL_LOCAL_QUORUM]:
+                return LEVEL_LOCAL_QUORUM
         if level == LEVEL_ONE and self.leaders.leased and self.builds_on_uncommitted(command, parsed):
             # It has to share the fate of that write.
             return LEVEL_LOCAL_QUORUM

@@ -55,7 +55,7 @@ class Failover:
             alerts=Alerts(config.alert_command, config.alert_webhook),
         )
         remote.instant_servers[HEALTH] = self.health.serve
-        sync = InitialSync(
+        self.initial_sync = sync = InitialSync(
             store,
             membership,
             self.health.health,

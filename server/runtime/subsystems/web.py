@@ -143,7 +143,7 @@ class Web:
         app = make_app(self)
         self.legacy.serve(app)
         gate, shedding = self.coordination.gate, self.frontend.shedding
-        guard = Guard(
+        self.guard = guard = Guard(
             shedding_low(admitted(app, gate, config.request_timeout_ms / 1000), shedding),
             self.access,
             Origins(host_names(config), loopback=is_loopback(config.host)),

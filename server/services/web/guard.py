@@ -124,10 +124,12 @@ def _unauthorized(message: str) -> Response:
 class Guard:
     """ASGI middleware that passes a request to `app` only if its origin and its user are allowed to make it.
 
-    With `requires_certificate`, only the probes are served to a client without a verified TLS certificate.
+    With `requires_certificate`, only the probes are served to a client without a verified TLS certificate. While
+    `loading` gives a reason, that holds for every client.
     """
 
     def __init__(self, app: ASGIApp, access: Access, origins: Origins, *, requires_certificate: bool = False) -> None:
+        self.loading = ""
         self._requires_certificate = requires_certificate
         self._app, self._access, self._origins = app, access, origins
 
@@ -159,6 +161,8 @@ class Guard:
             return error_response(403, "foreign_origin", reason)
         if not command:
             return None
+        if self.loading:
+            return error_response(503, "recovering", self.loading, {"retry-after": "1"})
         if self._requires_certificate and not scope.get(CERTIFIED_KEY):
             return error_response(403, "certificate_required", "a TLS client certificate is required")
         client = "{}:{}".format(*scope.get("client") or ("unknown", 0))
@@ -192,7 +196,7 @@ class Guard:
         anonymous = not access.policy.requires_login
         if self._origins.refusal(headers, method, anonymous=anonymous, probe=False):
             return None
-        if self._requires_certificate and not certified:
+        if self.loading or (self._requires_certificate and not certified):
             return None
         if anonymous and b"authorization" not in headers:
             return DEFAULT

@@ -1,16 +1,22 @@
-"""Real nodes repair their table files, whatever meets the damage."""
+"""Real nodes repair their files, whatever meets the damage."""
 
 from __future__ import annotations
 
 import json
+import shutil
 import signal
+from contextlib import closing
 from random import Random
 
 import pytest
 import redis
 
+from everwrite.fs.files import PosixFiles
+from everwrite.server.control.healing.quarantine import Quarantine
 from tests.cluster.leader_faults import leader_of
 from tests.cluster.processes import HOST, REGIONS, everwrite, http_get, running_lab, running_node, running_region
+from tests.faults import preload
+from tests.simulation.storage_faults import FAULTS, damage
 from tests.support import eventually
 
 VALUES = {b"key:%04d" % number: Random(number).randbytes(200) for number in range(600)}
@@ -86,6 +92,23 @@ def test_clients_read_on_while_the_leader_heals_and_a_lost_file_is_fetched_at_th
     table.unlink()
     wait_repaired(other.start())
     assert_whole(other)
+
+
+@pytest.mark.soak
+def test_commands_at_one_run_at_another_replica_while_the_repair_is_stuck(region):
+    for node in (leader_of(region, "key:0300"), *region.nodes[:1]):
+        repaired = metric(node, "repaired_files_total")
+        flip(only_table(node), VALUES[b"key:0300"])
+        (obstacle := node.folder / "data" / "repair.tmp").touch()
+        with node.client() as client:
+            client.execute_command("EW.CONSISTENCY", "ONE")
+            assert client.mget(list(VALUES)) == list(VALUES.values())
+            eventually(lambda node=node: "event=repair_stalled" in node.background.output())
+            replies = client.pipeline().incr("count").get("key:0300").delete("count").execute()
+            assert replies == [1, VALUES[b"key:0300"], 1]
+        assert metric(node, "storage_damaged") == 1
+        obstacle.unlink()
+        wait_repaired(node, repaired + 1)
 
 
 @pytest.mark.soak
@@ -220,3 +243,67 @@ def test_the_lab_shows_a_repair_from_another_region(tmp_path):
         assert "rebuilt the keys from 'key:0" in shown
         assert client.mget(list(VALUES)) == list(VALUES.values())
         assert "there is no node" in lab.command("corrupt", "nowhere", check=False).stderr
+
+
+@pytest.mark.slow
+def test_a_store_that_cannot_open_is_rebuilt_once_it_is_not_the_last_copy(region):
+    node, intact, away = region.nodes
+    data = node.folder / "data"
+    away.end()
+    node.end()
+    flip(min(data.glob("wal/*.log")), b"origin/")
+    (data / "features").unlink()
+    node.launch()
+    eventually(lambda: f"down or catching up: {away.name}" in node.background.output())
+    assert not (data / "damaged").exists()
+    away.start()
+    assert_whole(node.wait_started())
+    assert metric(node, "repaired_files_total") == 2
+    eventually(lambda: b"the old one is in" in http_get(intact.http_port, "/v1/cluster")[1])
+
+
+@pytest.mark.soak
+def test_a_node_serves_no_client_until_it_is_rebuilt(region):
+    node, *others = region.nodes
+    region.end()
+    Quarantine(node.folder / "data").set_aside()
+    node.launch()
+    eventually(lambda: b'"the node is rebuilding' in http_get(node.http_port, "/readyz")[1])
+    assert http_get(node.http_port, "/v1/keys/large?consistency=one")[0] == 503
+    with node.client() as client, pytest.raises(redis.BusyLoadingError, match="rebuilding"):
+        client.ping()
+    for other in others:
+        other.launch()
+    assert_whole(node.wait_started())
+    assert b"key:0001" in http_get(node.http_port, "/v1/keys")[1]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_node_starts_whole_after_damage_to_any_file(region, tmp_path, fault):
+    node, random = region.nodes[0], Random(fault)
+    data = node.folder / "data"
+    # Files that are repaired independently are damaged together.
+    rounds = [
+        ("IDENTITY", "features", "conflicts/IDENTITY"),
+        ("tables/manifest", "mirror.*", "conflicts/tables/manifest"),
+        ("wal/*.log", "conflicts/wal/*.log"),
+        ("tables/*.table", "wal/synced", "bootstrap", "config-votes"),
+    ]
+    with closing(preload.Switches(tmp_path / "switches")) as switches:
+        node.variables |= {"LD_PRELOAD": str(preload.build(tmp_path)), preload.VARIABLE: str(switches.path)}
+        for patterns in [(each,) for some in rounds for each in some] if fault == "read error" else rounds:
+            if "config-votes" in patterns:
+                eventually((data / "mirror.config-votes").exists)
+            only_table(node)
+            node.end()
+            for path in (max(data.glob(each)) for each in patterns):
+                if fault == "read error":
+                    switches.fail_reads(path, 0)
+                else:
+                    damage(PosixFiles(), str(path), fault, random)
+            assert_whole(node.start().wait_ready())
+            if "IDENTITY" in patterns:
+                assert (data / "damaged").exists()
+            shutil.rmtree(data / "damaged", ignore_errors=True)
+    command(node, "repair", "--thorough")

@@ -6,16 +6,21 @@ A fault is a generator of `(cluster, victims, rng)`: it injects the fault, yield
 import shutil
 import signal
 from collections.abc import Callable
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from everwrite.fs.files import PosixFiles
+from everwrite.server.common.placement.file import RingFile
+from everwrite.server.replication.protocol.features import Feature, was_active
 from tests.combination.connection import Connection, Failed
 from tests.combination.findings import Stuck
 from tests.combination.network import SLOW
 from tests.combination.tables.clusters import REPLICAS
-from tests.simulation.storage_faults import FILE_KINDS, REAL_FAULTS, damage, paths_of, table_paths
+from tests.faults import preload
+from tests.simulation.storage_faults import FAULTS as DAMAGE
+from tests.simulation.storage_faults import FILE_KINDS, damage, paths_of, table_paths
 
 
 class Target(NamedTuple):
@@ -112,26 +117,47 @@ def is_one_replica(shape, target):
     return target in ("leader", "follower")
 
 
+def _prepare(node, kind):
+    """Read errors need a library in the node's process, from its next start on. Returns whether that is new."""
+    if kind != "read error" or preload.VARIABLE in node.variables:
+        return False
+    preload.Switches(node.folder / "switches").close()
+    node.variables |= {"LD_PRELOAD": str(preload.build(node.folder)), preload.VARIABLE: str(node.folder / "switches")}
+    return True
+
+
+def _damage(cluster, node, path, kind, rng, *, tail=False):
+    cluster.note(f"{kind} in {path}")
+    if kind != "read error":
+        damage(PosixFiles(), path, kind, rng, tail=tail)
+        return
+    used = len(Path(path).read_bytes().rstrip(b"\0")) or 1
+    with closing(preload.Switches(node.folder / "switches")) as switches:
+        switches.fail_reads(Path(path), used - 1 if tail else rng.randrange(used))
+
+
 def _damaged_file(cluster, victims, rng, patterns, *, tail=False):
-    """Damage a file of a crashed node. If that refuses to start, it is emptied, as the manual says."""
+    """Damage a file of a crashed node, which repairs itself. Beside earlier releases it may have to be emptied."""
     [node] = victims
     data, files = node.folder / "data", PosixFiles()
     # The drain gives its writes at ONE a second copy.
     cluster.stop(victims)
     node.start().end()
     paths = rng.choice([found for pattern in patterns if (found := paths_of(files, str(data), pattern))])
-    path, kind = paths[-1] if tail else rng.choice(paths), rng.choice(REAL_FAULTS)
-    cluster.note(f"{kind} in {path}")
-    damage(files, path, kind, rng, tail=tail)
+    path, kind = paths[-1] if tail else rng.choice(paths), rng.choice(DAMAGE)
+    heals = was_active(RingFile(data, "features"), Feature.REFETCH)
+    _prepare(node, kind)
+    _damage(cluster, node, path, kind, rng, tail=tail)
     yield
     try:
         cluster.start(victims)
     except Stuck:
         named = "wal" if path.endswith(".log") else path.rpartition("/")[2]
-        if node.background.process.poll() is None or named not in node.background.output().splitlines()[-1]:
+        if heals or node.background.process.poll() is None or named not in node.background.output().splitlines()[-1]:
             raise
         shutil.rmtree(data)
         cluster.start(victims)
+    shutil.rmtree(data / "damaged", ignore_errors=True)  # as the status asks
 
 
 @fault("damaged log", is_one_replica)
@@ -143,6 +169,7 @@ def damaged_log(cluster, victims, rng):
 def damaged_metadata(cluster, victims, rng):
     simulated = [pattern for kind, pattern in FILE_KINDS.items() if kind not in ("log", "table")]
     others = ["bootstrap", "config-votes", "joined", "missed", "conflicts/IDENTITY", "conflicts/wal/*.log"]
+    others += ["conflicts/tables/*"]
     yield from _damaged_file(cluster, victims, rng, simulated + others)
 
 
@@ -160,12 +187,14 @@ def long_outage(cluster, victims, rng):
 def table_fault(kind, cluster, victims, rng):
     """Damages a table of one victim, which is running or has been killed. It must end up intact."""
     node, files, running = rng.choice(victims), PosixFiles(), rng.random() < 0.6
+    if _prepare(node, kind) and running:
+        cluster.stop([node])
+        cluster.start([node])
     with suppress(Failed), Connection(node) as connection:
         connection.call("EW.COMPACT")
     cluster.signal([node], signal.SIGSTOP) if running else cluster.kill([node])
     for path in table_paths(files, str(node.folder / "data"))[:1]:
-        cluster.note(f"{kind} in {path}")
-        damage(files, path, kind, rng)
+        _damage(cluster, node, path, kind, rng)
     cluster.signal([node], signal.SIGCONT) if running else cluster.start([node])
     yield
     if node in cluster.nodes:
@@ -176,5 +205,5 @@ def _has_table_copies(shape, target):
     return not shape.mixed and (target in ("leader", "follower") or (shape.regions > 1 and shape.direct))
 
 
-for _kind in REAL_FAULTS:
+for _kind in DAMAGE:
     fault(f"table {_kind}", _has_table_copies)(partial(table_fault, _kind))

@@ -169,6 +169,48 @@ def test_only_the_damaged_block_is_fetched(files, peer):
         assert dict(db) == values
 
 
+@pytest.mark.parametrize("seed", range(sized(2, 40)))
+def test_tables_that_are_flushed_during_the_merge_are_kept(files, peer, seed):
+    random = Random(seed)
+    with open_store(files, 1) as db, closing(TableRepair(files, "/data", db, now_ms=NOW_MS)) as repair:
+        write(db, random, 300)
+        fill(db, peer, 200)
+        [path] = table_paths(files)
+        intact = files.read_file(path)
+        damage(files, path, "truncation" if seed % 2 else "bit flip", random)
+        assert repair.diagnose()
+        repair.merge()
+        # As if the damaged blocks were cached, so that lost keys change too.
+        with files.open_file(path, "write") as file:
+            file.write(0, intact)
+        for _ in range(2):
+            write(db, random, 60)
+            db[b"key 0150"] = random.randbytes(10)
+            db._checkpoint()
+        follow(peer, db)
+        repair.plan()
+        copy_from(peer, repair)
+        if path in table_paths(files):  # only a compaction makes the repair merge again
+            files.fail("write", errno.EIO, path=b"survivors")
+        repair.install()
+        assert_equal(db, peer)
+        assert db.key_count() == peer.key_count()
+
+
+def test_unverified_copies_count_only_together(files, peer):
+    with open_store(files, 1) as db, closing(TableRepair(files, "/data", db, now_ms=NOW_MS)) as repair:
+        values = fill(db, peer, 60)
+        flip_at(files, table_paths(files)[0], values[b"key 0030"])
+        repair.diagnose()
+        repair.plan()
+        [keys], half = repair.missing(), leaves_of([0], 1)
+        repair.add_copy(keys, Copy(ALL_LEAVES, {}, {}, "a", (("b", half), ("c", half))))
+        repair.add_copy(keys, Copy(half, {}, {}, "b", (("a", half), ("c", half))))
+        assert repair.missing() == {keys: half}
+        repair.add_copy(keys, Copy(half, {}, {}, "c", (("a", half), ("b", half))))
+        assert repair.missing() == {}
+
+
 def test_a_lost_tombstone_does_not_uncover_the_older_value(files, peer):
     with open_store(files, 1) as db:
         fill(db, peer, 100)

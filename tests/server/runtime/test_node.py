@@ -376,3 +376,32 @@ def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(
                 assert node.store[b"key"] == value
 
     run(test)
+
+
+@pytest.mark.soak
+def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certificates, monkeypatch) -> None:
+    value, may_install = Random(0).randbytes(20_000), trio.Event()
+
+    async def test() -> None:
+        async with serving(*pair(tmp_path, certificates)) as (node, source):
+            monkeypatch.setattr(node.core.healer, "_catch_up", lambda _positions: may_install.wait())
+            await connected(node, source)
+            await execute(node, "MSET", "filler", value[::-1], "key", value)  # scans of system entries end there
+            while b"key" not in source.store:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+            await execute(node, "EW.COMPACT", "TRUNCATE")
+            with max((node.config.data / "tables").glob("*.table")).open("r+b") as file:
+                file.seek(file.read().index(value))
+                file.write(bytes(100))
+
+            async def append() -> None:
+                assert await execute(node, "APPEND", "key", "!") == 20_001
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(append)
+                impatient = await node.routing.remote.run_anywhere(b"GET key\r\n", 1, 2, 2.0)
+                assert impatient.startswith(b"-LOADING the node is repairing")
+                may_install.set()
+            assert await execute(node, "GET", "key") == value + b"!"
+
+    run(test)

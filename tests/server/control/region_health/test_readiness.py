@@ -153,7 +153,7 @@ def test_a_new_region_surveys_a_region_that_has_rebalanced(tmp_path, finishes, c
 
 def test_a_used_store_without_the_file_does_not_bootstrap(tmp_path: Path) -> None:
     node = NewNode(tmp_path)
-    node.file.path.unlink()
+    node.file.remove()
     node.restart()
     node.peer.told(US, {US: 100})
     assert node.sync.reasons(0.0) == []

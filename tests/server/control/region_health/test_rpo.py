@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
@@ -248,6 +249,18 @@ def test_a_region_that_is_given_up_is_waited_for_no_more(tmp_path: Path) -> None
         assert [each["state"] for each in follower.agent.shown()] == [Phase.GIVEN_UP.value]
 
     trio.run(run, clock=MockClock(autojump_threshold=0))
+
+
+def test_a_file_without_a_checksum_gets_one(tmp_path: Path) -> None:
+    path = tmp_path / "missed"
+    path.write_bytes(msgspec.msgpack.encode([Missed("far", 1, frozenset(), {})]))
+
+    async def run() -> None:
+        for _ in range(2):
+            assert [each["region"] for each in Follower(Regions(), tmp_path).agent.shown()] == ["far"]
+            path.write_bytes(path.read_bytes().replace(b"far", b"fas"))
+
+    trio.run(run)
 
 
 def test_a_damaged_file_is_begun_anew(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

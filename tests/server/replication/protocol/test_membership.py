@@ -176,7 +176,7 @@ def test_the_file_keeps_what_was_saved_last(tmp_path: Path) -> None:
     file.save(encode_rings(rings[:1]))
     file.save(encode_rings(rings))
     assert decode_rings(RingFile(tmp_path, "ring").load() or b"") == rings
-    assert [path.name for path in tmp_path.iterdir()] == ["ring"]
+    assert {path.name for path in tmp_path.iterdir()} == {"ring", "mirror.ring"}
 
 
 def test_the_page_shows_the_bytes(tmp_path: Path) -> None:
@@ -186,12 +186,18 @@ def test_the_page_shows_the_bytes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", range(0, 40, 3))
-def test_a_damaged_file_is_refused(tmp_path: Path, place: int) -> None:
+def test_a_damaged_file_is_refused_only_if_its_mirror_is_damaged_too(tmp_path: Path, place: int) -> None:
     file = RingFile(tmp_path, "ring")
     file.save(encode_rings([ring_of("us-a")]))
     data = bytearray(file.path.read_bytes())
     data[place] ^= 0x40
+    for path in (file.path, file.mirror):
+        for harm in (path.unlink, lambda path=path: path.write_bytes(data)):
+            harm()
+            assert file.load() == encode_rings([ring_of("us-a")])
+            assert [file.heal(), file.heal()] == [path, None]
     file.path.write_bytes(data)
+    file.mirror.write_bytes(data)
     with pytest.raises((CorruptionError, FormatError), match=str(file.path)):
         file.load()
 

@@ -55,7 +55,7 @@ def start(data: Path, weights: dict[str, float], region: str = "local") -> RingS
 
 def test_a_missing_ring_is_noticed_at_every_start(data: Path, caplog: pytest.LogCaptureFixture) -> None:
     epoch = saved_ring(data).epoch
-    (data / "ring").unlink()
+    RingFile(data, "ring").remove()
     for weights in (FIRST, FIRST, dict.fromkeys(WEIGHTS, 1.0)):
         setup = start(data, weights)
         assert (setup.initial, setup.lost and setup.lost.epoch) == (None, epoch)
@@ -64,7 +64,7 @@ def test_a_missing_ring_is_noticed_at_every_start(data: Path, caplog: pytest.Log
 
 def test_a_configuration_that_places_the_data_as_before_is_enough(data: Path) -> None:
     lost = saved_ring(data)
-    (data / "ring").unlink()
+    RingFile(data, "ring").remove()
     assert start(data, FIRST).lost is not None
     setup = start(data, WEIGHTS)
     assert setup.initial is not None
@@ -135,7 +135,7 @@ def test_recover_writes_only_a_ring_that_fits_the_data(
 
     command, lost, fourth = Command(data.parent, monkeypatch, capsys), saved_ring(data), "--member=local-3=host:1"
     assert f"has ring {lost.epoch} of region local" in recover()
-    (data / "ring").unlink()
+    RingFile(data, "ring").remove()
     assert "local-3 was a member" in recover()
     assert "local-3 held other partitions" in recover(fourth)
     assert "held other partitions" in recover(f"{fourth},weight=0.5,slot=other")

@@ -1,0 +1,52 @@
+"""A store that cannot be opened is set aside whole, also across a crash."""
+
+from contextlib import suppress
+
+import pytest
+
+import everwrite
+from everwrite.errors import CorruptionError, LockedError, StorageError
+from everwrite.fs.files import PosixFiles
+from everwrite.server.common.placement.file import RingFile
+from everwrite.server.control.healing import quarantine
+from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
+
+
+@pytest.mark.parametrize("renames", [0, 1, 4, 5, 6])
+def test_an_interrupted_move_is_resumed(tmp_path, monkeypatch, renames):
+    left = iter(range(renames))
+
+    class Crashing(PosixFiles):
+        def rename_file(self, source, target):
+            if "damaged" in str(target):
+                next(left)
+            super().rename_file(source, target)
+
+    with everwrite.open(tmp_path) as db:
+        db[b"key"] = b"value"
+    for name in ("ring-votes", "config-votes"):
+        RingFile(tmp_path, name).save(b"vote")
+    with monkeypatch.context() as patch, suppress(StopIteration):
+        patch.setattr(quarantine, "PosixFiles", Crashing)
+        Quarantine(tmp_path).set_aside()
+    aside = Quarantine(tmp_path)
+    aside.resume()
+    assert aside.rebuilding
+    assert "earlier damaged store" in aside.obstacle()
+    assert [RingFile(tmp_path, name).load() for name in ("ring-votes", "config-votes")] == [b"vote", None]
+    with everwrite.open(tmp_path) as new, everwrite.open(aside.path) as old:
+        assert (dict(new), dict(old)) == ({}, {b"key": b"value"})
+
+
+def test_an_open_store_stays(tmp_path):
+    with everwrite.open(tmp_path), pytest.raises(LockedError):
+        Quarantine(tmp_path).set_aside()
+    assert not list(tmp_path.glob("damaged*"))
+
+
+def test_only_lost_data_calls_for_a_new_store(tmp_path):
+    log = str(tmp_path / "wal" / "0.log")
+    assert needs_new_store(tmp_path, StorageError(5, "reading a file", log))
+    assert not needs_new_store(tmp_path, StorageError(5, "syncing a file", log))
+    assert not needs_new_store(tmp_path, StorageError(12, "reading a file", log))
+    assert not needs_new_store(tmp_path, CorruptionError("", path=str(tmp_path / "tables" / "1.table")))
