@@ -15,12 +15,20 @@ docs/internals/formats/state.md shows the bytes. A path is a number of segments 
   last byte      1  0x80
 On the left, opened, since and index are complemented: there the newest comes first.
 
+Inserts between a store's own items would add a level each. Below NESTED_BYTES_MIN the store opens a *range* instead:
+a group whose indexes, of 8 bytes, name slots. A slot is no item, and has the items of one update below it. The store's
+later inserts nearby take free slots, also those of removed items. No other store does, so runs still do not interleave.
+
 Invariants: names are compared as bytes; a path is a prefix of the paths on its right, and only of these.
 """
 
 from libc.stdint cimport uint8_t, uint64_t
 
 from everwrite.util.coding cimport Buffer, Slice
+
+
+cdef enum:
+    PLACE_SUFFIX_MAX = 63      # bytes of a name beyond the `path` of its place
 
 
 cdef struct Segment:
@@ -38,7 +46,7 @@ cdef struct Segment:
 cdef struct Place:
     # Where new items go: the names of all of them begin with `prefix`.
     Slice path                 # borrowed from a neighbour's name
-    uint8_t group[17]          # side, opened, origin; used when group_size is not 0
+    uint8_t group[44]          # what follows: the rest of a slot, if any; side, opened and origin of a new group
     size_t group_size
     bint on_left
     uint64_t since

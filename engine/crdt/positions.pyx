@@ -21,6 +21,16 @@ cdef enum Side:
 cdef enum:
     GROUP_SIZE = 17
     LAST_BYTE = 0x80
+    NESTED_BYTES_MIN = 38      # two levels
+    # The 8 bytes of a slot are its number, and a byte that predicts the next insert. As stored they ascend on both
+    # sides, so the first is neither 0 nor 0xff.
+    SLOT_NUMBER_BITS = 56
+    SLOT_FORWARD = 0x80        # the insert went to the right of the one before
+    SLOT_TURNED = 0x40         # that was a change of direction
+    SLOT_STREAK = 0x3F         # how many inserts before it had the same SLOT_TURNED
+    RENUMBERED_PREFIX_MIN = 256
+    RENUMBERED_GAIN_MIN = 1024
+    RENUMBERED_BYTES_MAX = 32 << 20
 
 
 # ---- the bytes ----
@@ -172,20 +182,82 @@ cdef bint _continue_run(const Gap* gap, const Segment* own, Slice name, Place* p
     return _fits(gap, place)
 
 
+cdef void _end_with_slot(Place* place, uint64_t slot, const Gap* gap) noexcept nogil:
+    """Complete a place that ends before the 8 bytes of a slot. The group below it makes the names unique."""
+    cdef uint8_t* at = &place.group[place.group_size]
+    _store_big(at, slot)
+    at[8] = Side.RIGHT
+    _store_big(at + 9, gap.timestamp)
+    _store_big(at + 17, gap.origin)
+    place.group_size += 8 + GROUP_SIZE
+    place.on_left, place.since = False, 0
+
+
+cdef bint _below_own(const Gap* gap, Slice path, bint on_left, Place* place) noexcept nogil:
+    """In a new group or range below an item of this store."""
+    cdef uint8_t flip = 0xFF if on_left else 0
+    _open_group(place, path, on_left, gap)
+    if not _fits(gap, place):
+        return False
+    if path.size >= NESTED_BYTES_MIN:
+        place.group[place.group_size], place.group[place.group_size + 1] = flip, 8 ^ flip
+        place.group_size += 2
+        _end_with_slot(place, (<uint64_t>1 << 63) | (0 if on_left else SLOT_FORWARD), gap)
+    return True
+
+
+cdef uint64_t _choose_slot(uint64_t low, uint64_t high, uint8_t last, bint forward) noexcept nogil:
+    """A slot between two numbers. `last` is the prediction of the neighbour, which is the left one if `forward`.
+
+    Halving would use up a range in 56 inserts. So the longer they keep going one way, or keep turning, the more room
+    goes to the side where that puts the next one.
+    """
+    cdef bint turned = forward != (last & SLOT_FORWARD != 0)
+    cdef int streak = min((last & SLOT_STREAK) + 1, <int>SLOT_STREAK) if turned == (last & SLOT_TURNED != 0) else 0
+    cdef uint64_t step = max((high - low) >> (1 + streak // 3), <uint64_t>1)
+    cdef uint64_t number = low + step if forward != turned else high - step
+    return number << 8 | <uint64_t>(SLOT_FORWARD * forward | SLOT_TURNED * turned | streak)
+
+
+cdef bint _in_own_range(const Gap* gap, bint forward, Place* place) noexcept nogil:
+    """In this store's outermost range with a free slot in the gap, above the left neighbour if `forward`."""
+    cdef Slice name = gap.left if forward else gap.right
+    cdef Segment segment
+    cdef uint64_t low, high
+    cdef size_t at
+    segment.end = 0
+    while segment_next(name, segment.end, &segment) > 0:
+        if segment.origin != gap.origin or segment.index >> SLOT_NUMBER_BITS == 0:
+            continue
+        at = segment.end - 8
+        low, high = <uint64_t>0x01 << 48, <uint64_t>0xFF << 48
+        if forward or at <= gap.common:
+            low = max(low, _load_big(gap.left.data + at) >> 8)
+        if not forward or at <= gap.common:
+            high = min(high, _load_big(gap.right.data + at) >> 8)
+        if low + 1 < high:
+            place.path, place.group_size = slice_of(name.data, at), 0
+            _end_with_slot(place, _choose_slot(low, high, name.data[at + 7], forward), gap)
+            return True
+    return False
+
+
 cdef bint _beside_left(const Gap* gap, Place* place) noexcept nogil:
     """Stay with this store's item on the left."""
-    if not gap.before.on_left and _continue_run(gap, &gap.before, gap.left, place):
-        return True
-    _open_group(place, slice_of(gap.left.data, gap.before.end), False, gap)
-    return _fits(gap, place)
+    return (
+        _in_own_range(gap, True, place)
+        or (not gap.before.on_left and _continue_run(gap, &gap.before, gap.left, place))
+        or _below_own(gap, slice_of(gap.left.data, gap.before.end), False, place)
+    )
 
 
 cdef bint _beside_right(const Gap* gap, Place* place) noexcept nogil:
     """Stay with this store's item on the right."""
-    if gap.behind.on_left and _continue_run(gap, &gap.behind, gap.right, place):
-        return True
-    _open_group(place, slice_of(gap.right.data, gap.behind.end), True, gap)
-    return _fits(gap, place)
+    return (
+        _in_own_range(gap, False, place)
+        or (gap.behind.on_left and _continue_run(gap, &gap.behind, gap.right, place))
+        or _below_own(gap, slice_of(gap.right.data, gap.behind.end), True, place)
+    )
 
 
 cdef bint _highest(const Gap* gap, Slice name, bint on_left, Place* place) noexcept nogil:
@@ -245,6 +317,9 @@ cdef int place_between(Slice left, Slice right, uint64_t origin, uint64_t timest
     if right.size and _highest(&gap, right, True, &other) and (not found or other.path.size < place.path.size):
         place[0] = other
         found = True
+    # The rest of a run would go to an own range above the place, so its first item has to.
+    if found and _in_own_range(&gap, not place.on_left, &other) and other.path.size < place.path.size:
+        place[0] = other
     return Status.OK if found else Status.ERR_DECODE
 
 
@@ -305,6 +380,45 @@ def between(bytes left, bytes right, origin, timestamp, size_t count=1):
     finally:
         buffer_free(&name)
     return made
+
+
+def renumbering(bytes path not None, bytes left not None, items_under):
+    """Short positions for the items around a place whose `path` is too long, as a dict from old to new.
+
+    `left` is the position before the place, or empty. `items_under(prefix)` returns, in order, each position with that
+    prefix and the bytes that moving its item takes. The result is empty if one change cannot move enough items.
+    """
+    cdef Segment segment
+    cdef size_t size = len(path), kept = RENUMBERED_PREFIX_MIN
+    segment.end = 0
+    while kept + RENUMBERED_GAIN_MIN < size:
+        if segment_next(slice_of(<const uint8_t*>path, size), segment.end, &segment) <= 0:
+            break
+        if segment.end >= kept:
+            names, total = [], 0
+            for name, cost in items_under(path[: segment.end]):
+                names.append(name)
+                if (total := total + cost) > RENUMBERED_BYTES_MAX:
+                    break
+            else:
+                return _renumbered(path[: segment.end], left, names)
+            kept = (kept + size) // 2
+    return {}
+
+
+cdef dict _renumbered(bytes prefix, bytes left, list names):
+    """Items count from the ends towards the place, so stores that do this concurrently agree on the older items."""
+    cdef Segment own
+    cdef bytes name
+    moves = {}
+    for rank, name in enumerate(names):
+        if _last_segment(slice_of(<const uint8_t*>name, len(name)), &own) < 0:
+            raise ValueError(f"{name!r} is not a position")
+        index = 0x01000000 + rank if name <= left else 0x7F000000 + rank - len(names)
+        moved = prefix + b"\x80" + bytes(GROUP_SIZE) + b"\x04" + index.to_bytes(4, "big") + name[own.start :]
+        if moved != name:
+            moves[name] = moved
+    return moves
 
 
 def is_position(bytes name not None):

@@ -2,7 +2,7 @@
 
 cimport cython
 from libc.math cimport isfinite
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
 from everwrite.crdt.clock cimport vector_covers
@@ -31,6 +31,7 @@ from fractions import Fraction
 
 from everwrite import errors
 from everwrite.crdt.json_text import dump_json, parse_json
+from everwrite.crdt.positions import renumbering
 from everwrite.errors import JsonError, TooLargeError
 from everwrite.keys.json_view import JSON_UNIT
 
@@ -250,6 +251,10 @@ cdef class JsonDocument(JsonView):
             self.check(place_at_end(behind, True, origin, now, &place))
         else:
             self.check(place_between(before, behind, origin, now, &place))
+        # Half of the room for names is left to the values inside the items.
+        if 2 * place.path.size + len(node.path) > MAX_KEY:
+            if moves := _renumber_array(self, node, slice_bytes(place.path), slice_bytes(before)):
+                return self.insert(node, _moved_item(left, moves), _moved_item(right, moves), values)
         element_clear(&self.keys.element)
         for value in values:
             self.put_value(node.depth + 1, node.path, _item_step(self, &place, index, len(values)), 0, value)
@@ -316,6 +321,37 @@ def checked_number(result):
 cdef bytes _item_step(JsonDocument document, const Place* place, uint64_t index, uint64_t count):
     document.check(place_name(place, index, count, &document.keys.encoded))
     return b"[" + slice_bytes(buffer_slice(&document.keys.encoded))
+
+
+cdef dict _renumber_array(JsonDocument document, JsonNode array, bytes path, bytes left):
+    """Use the begun change to shorten the positions around a place; see `renumbering`. Without moves it stays open."""
+    cdef JsonNode item
+    items = {item.step[1:]: item for item in document.load_children(array, INT64_MAX, False)}
+    values = {}
+
+    def items_under(prefix):
+        for position in items:
+            if position.startswith(prefix):
+                values[position] = document.read(items[position])
+                text = dump_json(values[position])
+                elements = 1 + sum(map(text.count, b",[{"))     # at most
+                yield position, len(text) + elements * (2 * len(array.path) + len(position) + len(prefix))
+
+    moves = renumbering(path, left, items_under)
+    for old, new in moves.items():
+        item = items[old]
+        document.check(document.keys.load_element(KIND_JSON, bytes_slice(item.name)))
+        document.put_removal(bytes_slice(item.name), None)
+        document.remove_below(item, None)
+        element_clear(&document.keys.element)
+        document.put_value(item.depth, array.path, b"[" + new, 0, values[old])
+    if moves:
+        document.end_edit()
+    return moves
+
+
+cdef JsonNode _moved_item(JsonNode item, dict moves):
+    return item if item is None or item.step[1:] not in moves else item.parent.below(b"[" + moves[item.step[1:]])
 
 
 cdef JsonNode _new_child(JsonDocument document, JsonNode parent, bytes step):

@@ -4,17 +4,20 @@ from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 from everwrite.crdt.change cimport ELEMENT_WRITE
-from everwrite.crdt.positions cimport place_between, place_name, position_valid
+from everwrite.crdt.positions cimport PLACE_SUFFIX_MAX, place_between, place_name, position_valid
 from everwrite.crdt.state cimport (
-    KIND_SEQUENCE, MAX_KEY, MAX_VALUE, element_decode, element_free, element_init, element_key, head_count,
+    KIND_SEQUENCE, MAX_KEY, MAX_VALUE, SPACE_USER, element_decode, element_free, element_init, element_key, head_count,
 )
 from everwrite.keys.collections cimport op_remove_elements
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.ranks cimport rank_find, rank_of
 from everwrite.storage.walk cimport walk_free, walk_init, walk_next
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, put_u8, slice_of
 from everwrite.util.status cimport Status, fault_corrupt, fault_key
+
+from everwrite.crdt.positions import renumbering
 
 
 cdef class Sequences:
@@ -162,16 +165,11 @@ cdef class Sequences:
         self.right_name.size = 0
         if kind == KIND_SEQUENCE:
             status = self._find_gap(where, position, index)
-        if status == Status.OK:
-            status = delta_begin(self.keys)
-        if status == Status.OK:
-            status = put_removals(self.keys, KIND_SEQUENCE)
-        if status == Status.OK:
-            status = place_between(
-                buffer_slice(&self.left_name), buffer_slice(&self.right_name), self.keys.own_origin,
-                self.keys.clock.last,
-                &self.place,
-            )
+        status = status or _begin_insert(self)
+        while status == Status.OK and self.place.path.size + PLACE_SUFFIX_MAX > <size_t>MAX_KEY:
+            if (status := _renumber_items(self)) <= 0:
+                break
+            status = min(self.keys.load(SPACE_USER, key), 0) or _begin_insert(self)
         if status == Status.ERR_DECODE:
             return fault_corrupt(b"key state", 0, b"a position can't be decoded")
         if status < 0:
@@ -259,3 +257,60 @@ cdef class Sequences:
             return fault_key(Status.ERR_NOT_A_POSITION, key)
         status = self.keys.begin_as(key, KIND_SEQUENCE)
         return status if status <= 0 else rank_of(self.keys, KIND_SEQUENCE, position, index)
+
+
+cdef int _begin_insert(Sequences self) noexcept nogil:
+    """Begin a change, and choose its place between `left_name` and `right_name`."""
+    return delta_begin(self.keys) or put_removals(self.keys, KIND_SEQUENCE) or place_between(
+        buffer_slice(&self.left_name), buffer_slice(&self.right_name), self.keys.own_origin, self.keys.clock.last,
+        &self.place,
+    )
+
+
+cdef int _renumber_items(Sequences self) noexcept with gil:
+    """Use the begun change to shorten the positions around the place. 1, 0 if it is left unused, or an error."""
+    cdef Keyspace keys = self.keys
+    cdef int failure = 0
+
+    def items_under(bytes prefix):
+        nonlocal failure
+        cdef Items* it = NULL
+        cdef Slice name, value, edge = bytes_slice(prefix)
+        cdef int status = self._items_start(False, &edge, False, &it)
+        try:
+            while status >= 0:
+                status = self.items_next(it, &name, &value)
+                if status <= 0 or not slice_bytes(name).startswith(prefix):
+                    break
+                yield slice_bytes(name), name.size + len(prefix) + value.size
+            failure = min(status, failure)
+        finally:
+            self.items_close(it)
+
+    try:
+        moves = renumbering(slice_bytes(self.place.path), slice_bytes(buffer_slice(&self.left_name)), items_under)
+        for old, new in moves.items():
+            failure = failure or _put_move(keys, bytes_slice(old), bytes_slice(new))
+        failure = failure or _follow_move(&self.left_name, moves) or _follow_move(&self.right_name, moves)
+    except (MemoryError, ValueError) as error:
+        return Status.ERR_MEMORY if isinstance(error, MemoryError) else Status.ERR_DECODE
+    return failure if failure or not moves else min(delta_end(keys), 0) or 1
+
+
+cdef int _put_move(Keyspace keys, Slice source, Slice target) noexcept nogil:
+    cdef int status = keys.load_element(KIND_SEQUENCE, source)
+    if status < 0:
+        return status
+    status = put_element(
+        keys, KIND_SEQUENCE, target, ELEMENT_WRITE, keys.element.dots[keys.element.size - 1].value, 0, False
+    )
+    status |= put_element(keys, KIND_SEQUENCE, source, 0, slice_of(NULL, 0), 0, True)
+    return Status.ERR_MEMORY if status else Status.OK
+
+
+cdef int _follow_move(Buffer* name, dict moves) except? -1:
+    cdef bytes moved = moves.get(slice_bytes(buffer_slice(name)))
+    if moved is None:
+        return Status.OK
+    name.size = 0
+    return Status.ERR_MEMORY if put_bytes(name, <const char*>moved, len(moved)) else Status.OK

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 LEFT, RIGHT, END = b"\x40", b"\x80", b"\x80"
 
@@ -76,6 +76,33 @@ def between(left: bytes | None, right: bytes | None, origin: int, timestamp: int
     return [encode((*parent, Segment(side, opened, origin, since, index))) for index in indexes]
 
 
+def stored_slot(segment: Segment) -> int:
+    return segment.index if segment.side == RIGHT else segment.index ^ (2**64 - 1)
+
+
+def with_slot(segment: Segment, stored: int) -> Segment:
+    return replace(segment, index=stored_slot(replace(segment, index=stored)))
+
+
+def free_slot(path: Path, other: Path, origin: int, side: bytes) -> Path | None:
+    """A slot on that side of `path`, and short of the `other` neighbour, in the outermost range of `origin`."""
+    forward = side == RIGHT
+    for depth, segment in enumerate(path):
+        if segment.origin != origin or segment.index < 2**56:
+            continue
+        near, last = divmod(stored_slot(segment), 256)
+        shared = encode(other).startswith(encode(path[: depth + 1])[:-9])
+        far = stored_slot(other[depth]) >> 8 if shared else (0xFF if forward else 1) << 48
+        low, high = sorted((near, far))
+        if high - low > 1:
+            turned = forward != bool(last & 128)
+            streak = min(last % 64 + 1, 63) if turned == bool(last & 64) else 0
+            step = max((high - low) // 2 ** (1 + streak // 3), 1)
+            chosen = high - step if forward == turned else low + step
+            return (*path[:depth], with_slot(segment, 256 * chosen + 128 * forward + 64 * turned + streak))
+    return None
+
+
 def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) -> tuple[Path, bytes, Segment | None]:
     """The item above the new ones, on which side of it, and in whose group they lie (None: a new one)."""
     before, behind = decode(left) if left else (), decode(right) if right else ()
@@ -88,6 +115,8 @@ def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) 
     # The newest of its own neighbours is the one of the run that it writes.
     for path, on_its_right in sorted(own, key=lambda each: -each[0][-1].timestamp):
         last, side = path[-1], RIGHT if on_its_right else LEFT
+        if slot := free_slot(path, behind if on_its_right else before, origin, side):
+            return slot, RIGHT, None
         if (
             last.side == side
             and timestamp > last.timestamp
@@ -95,7 +124,8 @@ def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) 
         ):
             return path[:-1], side, last
         if fits(path, side):
-            return path, side, None
+            opened = with_slot(Segment(side, timestamp, origin), 2**63 + 128 * on_its_right)
+            return (path, side, None) if len(path) < 2 else ((*path, opened), RIGHT, None)
     found = []
     for path, name, side, open_end in ((before, left, RIGHT, right is None), (behind, right, LEFT, left is None)):
         if name is not None:
@@ -108,4 +138,6 @@ def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) 
     if not found:
         return (), RIGHT, None
     # The one nearest to the root, by bytes.
-    return min(found, key=lambda each: len(encode(each[0])))
+    parent, side, _ = min(found, key=lambda each: len(encode(each[0])))
+    slot = free_slot(parent, behind if side == RIGHT else before, origin, side)
+    return (slot, RIGHT, None) if slot else (parent, side, None)

@@ -12,9 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.crdt.positions import between, is_position
-from tests.support.sampling import examples
-
-MAX_NAME = 65536
+from tests.support.sampling import examples, sized
 
 
 class Writer:
@@ -194,14 +192,34 @@ def test_random_places_make_positions_longer_slowly() -> None:
     assert sizes[-1] < 1000
 
 
-def test_alternating_at_one_place_is_the_worst_case_and_goes_on_for_long() -> None:
-    writer = Writer(1 << 16, [], [1000])
+MOVES = {
+    "three neighbours": lambda random, _: (random.randint(1, 3), random.randint(1, 3)),
+    "all but the ends": lambda random, _: (random.randint(1, 8), random.randint(1, 8)),
+    "first to the middle": lambda *_: (0, 4),
+    "last to the middle": lambda *_: (9, 5),
+    "ends to the middle": lambda _, move: (9, 5) if move % 2 else (0, 4),
+}
+
+
+@pytest.mark.parametrize(("pattern", "stores"), [*((each, 1) for each in MOVES), *((each, 3) for each in [*MOVES][:4])])
+def test_moves_keep_positions_short(pattern: str, stores: int) -> None:
+    random, names, clock, total, moves = Random(1), [], [1000], 0, sized(5000, 1_000_000)
+    crowd = [Writer(origin << 16, names, clock) for origin in range(1, stores + 1)]
+    crowd[0].insert(0, 10)
+    for move in range(moves):
+        source, target = MOVES[pattern](random, move)
+        del names[source]
+        total += len(random.choice(crowd).insert(target)[0])
+    assert total / moves < 100 * stores
+
+
+def test_unpredictable_splits_of_one_gap_cost_about_a_byte_each() -> None:
+    random, writer, at = Random(1), Writer(1 << 16, [], [1000]), 1
     writer.insert(0, 2)
-    for number in range(2000):
-        # Always between the newest item and the one before: now on its left, now on its right.
-        at = 1 + number // 2 + number % 2
+    for _ in range(2000):
         writer.insert(at)
-    assert max(map(len, writer.names)) < MAX_NAME
+        at += random.randrange(2)
+    assert max(map(len, writer.names)) < 3000
 
 
 # ---- the bytes, from their description alone ----

@@ -1,0 +1,112 @@
+"""Lists and JSON arrays whose positions reach their limit still take inserts."""
+
+import struct
+
+import pytest
+
+from everwrite.crdt.batch import CHANGES, encode_batch
+from everwrite.crdt.positions import between, is_position, renumbering
+from tests.reference.positions import RIGHT, Segment, encode
+from tests.support.stores import open_store, send_changes
+
+KEY = b"k"
+# It leaves little room for positions.
+MEMBER = "m" * 62_000
+
+
+def sliced(data):
+    size, prefix = len(data), b""
+    while size > 127:
+        size, prefix = size >> 7, prefix + bytes([size & 127 | 128])
+    return prefix + bytes([size]) + data
+
+
+class Items:
+    def __init__(self, db):
+        self.db, self.items = db, db.sequence(KEY)
+
+    def create(self, numbers):
+        """With positions close to the limit, from another store."""
+        origin = 9 << 16
+        change = struct.pack("<BQQQ", 0, origin, 5, 0) + sliced(b"\x02" + KEY)
+        for index, number in enumerate(numbers):
+            name = Segment(RIGHT, 4, origin).encode() * 3420 + encode([Segment(RIGHT, 5, origin, 0, index)])
+            change += b"\x05\x0b" + sliced(name) + b"\x01" + sliced(b"%d" % number) + b"\0\0"
+        self.db.apply(encode_batch(CHANGES, [(origin, 0, 5)], 1, sliced(sliced(change))))
+
+    def insert(self, index, numbers):
+        self.items.insert_all(index, [b"%d" % number for number in numbers])
+
+    def pop(self, index):
+        return int(self.items.pop(index))
+
+    def read(self):
+        return [int(item) for item in self.items]
+
+
+class Array:
+    def __init__(self, db):
+        self.document = db.json(KEY)
+
+    def create(self, numbers):
+        self.document.set("$", {MEMBER: [{"n": number} for number in numbers]})
+
+    def insert(self, index, numbers):
+        self.document.insert("$.*", index, *({"n": number} for number in numbers))
+
+    def pop(self, index):
+        return self.document.pop("$.*", index)[0]["n"]
+
+    def read(self):
+        return [item["n"] for item in self.document.get()[MEMBER]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "grows"), [(Items, False), (Items, True), (Array, False)])
+def test_no_insert_is_refused_and_no_item_is_lost(kind, grows):
+    with open_store(1, memtable_bytes=1 << 30) as db, open_store(2) as replica:
+        items, model, size, shrank = kind(db), [-1, -2, -3, -4, -5, -6], 0, False
+        items.create(model)
+        # Inserting a pair into the middle of the last pair is the fastest way to long positions.
+        for number in range(100):
+            pair = [2 * number, 2 * number + 1]
+            if not grows:
+                assert [items.pop(1), items.pop(-2)] == [model.pop(1), model.pop(-2)]
+            items.insert(middle := len(model) // 2, pair)
+            model[middle:middle] = pair
+            if number % 4 == 0 and (shrank := size > (size := len(db.key_state(b"\x02" + KEY)))):
+                break
+        assert shrank
+        assert items.read() == model
+        assert db.verify().ok
+        send_changes(db, replica)
+        assert kind(replica).read() == model
+
+
+def nested(names, origin, timestamps):
+    names = list(names)
+    for timestamp in timestamps:
+        at = len(names) // 2
+        names[at:at] = between(names[at - 1], names[at], origin, timestamp, 2)
+    return names
+
+
+def moves_of(names, item_bytes=1):
+    left = names[len(names) // 2 - 1]
+    return renumbering(left[:-1], left, lambda prefix: [(n, item_bytes) for n in names if n.startswith(prefix)])
+
+
+def test_stores_that_renumber_concurrently_give_their_common_items_the_same_positions():
+    common = nested(between(None, None, 1 << 16, 1, 2), 1 << 16, range(2, 100))
+    ours, theirs = (moves_of(nested(common, store << 16, range(100, 100 + store))) for store in (1, 2))
+    assert [ours.get(name) for name in common] == [theirs.get(name) for name in common]
+    assert len({*ours.values(), *theirs.values()}) == len({*ours, *theirs}) > 150
+
+
+@pytest.mark.parametrize(("item_bytes", "least", "most"), [(1, 150, 198), (300_000, 50, 111), (1 << 30, 0, 0)])
+def test_renumbering_keeps_the_order_and_fits_one_change(item_bytes, least, most):
+    names = nested(between(None, None, 1 << 16, 1, 2), 1 << 16, range(2, 100))
+    moves = moves_of(names, item_bytes)
+    moved = [moves.get(name, name) for name in names]
+    assert moved == sorted(set(filter(is_position, moved)))
+    assert least <= len(moves) <= most
