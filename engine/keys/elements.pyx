@@ -19,7 +19,7 @@ from everwrite.keys.json_conflicts cimport mark_json_losers
 from everwrite.keys.json_view cimport json_content, put_json_written
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport before_clear, element_after, element_before
-from everwrite.keys.size_log cimport element_bytes
+from everwrite.keys.size_log cimport awaits_measuring, element_bytes
 from everwrite.storage.lsm cimport UNFILTERED, LsmIterator, Pin, pin_init, pin_release
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
@@ -266,7 +266,7 @@ cdef int merge_element(Keyspace keys, int kind, bint present, const Seen* seen) 
     if status < 0:
         return status
     live = element_live(&keys.element)
-    if keys.sizes.databases and element_counts(kind, name):
+    if keys.sizes.databases and element_counts(kind, name) and not awaits_measuring(keys):
         keys.sizes.growth += (element_bytes(&keys.element, name) if live else 0) - bytes_before
     sum_subtract(&keys.head.sum, item)
     sum_add(&keys.head.sum, element_item(&keys.element, kind, name))

@@ -96,6 +96,7 @@ cdef struct SizeLog:
     Buffer records
     uint32_t databases     # bit n: the keys of database n are followed
     bint lost              # records are missing, so the consumer has to count anew; none are added until it does
+    Buffer unmeasured      # the entry key from which the consumer has yet to measure one key's elements; or empty
     # Of the change that is being joined:
     int64_t growth
     bint cleared

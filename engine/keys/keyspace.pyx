@@ -216,6 +216,7 @@ cdef void _each_buffer(Keyspace keys, void (*action)(Buffer*) noexcept nogil) no
     action(&keys.bitmap)
     action(&keys.defeated)
     action(&keys.sizes.records)
+    action(&keys.sizes.unmeasured)
     action(&keys.notes.taken)
     action(&keys.notes.standing)
     action(&keys.notes.json_losers)

@@ -49,5 +49,7 @@ cdef inline int64_t element_bytes(const Element* element, Slice name) noexcept n
 cdef uint64_t head_written_at(const Head* head) noexcept nogil
 # Fill in `deadline`, `elements`, `value_bytes` and SIZE_LIVE.
 cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil
+# Whether the consumer has yet to measure the loaded element. Its changes are then no part of `growth`.
+cdef bint awaits_measuring(Keyspace keys) noexcept nogil
 # Queue a record for a stored key, if its database is followed. Sets `key_bytes`.
 cdef void log_size(Keyspace keys, Slice key, SizeRecord* record) noexcept nogil

@@ -1,12 +1,12 @@
 """The queue of size changes; see size_log.pxd."""
 
 from libc.stdint cimport uint32_t, uint64_t
-from libc.string cimport memcpy
+from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.databases cimport reserved_range_of
 from everwrite.crdt.state cimport Head, head_deadline, head_kind
 from everwrite.keys.keyspace cimport Keyspace
-from everwrite.util.coding cimport Buffer, Slice, buffer_reserve
+from everwrite.util.coding cimport Buffer, Slice, buffer_reserve, buffer_slice, slice_compare
 
 cdef enum:
     SIZE_LOG_BYTES_MAX = 256 << 20
@@ -31,6 +31,14 @@ cdef void describe_head(const Head* head, SizeRecord* record) noexcept nogil:
         record.elements += head.collections[i].count
     if head_kind(head):
         record.flags |= SizeFlag.SIZE_LIVE
+
+
+cdef bint awaits_measuring(Keyspace keys) noexcept nogil:
+    cdef Slice edge = buffer_slice(&keys.sizes.unmeasured), entry = buffer_slice(&keys.element_key)
+    cdef size_t before_kind = entry.size - keys.element_name().size - 1
+    return (
+        edge.size > before_kind and memcmp(edge.data, entry.data, before_kind) == 0 and slice_compare(entry, edge) >= 0
+    )
 
 
 cdef void log_size(Keyspace keys, Slice key, SizeRecord* record) noexcept nogil:

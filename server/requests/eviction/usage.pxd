@@ -170,5 +170,6 @@ cdef class Usage:
     cdef KeySlot* _add(self, Pool* pool, uint64_t key_hash, Slice key) noexcept nogil
     cdef void _resize(self, Pool* pool, KeySlot* slot, const SizeRecord* change) noexcept nogil
     cdef void _tally(self, Pool* pool, int partition, int64_t size, int expiring) noexcept nogil
-    cdef int _count(self, Slice key, Slice stored) noexcept nogil
-    cdef int64_t _measure_elements(self, Slice key) noexcept nogil
+    cdef int _count(self, Slice key, Slice stored, int64_t until_ns) noexcept nogil
+    cdef int _measure(self, Slice key, int64_t until_ns) noexcept nogil
+    cdef int _measure_kind(self, int kind, int64_t until_ns, int64_t* total) noexcept nogil

@@ -9,7 +9,7 @@ from everwrite.crdt.databases cimport (
     DATABASE_PREFIX_BYTES, DATABASES, REGION_TAG_MASK, database_number, database_of, reserved_range_of,
 )
 from everwrite.crdt.state cimport (
-    SPACE_USER, Collection, element_counts, element_decode, element_live, head_decode, head_free, head_init,
+    SPACE_USER, element_counts, element_decode, element_live, head_decode, head_free, head_init,
     put_entry_key, put_expiry_key,
 )
 from everwrite.crdt.visibility cimport live_elements_view
@@ -35,8 +35,7 @@ from everwrite.util.status cimport Status, fault_corrupt
 import secrets
 
 cdef enum:
-    # Of a collection that the scan meets; the size of the others is extrapolated.
-    MEASURED_ELEMENTS_MAX = 4096
+    MEASURED_AT_ONCE = 64       # elements between two readings of the clock
     KEPT_QUEUE_BYTES = 16 * KEPT_BUFFER_BYTES
     DRAINED_AT_ONCE = 16
 
@@ -73,7 +72,7 @@ cdef class Usage:
         with gil:
             self.placement = self.keys.placement
         buffer_free(&self.keys.sizes.records)
-        self.keys.sizes.databases = 0
+        self.keys.sizes.databases = self.keys.sizes.unmeasured.size = 0
         for i in range(DATABASES):
             self.keys.sizes.databases |= (self.by_number[i] != NULL) << database_number(ids[i])
         self.scanning = self.keys.sizes.databases != 0
@@ -281,10 +280,13 @@ cdef class Usage:
             return Status.ERR_MEMORY
         memcpy(beyond, b"?\0ew.db\0", DATABASE_PREFIX_BYTES)
         beyond[0] = SPACE_USER
+        if self.keys.sizes.unmeasured.size:
+            self.keys.lsm.iterator_free(it)
+            return self._measure(slice_of(self.cursor.data + 1, self.cursor.size - 1), until_ns)
         status = self.keys.lsm.seek(it, buffer_slice(&self.cursor))
         while status > 0 and self.keys.lsm.key(it).data[0] == SPACE_USER:
             key = slice_of(self.keys.lsm.key(it).data + 1, self.keys.lsm.key(it).size - 1)
-            if monotonic_ns() > until_ns:
+            if self.keys.sizes.unmeasured.size or monotonic_ns() > until_ns:
                 self.keys.sizes.lost |= put_entry_key(&self.cursor, SPACE_USER, key) != 0
                 self.keys.lsm.iterator_free(it)
                 return Status.OK
@@ -292,7 +294,8 @@ cdef class Usage:
             if number == 0:
                 status = self.keys.lsm.next(it)
             elif self.keys.sizes.databases >> max(number, 0) & 1:
-                status = self._count(key, self.keys.lsm.value(it)) or self.keys.lsm.next(it)
+                status = self._count(key, self.keys.lsm.value(it), until_ns)
+                status = status or self.keys.sizes.unmeasured.size != 0 or self.keys.lsm.next(it)
             else:
                 # Skip a database that is not counted. The keys of database 0 lie on both sides of the others.
                 beyond[<int>DATABASE_PREFIX_BYTES] = key.data[DATABASE_PREFIX_BYTES - 1] + 1 if number > 0 else 1
@@ -304,7 +307,7 @@ cdef class Usage:
         self.scanning = status < 0
         return min(status, 0)
 
-    cdef int _count(self, Slice key, Slice stored) noexcept nogil:
+    cdef int _count(self, Slice key, Slice stored, int64_t until_ns) noexcept nogil:
         """Add a key that the scan has met, unless a change has already."""
         cdef Pool* pool = self.pool_of(key)
         cdef uint64_t key_hash = self.hash_of(key)
@@ -317,43 +320,57 @@ cdef class Usage:
         describe_head(&self.head, &found)
         if not found.flags & SizeFlag.SIZE_LIVE:
             return Status.OK
-        if found.elements:
-            found.growth = self._measure_elements(key)
-            if found.growth < 0:
-                return <int>found.growth
         slot = self._add(pool, key_hash, key)
         if slot == NULL:
             return Status.ERR_MEMORY
         slot.used_at = head_written_at(&self.head)
         self._resize(pool, slot, &found)
-        return Status.OK
+        return self._measure(key, until_ns) if found.elements else Status.OK
 
-    cdef int64_t _measure_elements(self, Slice key) noexcept nogil:
-        """The `element_bytes` of the key whose head is `head`, or a negative Status."""
-        cdef const Collection* held
+    cdef int _measure(self, Slice key, int64_t until_ns) noexcept nogil:
+        """Count a key's elements from `unmeasured` on, which is left empty unless the time runs out. A Status."""
+        cdef Pool* pool = self.pool_of(key)
+        cdef KeySlot* slot = table_find(&pool.table, self.hash_of(key))
+        cdef SizeRecord found = SizeRecord(0, 0, 0, 0, 0, 0, 0)
+        cdef int i, status = min(self.keys.load(SPACE_USER, key), 0)
+        for i in range(self.keys.head.collection_count if slot != NULL else 0):
+            if status == Status.OK and self.keys.head.collections[i].count:
+                status = self._measure_kind(self.keys.head.collections[i].kind, until_ns, &found.growth)
+        if status <= 0:
+            self.keys.sizes.unmeasured.size = 0
+        if slot != NULL and status < 0:
+            self.forget(pool, slot)     # the scan will meet it again
+        elif slot != NULL:
+            describe_head(&self.keys.head, &found)
+            self._resize(pool, slot, &found)
+        return min(status, 0)
+
+    cdef int _measure_kind(self, int kind, int64_t until_ns, int64_t* total) noexcept nogil:
+        """Add the `element_bytes` of one of the loaded key's collections. A Status, or 1 if the time has run out."""
+        cdef Buffer* edge = &self.keys.sizes.unmeasured
         cdef Walk walk
         cdef Slice name
-        cdef int64_t total = 0, measured, count
-        cdef int i, status = self.keys.load(SPACE_USER, key)
-        for i in range(self.head.collection_count):
-            held = &self.head.collections[i]
-            if status < 0 or held.count == 0:
-                continue
-            measured = count = 0
-            status = self.keys.walk_elements(held.kind, &walk)
-            walk.now_ms = live_elements_view(held.kind)
-            while status >= 0 and count < min(<int64_t>held.count, <int64_t>MEASURED_ELEMENTS_MAX):
-                status = walk_next(&walk, self.keys.lsm, &name)
-                if status <= 0:
-                    break
-                if element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
-                    status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
-                elif element_live(&self.keys.element) and element_counts(held.kind, name):
-                    measured += element_bytes(&self.keys.element, name)
-                    count += 1
-            walk_free(&walk, self.keys.lsm)
-            total += <int64_t>(<double>measured * held.count / count) if count else 0
-        return status if status < 0 else total
+        cdef size_t count = 0
+        cdef int status = self.keys.walk_elements(kind, &walk)
+        walk.now_ms = live_elements_view(kind)
+        if status >= 0 and edge.size and slice_compare(buffer_slice(edge), buffer_slice(&walk.edge)) > 0:
+            if edge.data[walk.prefix.size - 1] > kind:
+                walk_free(&walk, self.keys.lsm)
+                return Status.OK
+            walk.edge.size = 0
+            status = Status.ERR_MEMORY if put_bytes(&walk.edge, edge.data, edge.size) else Status.OK
+        while status >= 0 and (status := walk_next(&walk, self.keys.lsm, &name)) > 0:
+            count += 1
+            if count % MEASURED_AT_ONCE == 0 and monotonic_ns() > until_ns:
+                name, edge.size = self.keys.lsm.key(walk.it), 0
+                status = Status.ERR_MEMORY if put_bytes(edge, name.data, name.size) else 1
+                break
+            if element_decode(&self.keys.element, self.keys.lsm.value(walk.it)) < 0:
+                status = fault_corrupt(b"key state", 0, b"an element can't be decoded")
+            elif element_live(&self.keys.element) and element_counts(kind, name):
+                total[0] += element_bytes(&self.keys.element, name)
+        walk_free(&walk, self.keys.lsm)
+        return status
 
 
 cdef inline bint _precedes_instances(Slice key) noexcept nogil:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 
 from tests.server.requests.eviction.conftest import KEY_BYTES, OOM, advance, fill, info, limit, names, used
 from tests.support import eventually
@@ -38,6 +39,21 @@ def test_every_write_keeps_the_count_exact(node: Region) -> None:
     assert used(node) == recounted(node)
     node("flushall")
     assert used(node) == 0
+
+
+def test_a_large_collection_is_measured_exactly_while_it_changes(node: Region) -> None:
+    fields, rng = names("f", 30_000), random.Random(1)
+    node("hset", "hash", *(word for at, field in enumerate(fields) for word in (field, "x" * 300 * (at < 5000))))
+    node("rpush", "list", *["y"] * 5000, *["x" * 4000] * 100)
+    node.store.defer_freeing()
+    for replaces in (False, True):
+        node.run("config set maxmemory 0 / config set maxmemory 1gb")
+        while info(node)["maxmemory_counting"] == "1":
+            if replaces and used(node):
+                node("del", "hash")
+            node.pipeline([("hset", "hash", field, "z" * rng.randrange(50)) for field in rng.sample(fields, 10)])
+            node("hdel", "hash", *rng.sample(fields, 10))
+        assert used(node) == measured(node)
 
 
 def test_a_rollback_and_a_deferred_clear_are_counted(node: Region) -> None:
