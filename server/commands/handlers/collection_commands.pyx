@@ -13,7 +13,7 @@ from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.noop_writes cimport NoopProbe, noop_probe, noop_record
 from everwrite.server.commands.handlers.reply_sizes cimport BULK_BYTES_MIN, measure_reply, reply_fits, reply_may_outgrow
 from everwrite.server.commands.resp.counts cimport count_argument, least_argument
-from everwrite.server.commands.resp.cursors cimport cursors_add, cursors_find
+from everwrite.server.commands.resp.cursors cimport cursors_add, cursors_expired, cursors_find
 from everwrite.server.commands.resp.dispatch cimport Call, note_lookup, reply_value
 from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match
 from everwrite.server.commands.resp.replies cimport (
@@ -531,8 +531,8 @@ cdef void scan_elements(Store store, Call* call, int kind) noexcept nogil:
             if slice_compare(place, start) > 0:
                 start = place
         # Starting over after a leader change only repeats elements. Without a leader, a client that alternates between
-        # nodes would start over for ever.
-        elif scan.cursor and size > SCANNED_AT_ONCE and not call.leased:
+        # nodes would start over for ever, and so would one whose cursors are evicted.
+        elif scan.cursor and size > SCANNED_AT_ONCE and (not call.leased or cursors_expired(call.cursors, scan.cursor)):
             reply_error(call.reply, b"ERR unknown cursor: it has expired, or is of another node or key; start the "
                         b"scan again with cursor 0")
             return

@@ -7,7 +7,6 @@ something at one node at most. A node that does not know a cursor asks all other
 from __future__ import annotations
 
 import secrets
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from everwrite.errors import ProtocolError
+from everwrite.server.commands.resp.cursors import CursorTable
 from everwrite.server.replication.protocol.request_kinds import CURSOR
 
 if TYPE_CHECKING:
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Scan", "ScanCursors"]
 
-CURSORS_MAX: Final = 4096
 # Numbers that clients hold in a double come back as they were.
 CURSOR_BITS: Final = 53
 
@@ -48,18 +47,11 @@ class ScanCursors:
         self, remote: Remote, others: Callable[[], Sequence[str]], of_store: Callable[[int], Scan | None]
     ) -> None:
         self._remote, self._others, self._of_store = remote, others, of_store
-        self._scans: OrderedDict[int, tuple[Scan, int]] = OrderedDict()  # each with the cursor before it
-        # Scans that went on elsewhere. They are kept for a retry, but must not push out those that wait here.
-        self._continued: OrderedDict[int, Scan] = OrderedDict()
-        self._newest = secrets.randbits(CURSOR_BITS - 1)
+        self._table = CursorTable(secrets.randbits(64))
 
     def add(self, scan: Scan, previous: int) -> int:
         """Issue a cursor for `scan`, which the client has reached from the cursor `previous`."""
-        self._newest = (self._newest + 1) % (1 << CURSOR_BITS) or 1
-        self._scans[self._newest] = scan, previous
-        if len(self._scans) > CURSORS_MAX:
-            self._scans.popitem(last=False)
-        return self._newest
+        return self._table.add(msgspec.msgpack.encode(scan), previous)
 
     def find(self, cursor: int, seconds: float, done: Callable[[Scan | None], object]) -> None:
         """Call `done` once with the scan of `cursor`; with None if no node that answers within `seconds` knows it."""
@@ -86,17 +78,10 @@ class ScanCursors:
             cursor = msgspec.msgpack.decode(payload, type=Annotated[int, msgspec.Meta(ge=0, lt=1 << CURSOR_BITS)])
         except msgspec.DecodeError as error:
             raise ProtocolError(f"malformed cursor request: {error}") from None
-        scan = self._find_here(cursor)
-        if scan is not None and self._scans.pop(cursor, None) is not None:
-            self._continued[cursor] = scan
-            if len(self._continued) > CURSORS_MAX:
-                self._continued.popitem(last=False)
-        return msgspec.msgpack.encode(scan)
+        return msgspec.msgpack.encode(self._find_here(cursor))
 
     def _find_here(self, cursor: int) -> Scan | None:
-        if cursor not in self._scans:
-            return self._continued.get(cursor) or (None if cursor >> CURSOR_BITS else self._of_store(cursor))
-        # A scan holds two cursors, however long it is: its newest reply may be lost and requested again.
-        scan, previous = self._scans[cursor]
-        self._scans.pop(previous, None)
-        return scan
+        if cursor >> CURSOR_BITS:
+            return None
+        state = self._table.find(cursor)
+        return self._of_store(cursor) if state is None else msgspec.msgpack.decode(state, type=Scan)

@@ -365,3 +365,20 @@ def test_a_request_id_that_was_lost_with_the_leader_is_repeated_at_all(node: Lea
         assert (node.sent[0].member, node.sent[0].level, node.sent[0].text) == (2, Level.ALL, ONCE)
         node.frontend.forwarded(node.sent[0].number, b":1\r\n")
         assert peer.reply() == b":1\r\n"
+
+
+def test_a_scan_starts_over_for_the_cursor_of_another_leader_but_not_for_an_expired_one(node: Leased) -> None:
+    node.host.store.set(b"s").add(*(b"%03d" % number for number in range(200)))
+    node.lead()
+    node.acknowledge()
+    with node.host.connect() as peer:
+
+        def page(cursor: bytes) -> list[bytes]:
+            peer.send(request("SSCAN", "s", cursor, "COUNT", 1))
+            node.tick(lambda: not silent(peer))
+            return peer.reply().split()
+
+        first = page(b"12345")
+        assert first[-1] == b"000"
+        assert page(page(first[2])[2])[-1] == b"002"
+        assert page(first[2])[:3] == [b"-ERR", b"unknown", b"cursor:"]

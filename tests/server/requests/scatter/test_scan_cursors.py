@@ -5,8 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from everwrite.errors import ProtocolError
+from everwrite.server.commands.resp.cursors import CursorTable
 from everwrite.server.requests.quorum.rpc import Outcome
-from everwrite.server.requests.scatter.scan_cursors import CURSORS_MAX, Scan, ScanCursors
+from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
 
 SCAN = Scan((("a", b"\x0f\x00"), ("b", b"\xf0\xff")), b"77")
 STORE_CURSOR = 12345
@@ -48,9 +49,24 @@ def test_no_node_finds_a_cursor_that_was_never_issued(nodes, cursor):
 
 def test_a_long_scan_through_several_nodes_does_not_evict_one_that_waits(nodes):
     waiting, cursor = nodes["a"].add(SCAN, 0), nodes["b"].add(SCAN, 0)
-    for name in "ab" * (CURSORS_MAX + 1):
+    for name in "ab" * 10_000:
         cursor = nodes[name].add(find(nodes[name], cursor), cursor)
     assert find(nodes["c"], waiting) == SCAN
+
+
+def test_finished_scans_do_not_evict_one_that_waits():
+    table = CursorTable(2**64 - 5)
+    waiting = table.add(b"outer", 0)
+    for _ in range(300_000):
+        table.find(last := table.add(b"inner", 0))
+    assert (table.find(waiting), table.find(last)) == (b"outer", b"inner")
+
+
+def test_abandoned_scans_evict_the_oldest_open_cursor_and_no_spent_one():
+    table = CursorTable(0)
+    table.find(spent := table.add(b"spent", 0))
+    cursors = [table.add(b"%d" % number, 0) for number in range(250_001)]
+    assert [table.find(each) for each in (spent, *cursors[:2], cursors[-1])] == [b"spent", None, b"1", b"250000"]
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xff", b"\xa1x", b"\xcf" + b"\xff" * 8])
