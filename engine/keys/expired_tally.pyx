@@ -46,7 +46,8 @@ cdef void _sample_element_size(Keyspace keys) noexcept nogil:
     walk.now_ms = live_elements_view(head_kind(&keys.head))
     if status >= 0 and walk_next(&walk, keys.lsm, &name) > 0:
         size = walk.prefix.size + name.size + keys.lsm.value(walk.it).size
-        keys.tally.sampled += count
+        # Collections that have been removed must not outweigh those that wait now.
+        keys.tally.sampled = max(count, min(keys.tally.sampled + count, <double>keys.tally.totals.elements))
         keys.tally.element_bytes += (size - keys.tally.element_bytes) * count / keys.tally.sampled
     walk_free(&walk, keys.lsm)
 

@@ -23,6 +23,9 @@ cdef class Sampler:
     cdef Keyspace keys
     cdef uint64_t state
     cdef Pool* pools
+    cdef size_t pool_bytes     # of their buffers
+    cdef uint64_t draws        # from pools
+    cdef uint64_t walks
     cdef Slice* names          # of the last draw
     cdef Buffer drawn
     cdef Buffer array

@@ -19,7 +19,9 @@ from everwrite.util.status cimport Status
 import os
 
 cdef enum:
-    POOLS = 128
+    POOLS = 8192
+    POOL_WAYS = 16              # a key may use any of so many pools: two that shared one would walk for every draw
+    POOLS_BYTES_MAX = 32 << 20
     POOLED_FROM = 32            # smaller collections are walked for every draw
     POOL_SHARE = 8
     POOL_BYTES_MAX = 256 << 10
@@ -30,6 +32,7 @@ cdef enum:
 
 cdef struct Pool:
     uint64_t key_hash
+    uint64_t used               # `draws` at its last use
     Buffer stack
     uint64_t count              # of names in the stack
     Buffer resume               # where the next walk starts
@@ -79,7 +82,6 @@ cdef class Sampler:
 cdef int64_t _draw_pooled(Sampler self, Slice key, int kind, uint64_t size, uint64_t count) noexcept nogil:
     """Draw from the loaded key's pool. Fewer than `count` only if the collection has fewer than it counts."""
     cdef uint64_t key_hash = hash64(key, kind)
-    cdef uint64_t walked = min(size, <uint64_t>WALKED_MAX)
     cdef Dot newest = head_find(&self.keys.head, kind).newest
     cdef Pool* pool
     cdef int64_t found
@@ -87,10 +89,7 @@ cdef int64_t _draw_pooled(Sampler self, Slice key, int kind, uint64_t size, uint
         self.pools = <Pool*>calloc(POOLS, sizeof(Pool))
         if self.pools == NULL:
             return Status.ERR_MEMORY
-    pool = &self.pools[key_hash % POOLS]
-    if pool.key_hash != key_hash:
-        pool.key_hash = key_hash
-        pool.count = pool.resume.size = 0
+    pool = _pool_for(self, key_hash)
     if pool.count and (
         dot_compare(newest, pool.newest) == 0
         or (size <= pool.size + pool.size // POOL_SHARE and self.keys.clock.now_ms() < pool.stale_ms)
@@ -98,9 +97,47 @@ cdef int64_t _draw_pooled(Sampler self, Slice key, int kind, uint64_t size, uint
         found = _take(self, pool, kind, count)
         if found < 0 or <uint64_t>found == count:
             return found
+    while self.pool_bytes > POOLS_BYTES_MAX:
+        _empty_pool(self, &self.pools[self.below(POOLS)])
+    pool.newest = newest
+    self.pool_bytes -= pool.stack.capacity + pool.resume.capacity
+    found = _fill_pool(self, pool, key, kind, size, count)
+    self.pool_bytes += pool.stack.capacity + pool.resume.capacity
+    return found
+
+
+cdef Pool* _pool_for(Sampler self, uint64_t key_hash) noexcept nogil:
+    """The pool of a key, in place of the least recently used one if it has none."""
+    cdef Pool* ways = &self.pools[key_hash % (POOLS // POOL_WAYS) * POOL_WAYS]
+    cdef Pool* pool = ways
+    cdef int i
+    for i in range(POOL_WAYS):
+        if ways[i].key_hash == key_hash:
+            pool = &ways[i]
+            break
+        if ways[i].used < pool.used:
+            pool = &ways[i]
+    else:
+        _empty_pool(self, pool)
+    self.draws += 1
+    pool.key_hash, pool.used = key_hash, self.draws
+    return pool
+
+
+cdef void _empty_pool(Sampler self, Pool* pool) noexcept nogil:
+    self.pool_bytes -= pool.stack.capacity + pool.resume.capacity
+    buffer_free(&pool.stack)
+    buffer_free(&pool.resume)
+    pool.count = 0
+
+
+cdef int64_t _fill_pool(Sampler self, Pool* pool, Slice key, int kind, uint64_t size, uint64_t count) noexcept nogil:
+    """Walk the loaded key for a draw of `count`, and for the draws that follow."""
+    cdef uint64_t walked = min(size, <uint64_t>WALKED_MAX)
+    cdef int64_t found
+    self.walks += 1
     pool.count = 0
     pool.size = size
-    pool.newest = newest
     pool.stale_ms = self.keys.clock.now_ms() + <int64_t>(walked // WALKED_PER_MS)
     if walked == size:
         pool.resume.size = 0

@@ -192,8 +192,12 @@ cdef class ExpiryConflicts:
         """Other replicas may end the same lifetime, until all have seen the extension."""
         self.watched[(<Extension>repair).key] = repair
         self.watching = True
-        if len(self.watched) > WATCHED_MAX:
-            del self.watched[next(iter(self.watched))]
+        # With a horizon, `_unwatch_stable` ends the watch. Ending it sooner can lose content or undo a removal.
+        while len(self.watched) > WATCHED_MAX and self.keys.horizon.size == 0:
+            oldest = <Extension>next(iter(self.watched.values()))
+            if oldest.queued:
+                break
+            del self.watched[oldest.key]
         return 0
 
     cdef int _forget_removed(self, const Change* change) noexcept with gil:

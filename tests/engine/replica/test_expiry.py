@@ -294,15 +294,20 @@ def test_every_replica_that_ends_the_lifetime_is_repaired(kind, repairs_between)
     assert [read(db) for db in (a, b, c)] == [alone(update, read, 1, 2, 4, 8)] * 3
 
 
-def test_a_removal_that_arrives_before_the_repair_holds():
+@pytest.mark.parametrize("others", [0, pytest.param(10_001, marks=pytest.mark.slow)])
+def test_a_removal_that_arrives_before_the_repair_holds(others):
     a, b, c = replicas(3)
-    a.set(KEY).add(b"stays", b"goes")
-    a.expire(KEY, 10)
+    keys = [KEY, *(b"%d" % number for number in range(others))]
+    for key in keys:
+        a.set(key).add(b"stays", b"goes")
+        a.expire(key, 10)
     exchange(a, b, c)
-    a.persist(KEY)
     c.set(KEY).remove(b"goes")
-    at(20, a, b, c)
-    b.set(KEY).add(b"new")
+    at(20, b)
+    for key in keys:
+        a.persist(key)
+        b.set(key).add(b"new")
+    at(20, a, c)
     exchange_one_way(b, a)
     exchange_one_way(c, a)
     a.repair_expiry(wait=False)
