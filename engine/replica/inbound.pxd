@@ -27,7 +27,7 @@ cdef class Receiver:
 
     # As the methods of `Store`.
     cdef object apply_batch(self, bytes batch, waived)
-    cdef object needs(self, bytes batch, size_t limit)
+    cdef object needs(self, bytes batch, size_t limit, set passed)      # skips the keys in `passed`, and adds to it
     cdef object settle(self, bytes batch)
     cdef object claim(self, vector)
 

@@ -148,7 +148,7 @@ cdef class Receiver:
         if self.keys.log.wal._current.start + WAL_HEADER_BYTES < start < self.keys.log.wal.end:
             foreign_add(&self.foreign, ForeignRange(start, self.keys.log.wal.end, store_id))
 
-    cdef object needs(self, bytes batch, size_t limit):
+    cdef object needs(self, bytes batch, size_t limit, set passed):
         cdef Reader r
         cdef Slice body
         cdef uint64_t newest = 0
@@ -161,7 +161,6 @@ cdef class Receiver:
         if status < 0:
             raise ProtocolError("malformed batch: a change in it can't be decoded")
         found = []
-        keys = set()
         r = reader_of(envelope.content)
         with nogil:
             self.keys.lock()
@@ -171,7 +170,7 @@ cdef class Receiver:
                 body = get_slice(&r)
                 if (lowered := self.stable_guards.lowered(body)) is not None:
                     body = bytes_slice(lowered)
-                for need in self._group_needs(body, keys, set()):
+                for need in self._group_needs(body, passed, set()):
                     found.append(need)
         finally:
             self.keys.unlock()
@@ -321,7 +320,7 @@ cdef class Receiver:
             guarded = check_guards(self.keys, &change)
             if guarded != Status.ERR_GUARD:
                 self.keys.errors.check(guarded)
-            kept, baseless = self.staging.kept_context(key), False
+            kept, baseless = self.staging.kept_context(key, change.dot.origin), False
             if guarded != DUPLICATE:
                 register = registers.get(key, _live_write(&self.keys.head))
                 baseless = is_edit(&change) and (bool(kept) or key in restated or register != edit_base(&change))
@@ -377,23 +376,27 @@ cdef class Receiver:
                 return None
             if (lowered := self.stable_guards.lowered(body)) is not None:
                 body = bytes_slice(lowered)
-            if self.staging.kept or edited:
-                group = edits_as_writes(slice_bytes(body), self.staging.kept, edited)
+            origins = _origins_by_key(body)
+            states = {}
+            for key, origin in origins.items():
+                if (state := self.staging.kept_for(key, origin)) is not None:
+                    states[key] = state
+            if states or edited:
+                group = edits_as_writes(slice_bytes(body), states, edited)
                 body = bytes_slice(group)
             used = set()
             needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
-            keys = _keys_of_group(body)
-            kept = [self.staging.kept[key][0] for key in keys if key in used]
+            kept = [states[key][0] for key in states if key in used]
             size = sum(map(len, kept)) + body.size
             if size > STATE_BYTES_MAX:
                 raise TooLargeError(
                     f"a group of changes and the states that it needs have {size} bytes; the limit is {STATE_BYTES_MAX}"
                 )
             self.keys.errors.check(self._apply_with_states(body, kept, len(kept) > 0 and size > FRAME_STATES_BYTES))
-            for key in keys:
-                self.staging.drop_kept(key)
+            for key in states:
+                self.staging.drop_kept(key, (0, origins[key]))
 
     cdef int _apply_fitting(self, Reader* r, Slice* body) noexcept nogil:
         """Apply groups whose guards hold on what is stored. ERR_GUARD: *body, the last one, needs a closer look."""
@@ -624,15 +627,16 @@ cdef object _write_after(const Change* change, const Head* stored, before):
     return before
 
 
-cdef list _keys_of_group(Slice body):
-    """The keys of a group, each once, in order."""
+cdef dict _origins_by_key(Slice body):
+    """The keys of a group, in order, each with the origin of its changes."""
     cdef Reader group = reader_of(body)
     cdef Change change
     keys = {}
     while reader_left(&group):
         change_parse(get_slice(&group), &change)
-        keys[change.key.data[: change.key.size]] = None
-    return list(keys)
+        if not is_state(&change):
+            keys[slice_bytes(change.key)] = change.dot.origin
+    return keys
 
 
 def _settled_by(envelope):

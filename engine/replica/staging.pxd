@@ -13,7 +13,9 @@ from everwrite.keys.keyspace cimport Keyspace
 cdef class Staging:
     cdef Keyspace keys
     cdef dict resync                    # states of a resync received so far: id -> indexes
-    cdef dict kept                      # pulled states that their groups wait for: key -> (bytes, context)
+    # States that groups wait for: key -> origin -> (bytes, context, that origin's last update which may need it).
+    # Several links may wait for one key. The origin of a state that was sent ahead is 0.
+    cdef dict kept
     cdef size_t kept_bytes
     cdef PartStore parts                # of states that aren't whole yet
     cdef int64_t set_aside_ms           # when one of either came last

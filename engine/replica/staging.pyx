@@ -35,8 +35,19 @@ cdef class Staging:
         self.kept = {}
         self.parts = PartStore()
 
-    def kept_context(self, bytes key):
-        kept = self.kept.get(key)
+    def kept_for(self, bytes key, origin):
+        """The item of `kept` for a change of `origin`, or None. Without its own, that of another link may do."""
+        if (states := self.kept.get(key)) is None:
+            return None
+        if (kept := states.get(0) or states.get(origin)) is not None:
+            return kept
+        for other, kept in states.items():
+            if not vector_covers(&self.keys.applied, other, kept[2]):
+                return kept
+        return None
+
+    def kept_context(self, bytes key, origin):
+        kept = self.kept_for(key, origin)
         return {} if kept is None else kept[1]
 
     cdef list take_parts(self, object scope, const uint8_t* data, size_t size, bint groups):
@@ -110,23 +121,25 @@ cdef class Staging:
                     "nothing was merged"
                 )
             if not vector_covers(&self.keys.applied, dot.origin, dot.timestamp):
-                self.keep(key, state)
+                self.keep(key, state, dot.origin, dot.timestamp)
             return True
         finally:
             self.keys.unlock()
 
-    def keep(self, bytes key, bytes state):
-        """Keep a valid state for the group that needs it."""
+    def keep(self, bytes key, bytes state, origin=0, timestamp=0):
+        """Keep a valid state for the group that needs it: that of the given update, if it was pulled."""
         cdef Change change
         _check_size(key, len(state))
         change_parse(slice_of(<const uint8_t*>state, len(state)), &change)
-        self.drop_kept(key)
+        self.drop_kept(key, (0, origin))
         self.set_aside_ms = self.keys.clock.now_ms()
-        self.kept[key] = state, context_of(&change)
+        context = context_of(&change)
+        self.kept.setdefault(key, {})[origin] = state, context, max(timestamp, context.get(origin, 0))
         self.kept_bytes += len(state)
         while self.kept_bytes > KEPT_BYTES:
             # Asked for by a link that has gone, most likely. Whoever still needs it asks again.
-            self.drop_kept(next(iter(self.kept)))
+            oldest = next(iter(self.kept))
+            self.drop_kept(oldest, list(self.kept[oldest]))
 
     cdef forget_idle(self):
         """Let go of states and parts that nobody has added to for long: the link that asked for them has gone."""
@@ -138,10 +151,18 @@ cdef class Staging:
                 self.resync.pop(named[0], None)
                 self.parts.forget(named)
 
-    def drop_kept(self, bytes key):
-        kept = self.kept.pop(key, None)
-        if kept is not None:
-            self.kept_bytes -= len(kept[0])
+    def drop_kept(self, bytes key, origins):
+        states = self.kept.get(key, {})
+        for origin in origins:
+            if (kept := states.pop(origin, None)) is not None:
+                self.kept_bytes -= len(kept[0])
+        if not states:
+            self.kept.pop(key, None)
+
+    def drop_obsolete(self):
+        """Drop the pulled states whose updates have been applied without them."""
+        for key, states in list(self.kept.items()):
+            self.drop_kept(key, [o for o in states if o and vector_covers(&self.keys.applied, o, states[o][2])])
 
 
 cdef dict context_of(const Change* change):

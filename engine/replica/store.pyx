@@ -55,6 +55,7 @@ from everwrite.errors import ClosedError, EverwriteError, LogCutError, StorageEr
 from everwrite.fs.files import PosixFiles
 from everwrite.replica.background import close_in_forks
 from everwrite.replica.garbage import estimate_garbage
+from everwrite.replica.pull_ahead import needs_ahead
 from everwrite.replica.identity import PlacementState
 from everwrite.replica.options import choice_of, number_of, path_of
 from everwrite.replica.resync import resync_batches
@@ -580,6 +581,8 @@ cdef class Store:
             "siblings_unseen": self.keyspace.siblings_unseen,
             "rank_indexes_made": self.keyspace.order.ranks_made,
             "rank_entries_visited": self.keyspace.order.rank_steps,
+            "sampling_walks": self.sampler.walks,
+            "pulled_bytes_kept": self.receiver.staging.kept_bytes,
             "pulls": self.receiver.pulls,
             "resyncs": self.receiver.resyncs,
             "log_start": self.log.wal.start,
@@ -703,7 +706,14 @@ cdef class Store:
         So that a receiver can ask for many keys at once. Of each key only the first group that isn't applied
         yet counts: whether a later one fits depends on that. Raises ProtocolError as `apply_batch`.
         """
-        return self.receiver.needs(batch, limit)
+        return self.receiver.needs(batch, limit, set())
+
+    def needs_ahead(self, batches):
+        """The `Need`s that an iterable of a stream's next batches is likely to have, for about 8 MiB of states.
+
+        Raises ProtocolError as `apply_batch`.
+        """
+        return needs_ahead(self.receiver, batches)
 
     def supply_state(self, need, bytes state not None):
         """Keep the state of the key that `need` (a `Need`) names, as the sender's `key_state` gave it.

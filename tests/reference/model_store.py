@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -432,6 +432,9 @@ class ModelStore(OrderedOperations):
         """Apply a batch of `changes`, which never needs a pull."""
         assert self.apply_batch(batch) is None
         self.commit()
+
+    def needs_ahead(self, batches: Iterable[bytes]) -> list[Need]:
+        return list({need.namespace_key: need for batch in batches for need in self.needs(batch, 64)}.values())
 
     def needs(self, batch: bytes, limit: int) -> list[Need]:
         """What `apply_batch` is going to need, as far as can be told: of each key for its first change in the batch."""

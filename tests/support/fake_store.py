@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -252,6 +252,9 @@ class FakeStore:
         for origin, timestamp in envelope.claim.items():
             self.applied[origin] = max(timestamp, self.applied.get(origin, 0))
         return None
+
+    def needs_ahead(self, batches: Iterable[bytes]) -> list[Need]:
+        return list({need.namespace_key: need for batch in batches for need in self.needs(batch, 64)}.values())
 
     def needs(self, batch: bytes, limit: int) -> list[Need]:
         found: list[Need] = []

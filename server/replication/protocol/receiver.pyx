@@ -48,13 +48,19 @@ def wanted_part(store, relayed, wanted):
     return select_wanted(store, relayed.data, wanted) if includes(relayed.partitions, wanted) else b""
 
 
+cdef inline _wanted_data(Receiver link, batch):
+    if type(batch) is not Batch:
+        return wanted_part(link._store, batch, link.wanted)
+    return select_wanted(link._store, batch.data, link.wanted) if link._divides else batch.data
+
+
 @cython.final
 cdef class Receiver:
     """Applies one peer's stream.
 
     Invariants: `acked_sequence <= applied_sequence`; a batch counts as applied only as a whole. While
     `_asked` holds something the session is PULLING; answers come in the order of the questions, and
-    each is used or dropped at once, so that no more than one state is held. A relayed batch is applied only if it has
+    the store keeps each for its group. A relayed batch is applied only if it has
     all changes of what is wanted at that moment. While `horizon`, a `FillHorizon`, is ahead of the store, it screens
     each batch just before that is applied.
     """
@@ -326,11 +332,7 @@ cdef class Receiver:
         if not relayed and <uint64_t>batch.sequence <= self._superseded:
             self.applied_sequence, self._paused, self._need = batch.sequence, None, None
             return self._wait([])
-        data = batch.data
-        if relayed:
-            data = wanted_part(self._store, batch, self.wanted)
-        elif self._divides:
-            data = select_wanted(self._store, data, self.wanted)
+        data = _wanted_data(self, batch)
         try:
             if data and self._horizon is not None and self._horizon.ahead:
                 data = self._horizon.screen(data)
@@ -363,8 +365,20 @@ cdef class Receiver:
         wanted = [need for need in self._store.needs(data, PULLS_MAX) if need not in self._asked]
         if self._need not in wanted:
             wanted.insert(0, self._need)
+        # Not within a region: the answer for a later batch may wait for a commit that needs this one acknowledged.
+        if self._held and not (self._asked or self.takes_prerequisites):
+            chosen = {need[:2] for need in wanted}
+            wanted += [need for need in self._store.needs_ahead(self._backlog(data)) if need[:2] not in chosen]
         self.pulls += len(wanted)
         return self._wait(wanted)
+
+    def _backlog(self, paused):
+        """Yield the data of the paused batch, and of the held ones that follow it."""
+        yield paused
+        for message in self._held:
+            if not (isinstance(message, (Batch, Relayed)) and (data := _wanted_data(self, message))):
+                return
+            yield data if self._horizon is None else self._horizon.screen(data)
 
     def _miss(self):
         """A relayed batch isn't applied, so that the next ones won't fit: let the log come from the sender itself."""

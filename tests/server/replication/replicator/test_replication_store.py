@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from itertools import combinations
 from typing import Any
 
 import pytest
@@ -11,6 +14,8 @@ import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.replication.replicator.log_order import STALLED_SECONDS
 from tests.support.replication import Network, Node, errors
+from tests.support.serving import Serving, request
+from tests.support.stores import open_store
 
 SMALL = {"memtable_bytes": 200_000, "log_keep_bytes": 100_000, "segment_bytes": 100_000}
 
@@ -93,6 +98,63 @@ def test_removals_behind_a_cut_link_are_pulled_many_at_once_without_backfills() 
     network.run_until(lambda: contents(us) == contents(ap) and us.replicator.drained())
     for node in (us, eu, ap):
         assert not set(errors(node)) - {"timeout", "unreachable", "peer_timeout", "disconnected"}
+
+
+@pytest.fixture
+def edit() -> Iterator[Callable[[everwrite.Database, list[bytes]], None]]:
+    """Appends to keys of a store, which only a frontend logs as edits."""
+    with ExitStack() as stack:
+        clients = {}
+
+        def append(db: everwrite.Database, keys: list[bytes]) -> None:
+            if db.store_id not in clients:
+                host = Serving(db)
+                stack.callback(host.frontend.close_all)
+                clients[db.store_id] = host.frontend, stack.enter_context(host.connect())
+            frontend, peer = clients[db.store_id]
+            peer.send(b"".join(request("APPEND", key, db.store_id) for key in keys))
+            replies = []
+            while len(replies) < len(keys):
+                frontend.tick()
+                replies += peer.arrived()
+
+        yield append
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("names", "key_count"), [("us eu", 20), ("us eu", 1500), ("us eu ap", 200)])
+def test_conflicting_edits_delay_a_stream_by_a_few_round_trips(edit: Any, names: str, key_count: int) -> None:
+    network, nodes = regions(*names.split(), durability="os")
+    keys, rng = [b"%d" % number for number in range(key_count)], random.Random(1)
+    for key in keys:
+        nodes[0].writes()[key] = bytes(2000)
+    nodes[0].wrote()
+    network.run(1.0)
+    network.delays.update(dict.fromkeys(map(frozenset, combinations(names.split(), 2)), 0.1))
+    for _ in range(150):
+        for node in nodes:
+            edit(node.writes(), rng.sample(keys, 10))
+            node.wrote()
+        network.run(0.02)
+    written = {node.db.origin: node.db.last_timestamp for node in nodes}
+    lag = network.run_until(lambda: all(node.db.applied[o] >= at for node in nodes for o, at in written.items()))
+    assert lag < 0.5 * len(nodes)
+    for node in nodes:
+        assert dict(node.db.items()) == dict(nodes[0].db.items())
+        assert node.db.statistics()["pulls"] > 0
+        assert (node.db.needs_ahead([]), node.db.statistics()["pulled_bytes_kept"], errors(node)) == ([], 0, {})
+
+
+def test_a_backlog_pulls_nothing_for_changes_that_build_on_each_other(edit: Any) -> None:
+    with open_store(1) as us, open_store(2) as eu:
+        us[b"text"] = bytes(2000)
+        for number in range(10):
+            us.set(b"set").add(b"%d" % number)
+            edit(us, [b"text"])
+        stream = us.open_stream({}, {us.store_id})
+        batches = list(iter(lambda: stream.next_batch(1), None))
+        assert eu.needs(batches[-1], 1)
+        assert eu.needs_ahead(batches) == []
 
 
 def test_needs_are_what_applying_asks_for() -> None:
