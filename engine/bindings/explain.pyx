@@ -117,6 +117,10 @@ def why(Store store not None, bytes key not None):
             "expires_at_ms": head_deadline(&head) or None,
             "substates": substates,
         }
+        if head_count(&head, KIND_BITS) and answer["rule"].startswith("lww"):
+            answer["rule"] = "bits: the newest write of each bit, over the newest write of the whole string"
+        elif what == KIND_NONE and head.deleted.timestamp and head.deleted.timestamp == head.dot.timestamp:
+            answer["rule"] = "delete-wins: the delete has also removed concurrent updates"
         if what == KIND_MAX or what == KIND_MIN:
             with nogil:
                 status = op_register_load(store.keyspace, name, what)

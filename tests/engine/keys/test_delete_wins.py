@@ -76,6 +76,7 @@ def test_only_updates_that_have_seen_the_delete_survive(three, kind, send):
     west.expire(KEY, 50)
     send(west, east)
     assert east.kind(KEY) == "none"
+    assert east.why(KEY)["rule"].startswith("delete-wins")
     send(south, west)  # overtakes the delete
     assert shown(west) == expected
     converge(three, send)

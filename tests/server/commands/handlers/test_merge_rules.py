@@ -6,6 +6,8 @@ from random import Random
 import pytest
 
 from everwrite.bindings import contents, discarded, siblings
+from everwrite.errors import ConfigError
+from everwrite.server.common.settings.policies import Policy
 from tests.support.differential import random_commands
 from tests.support.regions import regions
 from tests.support.sampling import seeds, sized
@@ -105,6 +107,7 @@ def test_bit_writes_are_in_the_feed_and_the_log(three):
     assert (last.op, last.type, last.value) == ("set", "string", b"A")
     with replayed(east.store) as copy:
         assert copy[b"k"] == copy.why(b"k")["value"] == b"A"
+        assert copy.why(b"k")["rule"].startswith("bits")
 
 
 def test_an_extended_bitmap_survives_its_expiry_elsewhere(three):
@@ -144,11 +147,20 @@ def test_a_bounded_ttl_that_overtakes_its_predecessor_is_not_undone(three):
     assert east("expiretime", "k") == FAR + 1
 
 
-@pytest.mark.parametrize("command", ["del", "unlink", "delex"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "del {0}",
+        "unlink {0}",
+        "delex {0}",
+        "ew.once {0:_<16} del {0}",
+        "eval 'return redis.call(ARGV[1], KEYS[1])' 1 {0} del",
+    ],
+)
 def test_a_delete_removes_an_earlier_fill_that_has_not_arrived(three, command):
     east, west, _ = three
     west.run(f"set stale old / incr hits / expireat hits {FAR}")
-    assert east.after(west).run(f"{command} stale / {command} fresh / {command} hits") == [0, 0, 0]
+    assert east.after(west).run(" / ".join(map(command.format, ("stale", "fresh", "hits")))) == [0, 0, 0]
     west.after(east)("set", "fresh", "new")
     converge(three)
     assert east.run("mget stale fresh hits / expiretime hits") == [[None, b"new", b"1"], FAR]
@@ -173,3 +185,11 @@ def test_the_last_writer_wins_until_every_node_can_decode_the_rules(three):
         region.after(*three).run(f"setbit k {n} 1 / zadd z gt {n} m / expireat t {FAR + n} gt")
     converge(three)
     assert three[0].run("bitcount k / zscore z m / expiretime t") == [1, b"1", FAR + 1]
+
+
+def test_delete_wins_is_refused_beside_older_nodes(single):
+    wanted = {b"login:": Policy("delete-wins")}
+    single.host.policies.check_supported(wanted)
+    siblings.set_peers(single.store, other_regions=True, older_release=True)
+    with pytest.raises(ConfigError, match="bucket login:: the policy delete-wins needs release"):
+        single.host.policies.check_supported(wanted)
