@@ -11,6 +11,7 @@ __all__ = [
     "DATABASE_ID_MAX",
     "GENERATIONS",
     "RECORD_MARK",
+    "client_key",
     "database_number",
     "database_of",
     "database_pin",
@@ -58,8 +59,8 @@ def instance_id(number: int, region: str, generation: int = 0) -> int:
     """The id of a region's instance, or that of `ALL_REGIONS`. Raises ValueError for arguments out of range."""
     if not 0 <= generation < GENERATIONS:
         raise ValueError(f"an instance has a generation from 0 to {GENERATIONS - 1}, not {generation}")
-    if not 0 < number < DATABASES:
-        raise ValueError(f"a regional database has a number from 1 to {DATABASES - 1}, not {number}")
+    if not 0 <= number < DATABASES:
+        raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {number}")
     digest = hashlib.sha256(region.encode()).digest()
     tag = 0 if region == ALL_REGIONS else int.from_bytes(digest[:8], "big") % _REGION_TAGS + 1
     return generation << _GENERATION_SHIFT | tag * DATABASES + number
@@ -82,7 +83,7 @@ def database_prefix(database: int) -> bytes:
     """
     if 0 <= database < DATABASES:
         return _MARK + bytes([database]) if database else b""
-    if not 0 < database <= DATABASE_ID_MAX or not database_number(database):
+    if not 0 < database <= DATABASE_ID_MAX or not without_generation(database):
         raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {database}")
     return instances_prefix(database_number(database)) + bytes(ord("a") + (database >> at & 15) for at in _SHIFTS)
 
@@ -97,13 +98,20 @@ def database_pin(database: int) -> bytes:
 def database_of(key: bytes) -> int:
     """The id of a stored key's database."""
     code = key[len(_MARK)] if len(key) > len(_MARK) and key.startswith(_MARK) else 0
-    if code <= DATABASES or code >= 2 * DATABASES:
+    if code < DATABASES or code >= 2 * DATABASES:
         return code if code < DATABASES else 0
     letters = key[len(_MARK) + 1 : len(_MARK) + 1 + len(_SHIFTS)]
     if len(letters) < len(_SHIFTS):
         return database_number(code)
     instance = sum((letter - ord("a") & 15) << at for letter, at in zip(letters, _SHIFTS, strict=True))
+    if code == DATABASES and (letters.strip(b"abcdefghijklmnop") or not is_regional_id(instance)):
+        return 0
     return instance & DATABASE_ID_MAX | database_number(code)
+
+
+def client_key(stored: bytes) -> bytes:
+    """A stored key as the clients of its database name it."""
+    return stored[len(database_prefix(database_of(stored))) :]
 
 
 def recorded_key(key: bytes) -> bytes:
@@ -113,6 +121,9 @@ def recorded_key(key: bytes) -> bytes:
 
 def reserved_range_end(key: bytes) -> bytes | None:
     """The first key after the range that hides `key` from database 0; None if database 0 shows `key`."""
-    if database_of(key):
+    if database := database_of(key):
+        if not database_number(database):
+            last = len(_MARK) + len(_SHIFTS)
+            return key[:last] + bytes([key[last] + 1])
         return _MARK + bytes([DATABASES if key[len(_MARK)] < DATABASES else 2 * DATABASES])
     return RECORD_MARK[:-1] + b"\1" if key.startswith(RECORD_MARK) else None

@@ -2,7 +2,8 @@
 
 A global database has the prefix `\\0ew.db\\0` and its number as one byte. Each region's instance of a regional database
 has the same mark, 16 plus the number, and seven letters `a` to `p` that spell its region tag and generation, four bits
-each. No prefix has a brace, so hash tags work in every database.
+each. Database 0 has instances too, for its regional prefixes (key_map.pxd). No prefix has a brace, so hash tags work in
+every database.
 
 A *database id* names either: bits 0-3 are the number, 4-23 the region tag, 24-30 the generation. The id of a global
 database is its number.
@@ -32,7 +33,7 @@ cdef inline bint is_instance(int database) noexcept nogil:
 
 
 cdef inline bint is_database_id(int64_t value) noexcept nogil:
-    return value == 0 or (0 < value <= DATABASE_ID_MAX and database_number(<int>value) != 0)
+    return value == 0 or (0 < value <= DATABASE_ID_MAX and value & (REGION_TAG_MASK | DATABASES - 1) != 0)
 
 
 cdef inline int database_number_of(Slice key) noexcept nogil:
@@ -44,12 +45,16 @@ cdef inline int database_number_of(Slice key) noexcept nogil:
 
 cdef inline int database_of(Slice key) noexcept nogil:
     """The id of a stored key's database."""
-    cdef int database = database_number_of(key)
+    cdef int database = database_number_of(key), number = database
     cdef size_t i
-    if database and key.data[7] >= DATABASES and key.size >= INSTANCE_PREFIX_BYTES:
-        for i in range(1, 8):
-            database |= <int>(<unsigned int>((key.data[7 + i] - c'a') & 15) << 4 * i & DATABASE_ID_MAX)
-    return database
+    if key.size < INSTANCE_PREFIX_BYTES or key.data[0] != 0 or key.data[7] != DATABASES + number:
+        return number
+    for i in range(1, 8):
+        # Any other key that begins like an instance of database 0 is an ordinary key.
+        if number == 0 and not c'a' <= key.data[7 + i] <= c'p':
+            return 0
+        database |= <int>(<unsigned int>((key.data[7 + i] - c'a') & 15) << 4 * i & DATABASE_ID_MAX)
+    return database if number or (database & REGION_TAG_MASK and memcmp(key.data, b"\0ew.db\0", 7) == 0) else 0
 
 
 cdef inline int put_database_prefix(Buffer* out, int database) noexcept nogil:
@@ -67,7 +72,7 @@ cdef inline int put_database_prefix(Buffer* out, int database) noexcept nogil:
 cdef inline Slice without_database(Slice key) noexcept nogil:
     """A stored key as the clients of its database name it."""
     cdef size_t size = DATABASE_PREFIX_BYTES
-    if database_number_of(key) == 0:
+    if database_number_of(key) == 0 and database_of(key) == 0:
         return key
     if key.data[7] >= DATABASES and key.size >= INSTANCE_PREFIX_BYTES:
         size = INSTANCE_PREFIX_BYTES
@@ -75,7 +80,7 @@ cdef inline Slice without_database(Slice key) noexcept nogil:
 
 
 cdef inline int reserved_range_of(Slice key) noexcept nogil:
-    """Why database 0 hides a stored key: its database's number, or 0 for a record of EW.ONCE. -1: it shows the key."""
+    """Where a stored key counts: its database's number, 0 for a record of EW.ONCE, or -1 for database 0."""
     cdef int number
     if key.size < DATABASE_PREFIX_BYTES or key.data[0] != 0:
         return -1

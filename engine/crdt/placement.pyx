@@ -7,7 +7,7 @@ from libc.string cimport memchr, memcmp
 import msgpack
 
 from everwrite.crdt.buckets cimport Buckets
-from everwrite.crdt.databases cimport database_of, without_database
+from everwrite.crdt.databases cimport database_number_of, database_of, without_database
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.state cimport SPACE_USER
 from everwrite.storage.table_format cimport KEY_HASH_SEED
@@ -103,7 +103,7 @@ cdef class PlacementRule:
         cdef int pin_size
         while key.size >= RECORD_PREFIX_BYTES and memcmp(key.data, b"\0ew.once\0", RECORD_MARK_BYTES) == 0:
             key = slice_of(key.data + RECORD_PREFIX_BYTES, key.size - RECORD_PREFIX_BYTES)
-        if self.pinned.count and self.pinned.buckets[0].prefix.size == 0 and database_of(key) == 0:
+        if self.pinned.count and self.pinned.buckets[0].prefix.size == 0 and database_number_of(key) == 0:
             key.size = 0
         pin_size = self.pinned.level(key)
         if pin_size > 0 or (self.slots and pin_size == 0):

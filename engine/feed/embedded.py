@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import DATABASES, database_number, database_prefix
 from everwrite.errors import CursorExpiredError
 from everwrite.feed.consumer import ChangeFeed, Fetched
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode, decode_cursor, encode_cursor, join_shards
@@ -27,6 +27,8 @@ def watch(store: Store, selection: Selection, cursor: str, snapshot: SnapshotMod
 
 class _Source:
     def __init__(self, store: Store, selection: Selection, snapshot: SnapshotMode) -> None:
+        if selection.database and not database_number(selection.database):
+            raise ValueError(f"a database has a number from 0 to {DATABASES - 1}, not {selection.database}")
         database_prefix(selection.database)  # raises ValueError
         self._store = store
         self._reader = FeedReader(store)

@@ -15,6 +15,7 @@ from libc.stdint cimport int64_t, uint64_t
 
 from everwrite.crdt.change cimport Change
 from everwrite.crdt.clock cimport Dot, Vector
+from everwrite.crdt.key_map cimport KeyMap
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.replica.store cimport Store
@@ -40,9 +41,10 @@ cdef class Page:
     cdef Store store
     cdef Keyspace keys
     cdef PartitionSet partitions        # None: all
-    cdef Slice prefix                   # of stored keys; borrowed from `prefix_bytes`
+    cdef KeyMap key_map
+    cdef int database
+    cdef Slice prefix                   # of the keys as clients name them; borrowed from `prefix_bytes`
     cdef bytes prefix_bytes
-    cdef size_t database_bytes          # of them, those that name the database
     cdef bint full_state                # see `Selection`
     cdef dict regions
     cdef Vector position

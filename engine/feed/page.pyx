@@ -13,8 +13,9 @@ from everwrite.crdt.change cimport (
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
 )
-from everwrite.crdt.databases cimport reserved_range_of
+from everwrite.crdt.databases cimport without_database
 from everwrite.crdt.field_expiry cimport field_deadline
+from everwrite.crdt.key_map cimport KeyMap, lists_key
 from everwrite.crdt.partitions cimport partition_set
 from everwrite.crdt.scores cimport element_score, score_of
 from everwrite.crdt.state cimport (
@@ -37,7 +38,6 @@ from everwrite.util.coding cimport (
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
 
-from everwrite.crdt.database_keys import database_prefix
 from everwrite.crdt.kinds import KIND_NAMES
 from everwrite.feed import cursor, events
 
@@ -65,14 +65,14 @@ cdef class Page:
         vector_init(&self.position)
         vector_init(&self.included)
 
-    def __init__(self, Store store not None, shard, selection, dict regions not None, size_t size_max):
+    def __init__(self, Store store not None, shard, selection, dict regions not None, size_t size_max, KeyMap key_map):
         self.store = store
         self.keys = store.keyspace
         bits = (8 * len(shard.partitions)).bit_length() - 1
         self.partitions = partition_set(shard.partitions or None, bits, self.keys.placement)
-        self.prefix_bytes = database_prefix(selection.database) + selection.prefix
+        self.key_map, self.database = key_map or KeyMap(), selection.database
+        self.prefix_bytes = b"" + selection.prefix
         self.prefix = bytes_slice(self.prefix_bytes)
-        self.database_bytes = self.prefix.size - len(selection.prefix)
         self.full_state = selection.full_state
         self.regions = regions
         vector_load(&self.position, shard.position)
@@ -87,10 +87,11 @@ cdef class Page:
         vector_free(&self.included)
 
     cdef bint selects(self, Slice key) noexcept nogil:
+        cdef Slice name = without_database(key)
         return (
-            key.size >= self.prefix.size
-            and memcmp(key.data, self.prefix.data, self.prefix.size) == 0
-            and (self.database_bytes or reserved_range_of(key) < 0)
+            name.size >= self.prefix.size
+            and memcmp(name.data, self.prefix.data, self.prefix.size) == 0
+            and lists_key(&self.key_map.table, self.database, key)
             and (
                 self.partitions is None
                 or self.partitions.has(self.keys.placement.partition(key, self.partitions.bits))
@@ -181,7 +182,7 @@ cdef class Page:
         cdef Head* head = &self.keys.head
         cdef size_t i
         self.store._check(self.keys.load(SPACE_USER, key))
-        self.key = slice_bytes(slice_of(key.data + self.database_bytes, key.size - self.database_bytes))
+        self.key = slice_bytes(without_database(key))
         if head.has_register:
             check(vector_raise(&self.included, head.dot.origin, head.dot.timestamp))
         for i in range(head.size):

@@ -1,5 +1,6 @@
 from typing_extensions import disjoint_base
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.feed.cursor import Selection, Shard
 from everwrite.feed.events import Change
 from everwrite.replica.store import Store
@@ -17,7 +18,7 @@ class FeedReader:
     def is_located(self, shard: Shard) -> bool: ...
     def locate(self, shard: Shard) -> Shard: ...
     def read(
-        self, shard: Shard, selection: Selection, regions: dict[int, str]
+        self, shard: Shard, selection: Selection, regions: dict[int, str], key_map: KeyMap | None = None
     ) -> tuple[list[Change], Shard, dict[int, int]]: ...
     def has_more(self, shard: Shard) -> bool: ...
 

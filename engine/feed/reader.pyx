@@ -29,6 +29,7 @@ from everwrite.util.status cimport Status, check, fault_corrupt
 from everwrite.wal.reader cimport WalReader
 
 from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ClosedError, CursorExpiredError, LogCutError
 from everwrite.feed.cursor import ALL_KEYS, Bookmark
 
@@ -130,13 +131,14 @@ cdef class FeedReader:
             bookmark=Bookmark(self.store.keyspace.own_origin, offset, 0, end),
         )
 
-    def read(self, shard, selection, dict regions):
+    def read(self, shard, selection, dict regions, key_map=None):
         """The events that follow a located shard, the shard after them, and the logged changes that they include.
 
         The events have about PAGE_BYTES, or more for one large value or transaction. They may include changes
-        that are not committed yet. `regions`: their names by origin. Raises `CursorExpiredError`.
+        that are not committed yet. `regions`: their names by origin. `key_map`: the region's `KeyMap`, if it may have
+        regional prefixes. Raises `CursorExpiredError`.
         """
-        cdef Page page = Page(self.store, shard, selection, regions, PAGE_BYTES)
+        cdef Page page = Page(self.store, shard, selection, regions, PAGE_BYTES, key_map)
         cdef Frames frames = None
         bookmark, scan = shard.bookmark, shard.scan
         if not shard.remainders and scan is None:
@@ -200,18 +202,30 @@ def _start_for(list index, dict position, drift_ms):
 
 cdef object _scan(Page page, bytes start):
     """Add keys of a snapshot. Returns the stored key to go on from, or None at the end."""
+    ids = page.key_map.listed_ids(page.database, page.prefix_bytes)
+    stems = sorted([database_prefix(each) + page.prefix_bytes for each in ids])
+    for at, stem in enumerate(stems):
+        # The stored keys of database 0 enclose its instances.
+        if not (at and stem.startswith(stems[0])) and start[: len(stem)] <= stem:
+            following = _scan_stem(page, stem, max(start, stem))
+            if following is not None:
+                return following
+    return None
+
+
+cdef object _scan_stem(Page page, bytes stem, bytes start):
+    """The same for the stored keys that begin with `stem`."""
     cdef Walk walk
-    cdef Slice key
+    cdef Slice key, prefix = bytes_slice(stem)
     cdef int failed = walk_init(&walk, page.keys.lsm)
-    start = max(start, page.prefix_bytes)
     try:
-        failed |= put_entry_key(&walk.prefix, SPACE_USER, page.prefix)
+        failed |= put_entry_key(&walk.prefix, SPACE_USER, prefix)
         failed |= put_entry_key(&walk.edge, SPACE_USER, bytes_slice(start))
         check(Status.ERR_MEMORY if failed else Status.OK)
         # Expired keys are included: a replica may still extend them.
         walk.now_ms = 0
         while check(walk_next(&walk, page.keys.lsm, &key)):
-            key = slice_of(key.data - page.prefix.size, key.size + page.prefix.size)
+            key = slice_of(key.data - prefix.size, key.size + prefix.size)
             if page.is_full():
                 return slice_bytes(key)
             page.size += PASSED_KEY_BYTES

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.crdt.placement import PlacementRule
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.commands.handlers.windowed import run_windowed
@@ -85,6 +86,8 @@ class FakeCoordination:
 
 class FakeFrontend:
     """Figures of a frontend that has served a few commands."""
+
+    key_map = KeyMap()
 
     def statistics(self) -> Mapping[str, Any]:
         return {

@@ -6,6 +6,7 @@ import importlib
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
 from everwrite.server.commands.resp import dispatch
@@ -22,6 +23,7 @@ __all__ = [
     "key_positions",
     "keys_of",
     "row_of",
+    "with_stored_keys",
 ]
 
 # The modules in `table/`, each with the group that COMMAND DOCS names.
@@ -121,6 +123,14 @@ def key_positions(words: Sequence[bytes]) -> list[int]:
     """The positions of the keys that a command names."""
     found = dispatch.locate(words)
     return found[1] if found else []
+
+
+def with_stored_keys(words: Sequence[bytes], key_map: KeyMap, database: int) -> list[bytes]:
+    """A client's command in the database with this id, with its keys in stored form."""
+    stored = list(words)
+    for position in key_positions(words):
+        stored[position] = key_map.stored(database, words[position])
+    return stored
 
 
 def keys_of(words: Sequence[bytes]) -> list[bytes]:

@@ -285,7 +285,7 @@ cdef bint _is_key_position(Call* call, size_t at) noexcept nogil:
 
 cdef Slice _as_sent(Call* call, size_t at) noexcept nogil:
     """An argument without the database's prefix, which whatever follows the word STORE or STOREDIST has got."""
-    return client_key(call, call.args[at]) if call.database and _is_key_position(call, at) else call.args[at]
+    return client_key(call, call.args[at]) if _is_key_position(call, at) else call.args[at]
 
 
 cdef bint _parse_radius_options(Call* call, size_t at, bint may_store, GeoSearch* search) noexcept nogil:

@@ -171,7 +171,7 @@ cdef int database_after(const Command* command, const Call* call, int database) 
     cdef int64_t number = 0
     cdef const Slice* args = call.args
     if command.run == NULL and call.count == 2 and is_word(args[0], b"SELECT") and parse_integer(args[1], &number):
-        return call.databases[number] if 0 <= number < DATABASES else database
+        return call.databases.ids[number] if 0 <= number < DATABASES else database
     return database
 
 
@@ -285,9 +285,9 @@ cdef bint _is_declared(Group* group, const Command* command) noexcept nogil:
     cdef Slice key
     while keys_next(&walk) and walk.position:
         key = walk.key
-        if call.database:
+        if call.database or call.databases.count:
             call.scratch.size = 0
-            if put_stored_key(call.scratch, call.database, key):
+            if put_stored_key(call.scratch, call.databases, call.database, key):
                 reply_status(call.reply, Status.ERR_MEMORY)
                 return False
             key = buffer_slice(call.scratch)
@@ -307,7 +307,7 @@ cdef bint _next_reads_fit(Store store, Group* group) noexcept nogil:
         command = command_of(call.args, call.count)
         if command.family == Family.FAMILY_WRITE or command.atomic:
             break
-        total += least_reply_bytes(store, command, call.args, call.count, database, room - total)
+        total += least_reply_bytes(store, command, call.args, call.count, call.databases, database, room - total)
         database = database_after(command, call, database)
     group.measured, group.at = group.at, at
     return total <= room

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings import access
-from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.commands.resp.arguments import OK, CommandError, integer
 
 if TYPE_CHECKING:
@@ -58,8 +58,10 @@ def swapdb(call: StoreCall) -> object:
     for number in pair:
         with _selected(call, call.database_id(number)):
             names[number] = set(call.run("keys", "*"))
-    prefixes = [database_prefix(call.database_id(number)) for number in pair]
-    written = [prefix + name for name in names[first] | names[second] for prefix in prefixes]
+    written = []
+    for number in pair:
+        with _selected(call, call.database_id(number)):
+            written += [call.stored(name) for name in names[first] | names[second]]
     if written and call.host is not None and (home := call.host.sessions.home_of([b"del", *written])) is not None:
         raise CommandError(f"CROSSSLOT SWAPDB would write keys whose home is {home}; nothing was done: run it there")
     spare = b"\0ew.swap\0" + random.randbytes(16)

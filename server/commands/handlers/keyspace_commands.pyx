@@ -1,10 +1,13 @@
 """Commands that list, count, flush, rename and copy the keys of a database."""
 
-from libc.stdint cimport int64_t, uint8_t, uint64_t
-from libc.string cimport memcmp
+from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
+from libc.string cimport memcmp, memcpy
 
-from everwrite.crdt.databases cimport DATABASES, database_of, is_instance, reserved_range_of, without_database
+from everwrite.crdt.databases cimport (
+    DATABASES, INSTANCE_PREFIX_BYTES, database_number, database_of, is_instance, reserved_range_of, without_database,
+)
 from everwrite.crdt.digest cimport LEAF_BITS
+from everwrite.crdt.key_map cimport KeyTable, listed_id, lists_key, mixes_scopes, owning_instance, stored_id
 from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
 from everwrite.keys.generic cimport op_delete, op_type
 from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
@@ -56,10 +59,15 @@ cdef enum Listed:
 # -- listing
 
 cdef struct Listing:
-    # An iteration over the stored keys of one database that begin with `prefix`.
+    # An iteration over the stored keys of a database, in the order of their client keys, which begin with `wanted`.
     Keys* keys
-    Buffer prefix
+    const KeyTable* table           # NULL: `selected` is the id of all keys
+    int selected
+    Slice wanted
+    # Regional prefixes divide it into ranges. The current one: its id, stored prefix, and end (empty for the last).
     int database
+    Buffer prefix
+    Slice end
     int64_t looks_max               # 0: no limit
     bint with_expired
 
@@ -76,27 +84,33 @@ cdef int _seek(Store store, Listing* listing, Slice start) noexcept nogil:
     return Status.OK
 
 
-cdef int _open(
-    Store store, Listing* listing, int database, Slice prefix, const Slice* after, int64_t looks_max, bint with_expired
-) noexcept nogil:
-    """Begin at the first key, or behind the stored key `after`. `_close` is due also after an error."""
+cdef int _enter_range(Store store, Listing* listing, Slice name, bint behind) noexcept nogil:
+    """Go on at a client key, or behind it."""
     cdef Buffer start
     cdef int status
-    listing.keys = NULL
-    listing.database = database
-    listing.looks_max = looks_max
-    listing.with_expired = with_expired
-    buffer_init(&listing.prefix)
-    if put_stored_key(&listing.prefix, database, prefix):
-        return Status.ERR_MEMORY
-    if after == NULL:
-        return _seek(store, listing, buffer_slice(&listing.prefix))
+    listing.database = listed_id(listing.table, listing.selected, name, &listing.end)
+    listing.prefix.size = 0
     buffer_init(&start)
-    # The first key behind another in byte order is that one and a zero byte.
-    status = put_bytes(&start, after.data, after.size) | put_u8(&start, 0)
+    status = put_stored_key(&listing.prefix, NULL, listing.database, listing.wanted)
+    status |= put_stored_key(&start, NULL, listing.database, name)
+    if behind:
+        status |= put_u8(&start, 0)     # the next key in byte order
     status = Status.ERR_MEMORY if status else _seek(store, listing, buffer_slice(&start))
     buffer_free(&start)
     return status
+
+
+cdef int _open(
+    Store store, Listing* listing, const KeyTable* table, int database, Slice prefix, const Slice* after,
+    int64_t looks_max, bint with_expired,
+) noexcept nogil:
+    """Begin at the first key, or behind the client key `after`. `_close` is due also after an error."""
+    listing.keys = NULL
+    listing.table, listing.selected, listing.wanted = table, database, prefix
+    listing.looks_max = looks_max
+    listing.with_expired = with_expired
+    buffer_init(&listing.prefix)
+    return _enter_range(store, listing, prefix if after == NULL else after[0], after != NULL)
 
 
 cdef void _close(Store store, Listing* listing) noexcept nogil:
@@ -105,19 +119,43 @@ cdef void _close(Store store, Listing* listing) noexcept nogil:
 
 
 cdef int _next(Store store, Listing* listing, Slice* key, int* kind) noexcept nogil:
-    """A Listed, or an error. Database 0 jumps over the other databases and the records of EW.ONCE."""
-    cdef size_t size = listing.prefix.size
+    """A Listed, or an error."""
+    cdef int status
+    while True:
+        status = _next_stored(store, listing, key, kind)
+        if status < 0 or listing.end.size == 0:
+            return status
+        if status and slice_compare(without_database(key[0]), listing.end) < 0:
+            return status
+        if not _has_start(listing.end, listing.wanted):
+            return LISTED_END
+        status = _enter_range(store, listing, listing.end, False)
+        if status < 0:
+            return status
+
+
+cdef inline bint _has_start(Slice key, Slice prefix) noexcept nogil:
+    return prefix.size == 0 or (key.size >= prefix.size and memcmp(key.data, prefix.data, prefix.size) == 0)
+
+
+cdef int _next_stored(Store store, Listing* listing, Slice* key, int* kind) noexcept nogil:
+    """The next key with the current range's id. The id 0 jumps over the other ids and the records of EW.ONCE."""
+    cdef uint8_t beyond[INSTANCE_PREFIX_BYTES]
     cdef int status, reserved
     while True:
         status = key_scan_next(store.keyspace, listing.keys, key, kind)
         if status <= 0:
             return status
-        if size and (key.size < size or memcmp(key.data, listing.prefix.data, size) != 0):
+        if not _has_start(key[0], buffer_slice(&listing.prefix)):
             return LISTED_END
-        reserved = reserved_range_of(key[0]) if listing.database == 0 else -1
-        if reserved < 0:
+        reserved = reserved_range_of(key[0])
+        if listing.database or (reserved < 0 and database_of(key[0]) == 0):
             return status
-        if reserved == 0:
+        if reserved < 0:
+            memcpy(beyond, key.data, sizeof(beyond))
+            beyond[sizeof(beyond) - 1] += 1
+            status = _seek(store, listing, slice_of(beyond, sizeof(beyond)))
+        elif reserved == 0:
             status = _seek(store, listing, slice_of(record_end(), MARK_BYTES))
         elif key.data[7] < DATABASES:
             status = _seek(store, listing, slice_of(b"\0ew.db\0\x10", 8))
@@ -134,18 +172,61 @@ cdef Reply _list_writer(Call* call) noexcept nogil:
     return writer
 
 
+cdef int64_t _count_standby(Store store, const KeyTable* table, int number, uint64_t* budget) noexcept nogil:
+    """The other regions' keys under the regional prefixes of a database, or an error. Each key costs `budget`."""
+    cdef Buffer stem
+    cdef Keys* keys
+    cdef Slice key
+    cdef int64_t found = 0
+    cdef int i, kind, status = Status.OK
+    if not mixes_scopes(table, number):
+        return 0
+    buffer_init(&stem)
+    # The stored keys of the keepers, and then all instances.
+    for i in range(table.count + 1):
+        stem.size = 0
+        if i < table.count:
+            status = put_stored_key(&stem, NULL, number, table.prefixes[i].text)
+        else:
+            status = put_bytes(&stem, b"\0ew.db\0", 7) | put_u8(&stem, DATABASES + number)
+        keys = NULL if status else key_scan_open(store.keyspace, buffer_slice(&stem))
+        status = Status.ERR_MEMORY if keys == NULL else key_scan_next(store.keyspace, keys, &key, &kind)
+        while status > 0 and budget[0] and _has_start(key, buffer_slice(&stem)):
+            budget[0] -= 1
+            found += not lists_key(table, number, key)
+            status = key_scan_next(store.keyspace, keys, &key, &kind)
+        key_scan_close(store.keyspace, keys)
+        if status < 0:
+            break
+    buffer_free(&stem)
+    return status if status < 0 else found
+
+
+cdef bint count_takes_long(Store store, const KeyTable* table, int database, uint64_t keys_max) noexcept nogil:
+    if keys_in(store.keyspace, database) <= keys_max:
+        return False
+    return is_instance(database) or (_count_standby(store, table, database, &keys_max) >= 0 and keys_max == 0)
+
+
 cdef void run_dbsize(Store store, Call* call) noexcept nogil:
     cdef Listing listing
     cdef Slice key
-    cdef int64_t found = 0
-    cdef int kind = 0, status
-    if not is_instance(call.database):
+    cdef int64_t found = 0, standby
+    cdef uint64_t budget = UINT64_MAX
+    cdef int kind = 0, status, number = database_number(call.database)
+    if call.database == number or (
+        call.database == call.databases.own[number] and call.databases.shared[number] == number
+    ):
         tally_advance(store.keyspace, TALLY_STEP)
-        found = <int64_t>keys_in(store.keyspace, call.database) - store.keyspace.tally.totals.keys[call.database]
-        reply_integer(call.reply, found)
+        found = <int64_t>keys_in(store.keyspace, number) - store.keyspace.tally.totals.keys[number]
+        standby = _count_standby(store, call.databases, number, &budget)
+        if standby < 0:
+            reply_status(call.reply, <int>standby)
+        else:
+            reply_integer(call.reply, found - standby)
         return
     # The store's count includes the standby copies of other regions.
-    status = _open(store, &listing, call.database, empty_slice(), NULL, 0, False)
+    status = _open(store, &listing, call.databases, call.database, empty_slice(), NULL, 0, False)
     while status >= 0:
         status = _next(store, &listing, &key, &kind)
         if status <= 0:
@@ -240,11 +321,34 @@ cdef int _draw_by_descent(Store store, Listing* listing, Buffer* drawn) noexcept
     return status
 
 
+cdef int _draw_among_scopes(Store store, Call* call, Listing* whole) noexcept nogil:
+    """Descend into a random regional prefix, or into the global keys. 1, 0 if there is no key, or an error."""
+    cdef const KeyTable* table = call.databases
+    cdef Listing listing
+    cdef Slice prefix, key
+    cdef int i, at, kind, status, first = <int>store.sampler.below(table.count + 1)
+    for i in range(table.count + 1):
+        at = (first + i) % (table.count + 1)
+        prefix = table.prefixes[at].text if at < table.count else empty_slice()
+        status = _open(store, &listing, NULL, stored_id(table, call.database, prefix), prefix, NULL, 0, False)
+        if status >= 0:
+            status = _draw_by_descent(store, &listing, call.scratch)
+        _close(store, &listing)
+        if status < 0 or (status and lists_key(table, call.database, buffer_slice(call.scratch))):
+            return status
+    # The descent into the global keys may have ended at another region's.
+    call.scratch.size = 0
+    status = _next(store, whole, &key, &kind)
+    return Status.ERR_MEMORY if status > 0 and put_bytes(call.scratch, key.data, key.size) else status
+
+
 cdef void run_randomkey(Store store, Call* call) noexcept nogil:
     cdef Listing listing
-    cdef int status = _open(store, &listing, call.database, empty_slice(), NULL, 0, False)
+    cdef int status = _open(store, &listing, call.databases, call.database, empty_slice(), NULL, 0, False)
     if status >= 0 and keys_in(store.keyspace, call.database) <= RANDOM_UNIFORM_MAX:
         status = _draw_among_few(store, &listing, call.scratch)
+    elif status >= 0 and mixes_scopes(call.databases, call.database):
+        status = _draw_among_scopes(store, call, &listing)
     elif status >= 0:
         status = _draw_by_descent(store, &listing, call.scratch)
     _close(store, &listing)
@@ -276,7 +380,8 @@ cdef void run_keys(Store store, Call* call) noexcept nogil:
     if pattern.size > SCAN_PATTERN_BYTES_MAX:
         reply_error(call.reply, b"ERR the pattern is longer than 1024 bytes")
         return
-    status = _open(store, &listing, call.database, slice_of(pattern.data, glob_literal_prefix(pattern)), NULL, 0, False)
+    cdef Slice literal = slice_of(pattern.data, glob_literal_prefix(pattern))
+    status = _open(store, &listing, call.databases, call.database, literal, NULL, 0, False)
     while status >= 0 and not names.failed and steps <= KEYS_STEPS_MAX:
         status = _next(store, &listing, &key, &kind)
         if status <= 0:
@@ -443,6 +548,7 @@ cdef int _scan_visit(
             or steps > SCAN_STEPS_MAX
         ):
             if request.keyed:
+                key = client_key(call, key)
                 listing.prefix.size = 0
                 cursor[0] = put_bytes(&listing.prefix, key.data, key.size) == 0
             else:
@@ -467,16 +573,19 @@ cdef void run_scan(Store store, Call* call) noexcept nogil:
     elif request.has_pattern:
         prefix = slice_of(request.pattern.data, glob_literal_prefix(request.pattern))
     if request.cursor and not (
-        cursors_find(call.cursors, request.cursor, &last) and database_of(last) == call.database
+        cursors_find(call.cursors, request.cursor, &last)
+        and database_number(database_of(last)) == database_number(call.database)
     ):
         reply_error(call.reply, b"ERR unknown cursor: it has expired, or belongs to another node; "
                     b"start the scan again with cursor 0")
         return
     if request.has_after:
         last = request.after
+    elif request.cursor:
+        last = without_database(last)
     status = _open(
-        store, &listing, call.database, prefix, &last if request.cursor or request.has_after else NULL, SCAN_LOOKS_MAX,
-        False,
+        store, &listing, call.databases, call.database, prefix, &last if request.cursor or request.has_after else NULL,
+        SCAN_LOOKS_MAX, False,
     )
     if status >= 0:
         status = _scan_visit(store, call, &request, &listing, &found, &cursor)
@@ -511,7 +620,8 @@ cdef int _delete_listed(Store store, Call* call, int database, bint expired) noe
     cdef int kind = 0, status = Status.OK, listed = LISTED_KEY
     while status >= 0 and listed == LISTED_KEY and keys_in(store.keyspace, database):
         listed = _open(
-            store, &listing, database, empty_slice(), &key if begun else NULL, SCAN_LOOKS_MAX * expired, expired
+            store, &listing, call.databases, database, empty_slice(), &key if begun else NULL,
+            SCAN_LOOKS_MAX * expired, expired,
         )
         begun = True
         batch.size = 0
@@ -527,6 +637,7 @@ cdef int _delete_listed(Store store, Call* call, int database, bint expired) noe
         while status >= 0 and reader_left(&names):
             key = get_slice(&names)
             status = delete_key(store, call, key)
+            key = without_database(key)
     return status
 
 
@@ -584,7 +695,7 @@ cdef void run_flushdb(Store store, Call* call) noexcept nogil:
 
 
 cdef void run_flushall(Store store, Call* call) noexcept nogil:
-    _flush(store, call, call.databases, DATABASES)
+    _flush(store, call, call.databases.ids, DATABASES)
 
 
 # -- renaming and copying
@@ -640,11 +751,11 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
     cdef int outcome
     if database and not require_types(call):
         return
-    if put_stored_key(call.scratch, database, name):
+    if put_stored_key(call.scratch, call.databases, database, name):
         reply_status(call.reply, Status.ERR_MEMORY)
         return
     target = buffer_slice(call.scratch)
-    if database_of(target) != database:
+    if database_number(database) == 0 and database_of(name):
         reply_error(call.reply, reserved_key_error())
     elif target.size > KEY_BYTES_MAX:
         reply_error(call.reply, b"ERR key is too long: keys may have 65536 bytes")
@@ -714,15 +825,16 @@ cdef void run_copy(Store store, Call* call) noexcept nogil:
     cdef int database, number = -1
     cdef bint replaces
     if _copy_options(call.reply, call.args, call.count, &number, &replaces):
-        database = call.database if number < 0 else call.databases[number]
+        database = call.database if number < 0 else call.databases.ids[number]
         _transfer_to(store, call, database, without_database(call.args[2]), replaces, False)
 
 
 cdef void run_move(Store store, Call* call) noexcept nogil:
     cdef int number = _database_argument(call.reply, call.args[2])
     if number >= 0:
-        _transfer_to(store, call, call.databases[number], without_database(call.args[1]), False, True)
+        _transfer_to(store, call, call.databases.ids[number], without_database(call.args[1]), False, True)
 
 
 cdef void run_ew_move(Store store, Call* call) noexcept nogil:
-    _transfer_to(store, call, database_of(call.args[2]), without_database(call.args[2]), False, True)
+    cdef int database = owning_instance(call.databases, call.args[2]) or database_of(call.args[2])
+    _transfer_to(store, call, database, without_database(call.args[2]), False, True)

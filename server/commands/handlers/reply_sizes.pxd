@@ -4,6 +4,7 @@ A short request can name one large value many times, or a whole collection. Meas
 is done only once a reply grows at a rate that would take it past the limit.
 """
 
+from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Call, Command
@@ -48,9 +49,10 @@ cdef inline int refuse_result(Call* call, bint stores) noexcept nogil:
 
 
 # A lower bound of the reply to a command that reads strings, fields, or a whole hash or set; else 0. Counting stops
-# beyond `room`. `database` is 0 if the keys are in stored form.
+# beyond `room`. `table` is NULL and `database` 0 if the keys are in stored form.
 cdef size_t least_reply_bytes(
-    Store store, const Command* command, const Slice* args, size_t count, int database, size_t room
+    Store store, const Command* command, const Slice* args, size_t count, const KeyTable* table, int database,
+    size_t room,
 ) noexcept nogil
 # For a handler whose reply began at `mark` and has `done` of its `total` values: fail the reply if they cannot all fit.
 # Returns whether it has measured them, which need not be repeated.

@@ -2,12 +2,13 @@
 
 from libc.string cimport strcmp
 
+from everwrite.crdt.key_map cimport KeyTable
 from everwrite.crdt.state cimport Kind
 from everwrite.keys.collections cimport op_map_get
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.keys.strings cimport op_get
 from everwrite.replica.store cimport Store
-from everwrite.server.commands.resp.dispatch cimport Call, Command, stored_arguments
+from everwrite.server.commands.resp.dispatch cimport Call, Command, maps_keys, stored_arguments
 from everwrite.server.commands.resp.resp cimport ReplyFailure
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init
 
@@ -29,7 +30,8 @@ cdef size_t _element_bytes(Store store, Slice key, int kind, bint names, bint va
 
 
 cdef size_t least_reply_bytes(
-    Store store, const Command* command, const Slice* args, size_t count, int database, size_t room
+    Store store, const Command* command, const Slice* args, size_t count, const KeyTable* table, int database,
+    size_t room,
 ) noexcept nogil:
     cdef bint of_hash = _has_name(command, b"hget") or _has_name(command, b"hmget")
     cdef bint of_set = _has_name(command, b"smembers"), pairs = _has_name(command, b"hgetall")
@@ -41,8 +43,8 @@ cdef size_t least_reply_bytes(
     if not (of_hash or names or values or _has_name(command, b"get") or _has_name(command, b"mget")):
         return 0
     buffer_init(&space)
-    if database:
-        args = stored_arguments(command, args, count, database, &space)
+    if maps_keys(command, args, count, table, database):
+        args = stored_arguments(command, args, count, table, database, &space)
     if args != NULL and count == 2 and (names or values):
         total = _element_bytes(store, args[1], Kind.KIND_SET if of_set else Kind.KIND_MAP, names, values, room)
     while args != NULL and at < count and total <= room and not (names or values):
@@ -61,6 +63,6 @@ cdef bint measure_reply(Store store, Call* call, size_t mark, size_t done, size_
     cdef size_t room = call.reply.limit - mark
     if not reply_may_outgrow(call.reply, mark, done, total):
         return False
-    if least_reply_bytes(store, call.command, call.args, call.count, 0, room) > room:
+    if least_reply_bytes(store, call.command, call.args, call.count, NULL, 0, room) > room:
         call.reply.failed = ReplyFailure.REPLY_TOO_LARGE
     return True

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import TYPE_CHECKING, Any, Final
 
-from everwrite.crdt.database_keys import database_of
+from everwrite.crdt.database_keys import database_number, database_of
 from everwrite.server.commands.handlers.replacing import Replacing
 from everwrite.server.commands.resp.arguments import RESERVED_KEY, SYNTAX, WRONG_TYPE, CommandError, integer, word
 from everwrite.server.commands.resp.resp import parse_float
@@ -86,7 +86,7 @@ class _Patterns:
 
 def _check_undeclared(call: StoreCall, key: bytes) -> None:
     """Raises `CommandError` if `key` is of another database, or may have another replica set than the sorted key."""
-    if call.database == 0 and database_of(key):
+    if database_number(call.database) == 0 and database_of(key):
         raise CommandError(RESERVED_KEY)
     if call.sharded:
         rule = call.store.placement

@@ -40,7 +40,7 @@ cdef void _run_handler(Store store, Call* call) noexcept with gil:
     handle.protocol = call.reply.protocol
     try:
         handle.args = [slice_bytes(call.args[i]) for i in range(call.count)]
-        while call.database and keys_next(&walk) and walk.position:
+        while keys_next(&walk) and walk.position:
             handle.args[walk.position] = slice_bytes(client_key(call, walk.key))
         reply = encode(HANDLERS[call.command.index](handle), handle.protocol)
     except CommandError as error:
@@ -94,7 +94,7 @@ cdef class StoreCall:
         """The id that a database number has in this region. Raises CommandError unless it is 0 to 15."""
         if not 0 <= number < DATABASES:
             raise CommandError("ERR DB index is out of range")
-        return self.live().databases[number]
+        return self.live().databases.ids[number]
 
     @property
     def depth(self):
@@ -120,7 +120,7 @@ cdef class StoreCall:
         cdef Buffer name
         buffer_init(&name)
         try:
-            if put_stored_key(&name, self.live().database, bytes_slice(key)):
+            if put_stored_key(&name, self.live().databases, self.call.database, bytes_slice(key)):
                 raise MemoryError("out of memory")
             return slice_bytes(buffer_slice(&name))
         finally:
@@ -179,7 +179,9 @@ cdef class StoreCall:
             command = command_of(args, len(words))
             foreseen = used <= room and command != NULL and command.family == Family.FAMILY_READ
             if foreseen:
-                used += least_reply_bytes(self.store, command, args, len(words), call.database, room - used)
+                used += least_reply_bytes(
+                    self.store, command, args, len(words), call.databases, call.database, room - used
+                )
             free(args)
             if not foreseen:
                 break

@@ -7,7 +7,8 @@ exactly one reply; a command without a handler goes up to Python.
 from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.databases cimport put_database_prefix, without_database
+from everwrite.crdt.databases cimport database_number_of, put_database_prefix, without_database
+from everwrite.crdt.key_map cimport KeyTable, stored_id
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport Cursors
 from everwrite.server.commands.resp.replies cimport reply_status
@@ -91,8 +92,8 @@ cdef struct Call:
     bint limits_all         # that bounds all that come later instead; 0: they aren't bounded
     bint unresolved         # set by a read of a key that has several values
     const Command* command
-    int database            # its id; the keys in `args` have its prefix
-    const int* databases    # the id that each database number has in this region
+    int database            # its id; the keys in `args` are in stored form
+    const KeyTable* databases   # NULL: no key is mapped
     Slice user              # empty: the default user
     uint64_t client_id      # of the connection at this node
     uint64_t features       # that all members have
@@ -200,19 +201,35 @@ cdef inline bint keys_next(KeyWalk* walk) noexcept nogil:
     return True
 
 
-cdef inline int put_stored_key(Buffer* into, int database, Slice key) noexcept nogil:
-    """Append a key as it is stored: in databases above 0, behind a reserved prefix. Nonzero: out of memory."""
-    return put_database_prefix(into, database) | put_bytes(into, key.data, key.size)
+cdef inline int put_stored_key(Buffer* into, const KeyTable* table, int database, Slice key) noexcept nogil:
+    """Append a client's key as it is stored. Nonzero: out of memory."""
+    return put_database_prefix(into, stored_id(table, database, key)) | put_bytes(into, key.data, key.size)
 
 
 cdef inline Slice client_key(const Call* call, Slice key) noexcept nogil:
     """A stored key of the call's database as the client names it."""
-    return without_database(key) if call.database else key
+    if call.database or (call.databases != NULL and database_number_of(key) == 0):
+        return without_database(key)
+    return key
+
+
+cdef inline bint maps_keys(
+    const Command* command, const Slice* args, size_t count, const KeyTable* table, int database
+) noexcept nogil:
+    """Whether the stored keys of a command may differ from those that its client has named."""
+    cdef KeyWalk walk
+    if database or table == NULL or table.count == 0:
+        return database != 0
+    walk = keys_begin(command, args, count)
+    while keys_next(&walk):
+        if stored_id(table, 0, walk.key):
+            return True
+    return False
 
 
 # A copy of `args` with the keys in stored form, built in `space`, which is emptied first. NULL: out of memory.
 cdef const Slice* stored_arguments(
-    const Command* command, const Slice* args, size_t count, int database, Buffer* space
+    const Command* command, const Slice* args, size_t count, const KeyTable* table, int database, Buffer* space
 ) noexcept nogil
 
 

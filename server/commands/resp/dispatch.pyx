@@ -5,8 +5,9 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcmp, memcpy, memset
 
-from everwrite.crdt.databases cimport INSTANCE_PREFIX_BYTES, database_of
+from everwrite.crdt.databases cimport INSTANCE_PREFIX_BYTES, database_number, database_of
 from everwrite.crdt.guarded_clock cimport GuardedClock
+from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
@@ -130,7 +131,7 @@ cdef void keys_open_spec(KeyWalk* walk) noexcept nogil:
 
 
 cdef const Slice* stored_arguments(
-    const Command* command, const Slice* args, size_t count, int database, Buffer* space
+    const Command* command, const Slice* args, size_t count, const KeyTable* table, int database, Buffer* space
 ) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, args, count)
     cdef size_t start, size = count * sizeof(Slice)
@@ -143,7 +144,7 @@ cdef const Slice* stored_arguments(
     walk = keys_begin(command, args, count)
     while keys_next(&walk) and walk.position:
         start = space.size
-        put_stored_key(space, database, walk.key)
+        put_stored_key(space, table, database, walk.key)
         (<Slice*>space.data)[walk.position] = slice_of(space.data + start, space.size - start)
     return <const Slice*>space.data
 
@@ -303,13 +304,13 @@ cdef void run_nested(Store store, Call* call, const Slice* args, size_t count) n
     inner.depth += 1
     inner.retry = NULL
     inner.aborted = inner.unresolved = False
-    if command != NULL and call.database:
-        inner.args = stored_arguments(command, args, count, call.database, &space)
+    if command != NULL and maps_keys(command, args, count, call.databases, call.database):
+        inner.args = stored_arguments(command, args, count, call.databases, call.database, &space)
     if command == NULL:
         reply_unknown(&inner)
     elif command.run == NULL:
         reply_error_about(call.reply, b"ERR '", args[0], b"' is not allowed inside another command")
-    elif call.database == 0 and not call.internal and _names_other_database(command, args, count):
+    elif database_number(call.database) == 0 and not call.internal and _names_other_database(command, args, count):
         reply_error(call.reply, b"ERR the key begins with a prefix that is reserved for the databases 1 to 15")
     elif inner.args == NULL:
         reply_status(call.reply, Status.ERR_MEMORY)

@@ -124,7 +124,7 @@ cdef void _check_keys(State* L, Session* session, const Command* command, size_t
     while keys_next(&walk) and walk.position:
         spend(L, limits_of(L), 64 + walk.key.size)
         session.key.size = 0
-        if put_stored_key(&session.key, session.call.database, walk.key):
+        if put_stored_key(&session.key, session.call.databases, session.call.database, walk.key):
             abort_script(L, Abort.ABORT_MEMORY)
         error = (<KeyScope>session.scope).refusal(buffer_slice(&session.key), command.family == FAMILY_WRITE)
         if error != NULL:
@@ -158,7 +158,7 @@ cdef void _select(Session* session, Slice argument) noexcept nogil:
     if not 0 <= number < DATABASES:
         reply_error(&session.reply, b"ERR DB index is out of range")
     elif number == 0 or require_types(&session.call):
-        session.call.database = session.call.databases[number]
+        session.call.database = session.call.databases.ids[number]
         reply_ok(&session.reply)
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from everwrite.crdt.database_keys import is_regional_id
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import CommandError, shown
 
@@ -29,12 +28,17 @@ def check_length(name: bytes, *, pattern: bool = False) -> bytes:
     return name
 
 
+def _is_regional(call: StoreCall, channel: bytes = b"") -> bool:
+    """Whether the caller's messages to a channel stay in its region; by default, those to every channel."""
+    return bool(call.host.frontend.key_map.is_regional(call.database, channel))
+
+
 def _publish(call: StoreCall) -> object:
     name, channel, payload = call.args
     shard = len(name) > len("publish")
     if channel == SWITCH_MASTER and not shard:
         raise CommandError("ERR the channel +switch-master is reserved for the node's own Sentinel events")
-    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=is_regional_id(call.database))
+    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=_is_regional(call, channel))
 
 
 def _is_shard(call: StoreCall) -> bool:
@@ -48,16 +52,18 @@ def _channels(call: StoreCall) -> object:
             f"ERR unknown subcommand or wrong number of arguments for '{shown(args[1])}'. Try PUBSUB HELP."
         )
     pattern = check_length(args[2], pattern=True) if len(args) == 3 else b"*"
-    return call.host.pubsub.channels_matching(pattern, shard=_is_shard(call), regional=is_regional_id(call.database))
+    pubsub, shard = call.host.pubsub, _is_shard(call)
+    names = pubsub.channels_matching(pattern, shard=shard)
+    return [name for name in names if pubsub.subscribers(name, shard=shard, regional=_is_regional(call, name))]
 
 
 def _numsub(call: StoreCall) -> object:
-    count, shard, regional = call.host.pubsub.subscribers, _is_shard(call), is_regional_id(call.database)
-    return [each for name in call.args[2:] for each in (name, count(name, shard=shard, regional=regional))]
+    count, shard, names = call.host.pubsub.subscribers, _is_shard(call), call.args[2:]
+    return [each for name in names for each in (name, count(name, shard=shard, regional=_is_regional(call, name)))]
 
 
 def _numpat(call: StoreCall) -> object:
-    return call.host.pubsub.pattern_count(regional=is_regional_id(call.database))
+    return call.host.pubsub.pattern_count(regional=_is_regional(call))
 
 
 _SUBSCRIBES: Final = "pubsub noscript loading stale"

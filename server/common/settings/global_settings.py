@@ -17,6 +17,7 @@ import msgspec
 
 from everwrite.bindings.siblings import POLICIES
 from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.crdt.key_map import REGIONAL_PREFIXES_MAX
 from everwrite.errors import ConfigError
 from everwrite.server.common.placement.region_paths import Topology, normalize_topology
 from everwrite.server.common.settings.consistency import Level
@@ -46,6 +47,7 @@ __all__ = [
     "parse_pairs",
     "read_file",
     "regional_in",
+    "regional_prefixes",
     "shared_prefixes_in",
     "switched_on",
     "taken",
@@ -151,6 +153,14 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
         "report or allow", _word("report", "allow"), "report",
         "`allow`: it is not reported when regions pop the same element, or both win `SET NX`",
     ),
+    ("buckets", "scope"): _Kind(
+        "global or regional", _word("global", "regional"), "global",
+        "`regional`: each region has its own keys and channels with this prefix, in every database",
+    ),
+    ("buckets", "keeper"): _Kind(
+        "a region", _of_node, "none",
+        "the region that keeps the existing keys when the prefix becomes regional; set it together with `scope`",
+    ),
     ("databases", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",
         "`regional`: each region has its own keys in this Redis database; changes only while it is empty",
@@ -232,7 +242,7 @@ def _kind_of(path: str) -> _Kind:
     if section == "databases" and name not in map(str, range(first, DATABASES)):
         why = "there is no such database"
         if name == "0":
-            why = "database 0 is always global, since HTTP serves it, and only its buckets can have a home"
+            why = "database 0 is always global, since HTTP serves it, and only its buckets can have a scope or home"
         raise ConfigError(f"{path[:100]}: {why}: choose one from {first} to {DATABASES - 1}")
     return kind
 
@@ -360,12 +370,41 @@ def check(settings: Settings, before: Settings, *, regions: Collection[str], res
                     f"databases.{number}.scope = regional conflicts with the bucket {prefix!r}, which names keys of "
                     "the global database: use the prefix as clients name it"
                 )
+    _check_prefix_scopes(settings, before, regions)
     held = policies_in(before)
     for prefix, policy in policies_in(settings).items():
         if policy != held.get(prefix):
             check_policy(prefix, policy, resolvers)
     if (size := len(msgspec.msgpack.encode(settings))) > BYTES_MAX:
         raise ConfigError(f"the settings have {size} bytes in total, and the limit is {BYTES_MAX}: remove some")
+
+
+def _check_prefix_scopes(settings: Settings, before: Settings, regions: Collection[str]) -> None:
+    keepers, former = regional_prefixes(settings), regional_prefixes(before)
+    if len(keepers) > REGIONAL_PREFIXES_MAX:
+        raise ConfigError(f"{len(keepers)} prefixes are regional, and the limit is {REGIONAL_PREFIXES_MAX}")
+    for prefix, bucket in _buckets(settings).items():
+        path = f"buckets.{prefix.decode()}"
+        if "keeper" in bucket and prefix not in keepers:
+            raise ConfigError(f"{path}.keeper needs {path}.scope = regional: set or remove both")
+        for outer in keepers if "scope" in bucket else ():
+            if prefix != outer and prefix.startswith(outer):
+                raise ConfigError(
+                    f"{path}.scope conflicts with buckets.{outer.decode()}.scope = regional, which covers its keys: "
+                    "remove one of them"
+                )
+    for prefix, keeper in keepers.items():
+        path = f"buckets.{prefix.decode()}"
+        if prefix.startswith(b"\0"):
+            raise ConfigError(f"{path!r}: a regional prefix cannot begin with a zero byte, which marks stored keys")
+        if former.get(prefix, keeper) != keeper:
+            raise ConfigError(
+                f"{path}.keeper cannot change while the prefix is regional, because it determines where the keys are "
+                "stored: make the prefix global first"
+            )
+        if keeper and prefix not in former and keeper not in regions:
+            known = ", ".join(sorted(regions))
+            raise ConfigError(f"{path}.keeper = {keeper[:100]}: there is no such region: there are {known}")
 
 
 def policies_in(settings: Settings) -> dict[bytes, Policy]:
@@ -414,6 +453,12 @@ def _buckets(settings: Settings) -> dict[bytes, dict[str, Value]]:
 def regional_in(settings: Settings) -> list[int]:
     """The numbers of the regional databases, ascending."""
     return [number for number in range(1, DATABASES) if settings.get(f"databases.{number}.scope") == "regional"]
+
+
+def regional_prefixes(settings: Settings) -> dict[bytes, str]:
+    """The regional prefixes, each with its keeper or an empty string."""
+    buckets = sorted(_buckets(settings).items())
+    return {prefix: str(bucket.get("keeper", "")) for prefix, bucket in buckets if bucket.get("scope") == "regional"}
 
 
 def topology_in(settings: Settings) -> Topology | None:

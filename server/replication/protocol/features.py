@@ -40,6 +40,7 @@ class Feature(enum.IntFlag):
     REPLACEMENTS = 128  # records that give concurrent replacements of a key one winner
     HOME_SEALS = 256  # generations of global databases
     JSON = 512
+    REGIONAL_PREFIXES = 1 << 18
     REPLICA_GROUPS = 2048  # rings whose nodes form groups
     REFETCH = 8192  # key ranges for the repair of damaged tables
     MERGE_RULES = 1 << 20  # winning deletes, bit writes, and conditions of scores and TTLs
@@ -51,6 +52,7 @@ CLUSTER_WIDE: Final = int(
     | Feature.STRING_EDITS
     | Feature.REPLACEMENTS
     | Feature.HOME_SEALS
+    | Feature.REGIONAL_PREFIXES
     | Feature.JSON
     | Feature.MERGE_RULES
     | Feature.REFETCH

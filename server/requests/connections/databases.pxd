@@ -7,7 +7,8 @@ connection without contexts carries stored keys: those of database 0, or those t
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.databases cimport database_of, is_database_id
-from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
+from everwrite.crdt.key_map cimport KeyTable, may_have_prefix
+from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport FLAG_CONTEXT, Connection
 from everwrite.util.coding cimport Reader, Slice, get_varint, reader_of
@@ -29,35 +30,36 @@ cdef inline int database_in(Slice context) noexcept nogil:
     return <int>database if is_database_id(database) and not r.failed else 0
 
 
-cdef inline int call_database(const Connection* c, const Command* command) noexcept nogil:
+# The database of a command with stored keys, as the region of its first regional key sees it.
+cdef int database_of_keys(const Command* command, const Parser* parsed, const KeyTable* table) noexcept nogil
+
+
+cdef inline int call_database(const Connection* c, const Command* command, const KeyTable* table) noexcept nogil:
     """The database of the command that the connection's parser holds."""
-    cdef KeyWalk walk
     if key_database(c) != ALREADY_STORED or command == NULL:
         return c.database
-    walk = keys_begin(command, c.parser.args, c.parser.count)
-    return database_of(walk.key) if keys_next(&walk) else 0
+    return database_of_keys(command, &c.parser, table)
 
 
-cdef const char* rewrite_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil
+cdef const char* rewrite_keys(
+    Parser* parsed, int database, const KeyTable* table, const Command** command
+) noexcept nogil
 
 
 cdef inline const char* store_keys(
-    Parser* parsed, int database, const int* ids, const Command** command
+    Parser* parsed, int database, const KeyTable* table, const Command** command
 ) noexcept nogil:
-    """Give the keys in `parsed` the prefix of `database`; MOVE becomes EW.MOVE. Returns NULL, or an error to reply.
-
-    `ids` has the id of each database number.
-    """
+    """Replace the keys in `parsed` by stored keys; MOVE becomes EW.MOVE. Returns NULL, or an error to reply."""
     cdef const Command* found = command[0]
     if found == NULL or not found.keyed:
         return NULL
     # MOVE and COPY are atomic.
     if database <= 0 and not found.atomic and 0 < <size_t>found.only_key < parsed.count:
-        if database_of(parsed.args[found.only_key]) == 0:
+        if database_of(parsed.args[found.only_key]) == 0 and not may_have_prefix(table, parsed.args[found.only_key]):
             return NULL
-    return rewrite_keys(parsed, database, ids, command)
+    return rewrite_keys(parsed, database, table, command)
 
 
 # Look up a command that was parsed ahead or again, strip its context if it has one, and apply `store_keys`. `database`
 # counts if it has none. NULL: the command is unknown, or is going to be refused.
-cdef const Command* stored_command(Parser* parsed, bint has_context, int database, const int* ids) noexcept nogil
+cdef const Command* stored_command(Parser* parsed, bint has_context, int database, const KeyTable* table) noexcept nogil

@@ -2,7 +2,8 @@
 
 from libc.stdint cimport int64_t, uint8_t, uintptr_t
 
-from everwrite.crdt.databases cimport DATABASES, INSTANCE_PREFIX_BYTES, database_of, without_database
+from everwrite.crdt.databases cimport DATABASES, INSTANCE_PREFIX_BYTES, database_number, database_of, without_database
+from everwrite.crdt.key_map cimport KeyTable, owning_instance, stored_id
 from everwrite.server.commands.handlers.group_commands cimport has_stored_keys
 from everwrite.server.commands.handlers.keyspace_commands cimport copy_database, reserved_key_error, run_copy, run_move
 from everwrite.server.commands.resp.dispatch cimport (
@@ -16,25 +17,42 @@ from everwrite.util.decimals cimport parse_integer
 cdef const char* NO_MEMORY = b"OOM out of memory; the command was not run"
 
 
-cdef const char* rewrite_keys(Parser* parsed, int database, const int* ids, const Command** command) noexcept nogil:
+cdef int database_of_keys(const Command* command, const Parser* parsed, const KeyTable* table) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, parsed.args, parsed.count)
+    cdef bint has_key = keys_next(&walk)
+    cdef int instance, database = database_of(walk.key)
+    while has_key and table.count:
+        instance = owning_instance(table, walk.key)
+        if instance and database_number(instance) == database_number(database):
+            return instance
+        has_key = keys_next(&walk)
+    return database
+
+
+cdef const char* rewrite_keys(
+    Parser* parsed, int database, const KeyTable* table, const Command** command
+) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command[0], parsed.args, parsed.count)
     cdef size_t room = 0
+    cdef bint maps = database > 0
     cdef int target
     if has_stored_keys(command[0]) or not arity_fits(command[0], parsed.count):
         return NULL
     while keys_next(&walk):
-        if database == 0 and database_of(walk.key):
-            return reserved_key_error()
+        if database >= 0 and database_number(database) == 0:
+            if database_of(walk.key):
+                return reserved_key_error()
+            maps = maps or stored_id(table, database, walk.key) != 0
         room += INSTANCE_PREFIX_BYTES + walk.key.size
     target = _target_database(command[0], parsed)
-    if database <= 0 and target < 0:
+    if not maps and target < 0:
         return NULL
     if not _reserve(parsed, room if target < 0 else 2 * room):
         return NO_MEMORY
     walk = keys_begin(command[0], parsed.args, parsed.count)
-    while database > 0 and keys_next(&walk) and walk.position:
-        parsed.args[walk.position] = _stored(parsed, database, walk.key)
-    return _name_target(parsed, ids[target], command) if target >= 0 else NULL
+    while maps and keys_next(&walk) and walk.position:
+        parsed.args[walk.position] = _stored(parsed, table, database, walk.key)
+    return _name_target(parsed, table, table.ids[target], command) if target >= 0 else NULL
 
 
 cdef int _target_database(const Command* command, const Parser* parsed) noexcept nogil:
@@ -47,13 +65,15 @@ cdef int _target_database(const Command* command, const Parser* parsed) noexcept
     return -1
 
 
-cdef const char* _name_target(Parser* parsed, int database, const Command** command) noexcept nogil:
+cdef const char* _name_target(
+    Parser* parsed, const KeyTable* table, int database, const Command** command
+) noexcept nogil:
     """Make the key that MOVE or COPY writes in another database the second key, so that it is routed too."""
     cdef bint moves = command[0].run == run_move
     cdef Slice name = without_database(parsed.args[1 if moves else 2])
-    if database == 0 and database_of(name):
+    if database_number(database) == 0 and database_of(name):
         return reserved_key_error()
-    parsed.args[2] = _stored(parsed, database, name)
+    parsed.args[2] = _stored(parsed, table, database, name)
     if moves:
         parsed.args[0] = slice_of(b"ew.move", 7)
         command[0] = find_command(parsed.args[0])
@@ -74,15 +94,17 @@ cdef bint _reserve(Parser* parsed, size_t room) noexcept nogil:
     return True
 
 
-cdef Slice _stored(Parser* parsed, int database, Slice key) noexcept nogil:
+cdef Slice _stored(Parser* parsed, const KeyTable* table, int database, Slice key) noexcept nogil:
     cdef size_t start = parsed.words.size
-    put_stored_key(&parsed.words, database, key)
+    put_stored_key(&parsed.words, table, database, key)
     return slice_of(parsed.words.data + start, parsed.words.size - start)
 
 
-cdef const Command* stored_command(Parser* parsed, bint has_context, int database, const int* ids) noexcept nogil:
+cdef const Command* stored_command(
+    Parser* parsed, bint has_context, int database, const KeyTable* table
+) noexcept nogil:
     cdef const Command* command
     if has_context:
         database = database_in(strip_context(parsed))
     command = command_of(parsed.args, parsed.count)
-    return command if store_keys(parsed, database, ids, &command) == NULL else NULL
+    return command if store_keys(parsed, database, table, &command) == NULL else NULL

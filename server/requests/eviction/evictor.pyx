@@ -3,7 +3,6 @@
 cimport cython
 from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
-from libc.string cimport memcmp
 
 from everwrite.crdt.databases cimport DATABASES, REGION_TAG_MASK, database_number, database_of, put_database_prefix
 from everwrite.crdt.guarded_clock cimport GuardedClock
@@ -124,7 +123,7 @@ cdef class Evictor(MemoryLimits):
     def _recount(self):
         with nogil:
             self.store.lock()
-            self.usage.restart(self.levels.databases)
+            self.usage.restart(self.levels.key_map)
             self.store.unlock()
 
     def poll(self, *, bint trims):
@@ -165,7 +164,7 @@ cdef class Evictor(MemoryLimits):
 
     def aliases(self):
         """The databases that were taken over under another number: the original number by that one."""
-        cdef const int* ids = self.levels.databases
+        cdef const int* ids = self.levels.databases.ids
         return {i: database_number(ids[i]) for i in range(DATABASES) if database_number(ids[i]) != i}
 
     def propose(self):
@@ -339,7 +338,7 @@ cdef class Evictor(MemoryLimits):
         buffer_init(&key)
         for probe in range(PIN_PROBES):
             key.size = 0
-            if put_database_prefix(&key, self.levels.databases[number]) | put_u8(&key, 0x80 + 13 * probe):
+            if put_database_prefix(&key, self.levels.databases.ids[number]) | put_u8(&key, 0x80 + 13 * probe):
                 break
             partition = <int>self.store.keyspace.placement.partition(buffer_slice(&key), bits)
             if probe and partition != found:
@@ -361,9 +360,9 @@ cdef class Evictor(MemoryLimits):
         """Whether a pool may have keys that only this region can evict."""
         cdef int i
         for i in range(DATABASES):
-            if self.usage.by_number[i] == pool and self.levels.databases[i] & REGION_TAG_MASK:
+            if self.usage.by_number[i] == pool and self.levels.databases.ids[i] & REGION_TAG_MASK:
                 return True
-        return self.levels.home_count != 0
+        return self.levels.home_count != 0 or self.levels.databases.count != 0
 
     # -- evicting
 
@@ -514,6 +513,4 @@ cdef class Evictor(MemoryLimits):
 
 cdef bint _is_outdated(Usage usage, Levels levels) noexcept nogil:
     """Whether the keys have to be counted anew."""
-    return usage.keys.sizes.lost or usage.placement is not usage.keys.placement or (
-        memcmp(usage.ids, levels.databases, sizeof(usage.ids)) != 0
-    )
+    return usage.keys.sizes.lost or usage.placement is not usage.keys.placement or usage.key_map is not levels.key_map

@@ -12,7 +12,8 @@ Thread safety: the node's main thread only. `drain`, `scan`, `discount_expired` 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.databases cimport DATABASES, database_number, database_of
+from everwrite.crdt.databases cimport DATABASES, database_number
+from everwrite.crdt.key_map cimport KeyMap, selecting_number
 from everwrite.crdt.placement cimport PlacementRule
 from everwrite.crdt.state cimport Head
 from everwrite.keys.keyspace cimport Keyspace
@@ -100,7 +101,7 @@ cdef class Usage:
     cdef Keyspace keys
     cdef Pool* pools[POOLS]                 # NULL: not in use
     cdef Pool* by_number[DATABASES]         # NULL: the database is not counted
-    cdef int ids[DATABASES]                 # the database ids that clients can select, as of `restart`
+    cdef KeyMap key_map                     # as of `restart`
     cdef PlacementRule placement            # as of `restart`
     cdef uint8_t scope[PARTITIONS_MAX]      # the partitions for which this node enforces the limits
     cdef uint64_t evicted[POOLS]            # keys, whichever node has evicted them
@@ -118,15 +119,16 @@ cdef class Usage:
     cdef inline Pool* pool_of_database(self, int database) noexcept nogil:
         """NULL also for standby copies and sealed generations, which no client can write."""
         cdef int number = database_number(database)
-        if self.ids[number] == database:
+        if self.key_map.table.ids[number] == database or self.key_map.table.own[number] == database:
             return self.by_number[number]
         for number in range(DATABASES):
-            if self.ids[number] == database:    # another region's instance, taken over
+            if self.key_map.table.ids[number] == database:    # another region's instance, taken over
                 return self.by_number[number]
         return NULL
 
     cdef inline Pool* pool_of(self, Slice key) noexcept nogil:
-        return self.pool_of_database(database_of(key))
+        cdef int number = selecting_number(&self.key_map.table, key)
+        return self.by_number[number] if number >= 0 else NULL
 
     cdef inline uint64_t hash_of(self, Slice key) noexcept nogil:
         return hash64(key, self.seed) or 1
@@ -150,7 +152,7 @@ cdef class Usage:
         return self.random >> 32
 
     # Forget all keys, and scan for those of `by_number`.
-    cdef void restart(self, const int* ids) noexcept nogil
+    cdef void restart(self, KeyMap key_map) noexcept nogil
     # Apply the queued size changes. Not within an atomic group.
     cdef void drain(self) noexcept nogil
     # Go on with the scan until the monotonic time `until_ns`; after `drain`. A Status.

@@ -5,9 +5,8 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint64_t
 from libc.stdlib cimport free
 from libc.string cimport memcpy, memset
 
-from everwrite.crdt.databases cimport (
-    DATABASE_PREFIX_BYTES, DATABASES, REGION_TAG_MASK, database_number, database_of, reserved_range_of,
-)
+from everwrite.crdt.databases cimport DATABASE_PREFIX_BYTES, DATABASES, database_number, reserved_range_of
+from everwrite.crdt.key_map cimport KeyMap, owning_instance
 from everwrite.crdt.state cimport (
     SPACE_USER, element_counts, element_decode, element_live, head_decode, head_free, head_init,
     put_entry_key, put_expiry_key,
@@ -46,6 +45,7 @@ cdef class Usage:
 
     def __cinit__(self, Keyspace keys not None):
         self.keys = keys
+        self.key_map = KeyMap()
         self.seed, self.random = secrets.randbits(64), secrets.randbits(64)
         head_init(&self.head)
 
@@ -60,7 +60,7 @@ cdef class Usage:
         buffer_free(&self.expiry_cursor)
         head_free(&self.head)
 
-    cdef void restart(self, const int* ids) noexcept nogil:
+    cdef void restart(self, KeyMap key_map) noexcept nogil:
         cdef Pool* pool
         cdef int i
         for i in range(POOLS):
@@ -68,13 +68,13 @@ cdef class Usage:
                 table_clear(&pool.table)
                 memset(pool.partitions, 0, sizeof(pool.partitions))
                 pool.in_scope.bytes = pool.in_scope.expiring = pool.debt = 0
-        memcpy(self.ids, ids, sizeof(self.ids))
         with gil:
+            self.key_map = key_map
             self.placement = self.keys.placement
         buffer_free(&self.keys.sizes.records)
         self.keys.sizes.databases = self.keys.sizes.unmeasured.size = 0
         for i in range(DATABASES):
-            self.keys.sizes.databases |= (self.by_number[i] != NULL) << database_number(ids[i])
+            self.keys.sizes.databases |= (self.by_number[i] != NULL) << database_number(key_map.table.ids[i])
         self.scanning = self.keys.sizes.databases != 0
         self.expired_until_ms = self.keys.clock.now_ms()
         self.keys.sizes.lost = put_entry_key(&self.cursor, SPACE_USER, empty_slice()) != 0
@@ -162,7 +162,7 @@ cdef class Usage:
         if (known and slot.counter <= counter) or not pool.limit or pool.ranking > Ranking.RANK_LFU:
             return
         key = record_key(record_of(&pool.table, slot))
-        if database_of(key) & REGION_TAG_MASK:
+        if owning_instance(&self.key_map.table, key):
             return      # no other region evicts it
         if put_slice(&self.shared_uses, key) or put_u8(&self.shared_uses, slot.counter):
             self.shared_uses.size = mark

@@ -316,7 +316,7 @@ class HomeTable:
         # Regional databases are exempt from the homes of buckets, but not from a drain.
         stand_in = self.drained().get(self._region)
         local = self._names.index(stand_in, ARRIVING + 1) if stand_in else HERE
-        routes = {instances_prefix(each): local for each in range(1, DATABASES) if each not in self.generations}
+        routes = {instances_prefix(each): local for each in range(DATABASES) if each not in self.generations}
         routes |= numbers
         for number, instance in self.generations.items():
             routes |= _generation_fences(number)

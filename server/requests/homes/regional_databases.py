@@ -25,6 +25,7 @@ from everwrite.bindings import access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
     ALL_REGIONS,
+    client_key,
     database_number,
     database_of,
     database_prefix,
@@ -35,8 +36,10 @@ from everwrite.crdt.database_keys import (
 )
 from everwrite.crdt.tokens import lack_of
 from everwrite.errors import ConfigError, PeerError, Unavailable
-from everwrite.server.common.settings.global_settings import Settings, changed, regional_in
-from everwrite.server.common.settings.instance_settings import Instance, database_ids, instance_in, instances_in
+from everwrite.server.common.settings.global_settings import Settings, changed, regional_in, regional_prefixes
+from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
+from everwrite.server.common.settings.scope_settings import PrefixChange, key_map_of, prefix_changes
+from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
 from everwrite.server.requests.homes.home_table import Move
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
@@ -64,6 +67,7 @@ class _Survey(msgspec.Struct, array_like=True, frozen=True):
 
     The `changed` databases are to get their scope in `regional`; with `refused`, they keep the old one after all.
     `watched`: the database ids whose use the nodes report. `positions`: what data nodes wait to have applied.
+    `prefixes` are to change their scope too.
     """
 
     changed: list[int] = []
@@ -73,6 +77,13 @@ class _Survey(msgspec.Struct, array_like=True, frozen=True):
     watched: list[int] = []
     passed_on: bool = False
     positions: dict[int, int] = {}
+    prefixes: list[PrefixChange] = []
+
+    @property
+    def paths(self) -> str:
+        """The settings that are to change; empty if there are none."""
+        changing = [*(f"databases.{number}" for number in self.changed), *(each.bucket for each in self.prefixes)]
+        return ", ".join(f"{each}.scope" for each in changing)
 
 
 class Findings(msgspec.Struct, array_like=True, frozen=True):
@@ -124,6 +135,8 @@ class RegionalDatabases:
         self._arrivals, self._stores, self._covers = arrivals, stores, covers
         # Whether a global database has sealed generations.
         self.has_seals: Callable[[int], bool] = lambda _number: False
+        # The nodes, of any region, that do not know regional prefixes.
+        self.older_nodes: Callable[[], Sequence[str]] = tuple
         self._settings: Settings = {}
         # The global databases whose copies are on their way, and the instances by the ids of their first generations.
         self._awaited: list[Instance] = []
@@ -169,19 +182,19 @@ class RegionalDatabases:
             self._lift([prefix for prefix, until in self._fences.items() if until <= trio.current_time()])
 
     def follow(self, settings: Settings) -> None:
-        """Apply the settings. Clients are disconnected if their database number selects other keys from now on."""
+        """Apply the settings. Clients of a taken-over instance are disconnected when it is handed back."""
         before, self._settings = self._settings, settings
-        ids = database_ids(self._follow_generations(settings), self._region)
+        key_map = key_map_of(self._follow_generations(settings), self._region)
         self._current = {without_generation(each.id): each for each in instances_in(settings)}
-        if ids != self._frontend.databases:
-            self._frontend.databases = ids
-            # Their watched keys, queued commands and blocking commands belong to the former keys.
+        if key_map != self._frontend.key_map:
+            self._frontend.key_map = key_map
             for client in self._frontend.clients():
-                if client.database not in ids:
+                if client.database not in key_map.ids:
                     self._frontend.close_client(client.id)
         # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
         for prefix in self._abandoned_prefixes(_survey_of(settings, before)):
-            self._fences.pop(prefix, None)
+            for fence in [each for each in self._fences if each.startswith(prefix) or prefix.startswith(each)]:
+                del self._fences[fence]
         self._assign_homes()
 
     def _follow_generations(self, settings: Settings) -> Settings:
@@ -260,9 +273,11 @@ class RegionalDatabases:
             if (each.holder or each.moving) and not each.is_global
         }
         if self._paused:
-            homes = {
-                database_prefix(each): (self._region, True) for each in self._frontend.databases if is_regional_id(each)
-            } | {prefix: home for prefix, home in homes.items() if home[0] != self._region}
+            key_map = self._frontend.key_map
+            served = filter(is_regional_id, map(key_map.view, key_map.ids))
+            homes = {prefix: (self._region, True) for each in served for prefix in key_map.stored_prefixes(each)} | {
+                prefix: home for prefix, home in homes.items() if home[0] != self._region
+            }
         homes |= dict.fromkeys(self._fences, (self._region, True))
         self._homes.assign(
             [Move(prefix, 0, 0, home, None if fenced else {}) for prefix, (home, fenced) in homes.items()]
@@ -277,10 +292,10 @@ class RegionalDatabases:
     # -- changes of scope -------------------------------------------------------------------------
 
     async def check(self, before: Settings, after: Settings) -> None:
-        """Raise `ConfigError` if a database may not change its scope, or `Unavailable` if a node does not answer."""
-        if not (survey := _survey_of(before, after)).changed:
+        """Raise `ConfigError` if a scope may not change, or `Unavailable` if a node does not answer."""
+        survey = _survey_of(before, after)
+        if not (path := survey.paths):
             return
-        path = ", ".join(f"databases.{number}.scope" for number in survey.changed)
         if obstacle := next(self._obstacles(survey), None):
             raise ConfigError(f"{path} was not changed: {obstacle}")
         findings = await self._ask_all(survey)
@@ -290,7 +305,7 @@ class RegionalDatabases:
             raise ConfigError(f"{path} was not changed: {findings.objections[0]}")
         if findings.silent:
             raise Unavailable(
-                f"{path} was not changed: every node must confirm that the database is empty, but "
+                f"{path} was not changed: every node must confirm a change of scope, but "
                 f"{findings.silent[0]} is unreachable from {self._region}/{self._node} or runs an older release "
                 "(required 1, alive 0)",
                 required=1, alive=0,
@@ -298,13 +313,18 @@ class RegionalDatabases:
 
     async def confirm(self, before: Settings, after: Settings) -> None:
         """Wait a bounded time until all nodes have applied a change of scope, so that clients can start at once."""
-        if _survey_of(before, after).changed:
+        if _survey_of(before, after).paths:
             await self.survey()
 
     def _obstacles(self, survey: _Survey) -> Iterator[str]:
         for each in instances_in(self._settings):
-            if (each.holder or each.moving) and not each.is_global and {each.number, each.alias} & {*survey.changed}:
+            concerned = {each.number, each.alias} & {*survey.changed} or (
+                survey.prefixes and each.number not in survey.regional
+            )
+            if (each.holder or each.moving) and not each.is_global and concerned:
                 yield f"{each} is taken over: run `everwrite database hand-back {each.number} {each.region}` first"
+        for node in self.older_nodes() if survey.prefixes else ():
+            yield f"{node} runs an older release, which has no regional prefixes: upgrade it first"
         current, tags = self._regions(DATABASE_SCOPE), {instance_id(1, self._region): self._region}
         for region, nodes in self._regions(None).items():
             for node in sorted({*nodes} - {*current.get(region, ())}):
@@ -313,7 +333,9 @@ class RegionalDatabases:
                 yield f"the names of the regions {other} and {region} have the same hash, so they would share keys"
 
     def _objections(self, survey: _Survey) -> Iterator[str]:
-        for number, prefix in zip(survey.changed, self._abandoned_prefixes(survey), strict=True):
+        for change in survey.prefixes:
+            yield from self._prefix_objections(change)
+        for number, prefix in zip(survey.changed, self._abandoned_prefixes(survey), strict=False):
             to_regional = number in survey.regional
             if self._has_keys(prefix):
                 # The key is not named: a user may change settings without the right to read it.
@@ -327,14 +349,29 @@ class RegionalDatabases:
             if to_regional and self.has_seals(number):
                 yield f"database {number} has sealed keys: run `everwrite database discard {number}` first"
 
+    def _prefix_objections(self, change: PrefixChange) -> Iterator[str]:
+        for prefix in filter(self._has_keys, self._abandoned_by(change)):
+            if change.regional:
+                remedy = f"name the region that keeps them, by adding {change.bucket}.keeper=REGION"
+            else:
+                remedy = f"delete them in every region{change.keeper and f' but {change.keeper}'}, and try again"
+            number = database_number(database_of(prefix))
+            yield f"database {number} has keys with this prefix at {self._region}/{self._node}: {remedy}"
+        for prefix in self._homes.homed_prefixes() if change.regional else ():
+            if client_key(prefix).startswith(change.prefix):
+                yield f"the bucket {client_key(prefix).decode(errors='replace')} has a home region: remove it first"
+
+    def _abandoned_by(self, change: PrefixChange) -> Iterator[bytes]:
+        return change.abandoned(self._settings, {self._region, *self._regions(None)})
+
     def _abandoned_prefixes(self, survey: _Survey) -> list[bytes]:
-        """The prefix that the keys of each changed database have before the change."""
+        """The stored prefixes that the change puts out of reach: first one for each database, then those of buckets."""
         return [
             database_prefix(instance_in(self._settings, each, ALL_REGIONS).id)
             if each in survey.regional
             else instances_prefix(each)
             for each in survey.changed
-        ]
+        ] + [prefix for change in survey.prefixes for prefix in self._abandoned_by(change)]
 
     def _has_keys(self, prefix: bytes) -> bool:
         return any(key.startswith(prefix) for key, _ in access.keys(self._store, prefix, 1))
@@ -391,7 +428,7 @@ class RegionalDatabases:
             return Findings()
         if objections := list(self._objections(survey)):
             return Findings(objections)
-        if survey.changed:
+        if survey.paths:
             # A key that was written from now on would be hidden by the change.
             self._fences |= dict.fromkeys(self._abandoned_prefixes(survey), trio.current_time() + FENCE_SECONDS)
             self._assign_homes()
@@ -407,6 +444,12 @@ class RegionalDatabases:
 
 def check_peer(hello: Hello, settings: Settings) -> None:
     """Raise `PeerError` for a node that would select the wrong keys of a regional or sealed database."""
+    if not hello.features & Feature.REGIONAL_PREFIXES and (prefixes := regional_prefixes(settings)):
+        raise PeerError(
+            f"peer {hello.region}/{hello.node} runs a release without regional prefixes, and "
+            f"{min(prefixes).decode()} is one: upgrade the peer",
+            cause="release_too_old",
+        )
     if answers(hello, DATABASE_SCOPE):
         return
     reasons = [f"database {number} is regional" for number in regional_in(settings)]
@@ -426,7 +469,7 @@ async def _cancel_after(event: trio.Event, scope: trio.CancelScope) -> None:
 
 def _survey_of(before: Settings, after: Settings) -> _Survey:
     regional = regional_in(after)
-    return _Survey(sorted({*regional} ^ {*regional_in(before)}), regional)
+    return _Survey(sorted({*regional} ^ {*regional_in(before)}), regional, prefixes=prefix_changes(before, after))
 
 
 def _combined(parts: Sequence[Findings]) -> Findings:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import blake2b, sha1
 from typing import TYPE_CHECKING, Final
 
@@ -47,9 +47,10 @@ def script_name(words: Sequence[bytes]) -> bytes:
 
 
 class Changes:
-    """Follows the log of `store` while it is `open`."""
+    """Follows the log of `store` while it is `open`. `is_selectable(stored key)`: whether clients here can read it."""
 
-    def __init__(self, store: Store, events: Events) -> None:
+    def __init__(self, store: Store, events: Events, is_selectable: Callable[[bytes], bool]) -> None:
+        self._is_selectable = is_selectable
         self._store = store
         self._events = events
         self._stream: KeyStream | None = None
@@ -111,6 +112,10 @@ class Changes:
             while commands and commands[0][1] < timestamp:
                 commands.popleft()
             _, end, command = commands[0] if commands and commands[0][0] < timestamp else (0, 0, b"")
-            if leads(key) and not (key.startswith(_RECORD_PREFIX) or self._is_removal_of_expired(key)):
+            if (
+                leads(key)
+                and self._is_selectable(key)
+                and not (key.startswith(_RECORD_PREFIX) or self._is_removal_of_expired(key))
+            ):
                 messages[key, end] = TRACKING, split_database(key)[1], command
         return list(messages.values())

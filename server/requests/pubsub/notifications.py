@@ -8,7 +8,8 @@ from functools import cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from everwrite.crdt.database_keys import database_number, database_of, database_prefix, is_regional_id
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.handlers.rows import Row
 from everwrite.server.commands.resp.arguments import word
@@ -49,10 +50,10 @@ def split_database(stored: bytes) -> tuple[int, bytes]:
 
 
 class Notifications:
-    """Turns commands and expiry into messages. `flags` is notify-keyspace-events, `databases()` the ids by number."""
+    """Turns commands and expiry into messages. `flags` is notify-keyspace-events."""
 
-    def __init__(self, databases: Callable[[], Sequence[int]]) -> None:
-        self._databases = databases
+    def __init__(self, key_map: Callable[[], KeyMap]) -> None:
+        self._key_map = key_map
         self.flags = ""
         self._classes = ""
         self._side_effects: list[tuple[str, bytes]] = []
@@ -77,15 +78,16 @@ class Notifications:
         """The messages for a command that has run without an error; `index` is that of its row."""
         row = TABLE[index]
         side_effects, self._side_effects = self._side_effects, []
-        if keys and not self._is_selectable(keys[0][0]):
+        hidden = {key for key, _, _ in keys if not self.is_selectable(key)}
+        if keys and all(key in hidden for key, _, _ in keys):
             return
         if "m" in self._classes and not row.writes:
             for key, existed, _ in keys:
-                if not existed:
+                if not existed and key not in hidden:
                     yield from self._messages(CHANNEL, "keymiss", key)
         if changed and keys:
             for kind, name, state in _with_lifetimes(_rule_of(row)(_Command(row.name, words, keys, reply))):
-                if kind in self._classes:
+                if kind in self._classes and state[0] not in hidden:
                     yield from self._messages(CHANNEL, name, state[0])
             for name, key in side_effects:
                 # Any other was left by a command that failed afterwards.
@@ -95,22 +97,23 @@ class Notifications:
     def of_expiry(self, key: bytes) -> list[Publication]:
         """The messages for a stored key that has expired. Every region publishes them for itself."""
         return (
-            list(self._messages(REGIONAL, "expired", key)) if "x" in self._classes and self._is_selectable(key) else []
+            list(self._messages(REGIONAL, "expired", key)) if "x" in self._classes and self.is_selectable(key) else []
         )
 
     def of_eviction(self, key: bytes) -> list[Publication]:
         """The messages for a stored key that this node has evicted."""
         return list(self._messages(CHANNEL, "evicted", key))
 
-    def _is_selectable(self, stored: bytes) -> bool:
+    def is_selectable(self, stored: bytes) -> bool:
         """False for a standby copy, and for a generation that is sealed or being filled."""
-        return not (database := database_of(stored)) or database in self._databases()
+        return self._key_map().number_of(stored) is not None
 
     def _messages(self, kind: int, event: str, stored: bytes) -> Iterator[Publication]:
         database, key = split_database(stored)
-        ids = self._databases() if database else [0]
-        number = ids.index(database) if database in ids else database_number(database)
-        if is_regional_id(ids[number]):
+        key_map = self._key_map()
+        if (number := key_map.number_of(stored)) is None:
+            number = database_number(database)
+        if key_map.is_regional(key_map.ids[number], key):
             kind = REGIONAL
         if "K" in self._classes:
             yield kind, b"__keyspace@%d__:%b" % (number, key), event.encode()

@@ -87,8 +87,8 @@ class PubSub:
         self._events = frontend.events
         self._perform = perform
         self._data_nodes = data_nodes
-        self._notifications = Notifications(lambda: frontend.databases)
-        self._changes = Changes(store, self._events)
+        self._notifications = Notifications(lambda: frontend.key_map)
+        self._changes = Changes(store, self._events, self._notifications.is_selectable)
         self._configured_events = config.notify_keyspace_events
         self._mode: tuple[str, bool, bool, bool] | None = None
         self._script_reads: list[Publication] = []
@@ -128,9 +128,9 @@ class PubSub:
         """Drop what was staged since `mark`, because its writes were rolled back."""
         del self._events.staged[mark:]
 
-    def channels_matching(self, pattern: bytes, *, shard: bool = False, regional: bool = False) -> list[bytes]:
-        """The channels with subscribers that `publish` reaches."""
-        names = (name for each in self._reached(regional) for name in each.counts[SHARD if shard else CHANNEL])
+    def channels_matching(self, pattern: bytes, *, shard: bool = False) -> list[bytes]:
+        """The channels with subscribers in any region."""
+        names = (name for each in self._reached(regional=False) for name in each.counts[SHARD if shard else CHANNEL])
         return [name for name in dict.fromkeys(names) if matches(pattern, name)]
 
     def subscribers(self, channel: bytes, *, shard: bool = False, regional: bool = False) -> int:
@@ -226,6 +226,10 @@ class PubSub:
             return messages
         self._changes.note_expired(key)
         return [*messages, (TRACKING, split_database(key)[1], b"")]
+
+    def remapped(self) -> None:
+        """A scope has changed, so that some names stand for other keys."""
+        self.tracking.invalidate_all()
 
     def evicted(self, key: bytes) -> list[Publication]:
         """The messages for a stored key that this node has evicted. Tracking finds it in the log."""

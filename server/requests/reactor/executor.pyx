@@ -9,7 +9,7 @@ from everwrite.crdt.clock cimport vector_dict, vector_free, vector_init, vector_
 from everwrite.crdt.databases cimport REGION_TAG_MASK, is_instance
 from everwrite.server.commands.auth.policy cimport ALLOWED, AUDITED, Denial, Policy, authorize_nested
 from everwrite.server.commands.handlers.keyspace_commands cimport (
-    ALL_DATABASES, is_sweep, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
+    ALL_DATABASES, count_takes_long, is_sweep, keys_in, run_dbsize, run_flushall, run_keys, run_scan,
 )
 from everwrite.server.commands.handlers.noop_writes cimport NOOP_RUNS, NoopRun
 from everwrite.server.commands.resp.cursors cimport cursors_find, cursors_free, cursors_init
@@ -104,11 +104,11 @@ cdef inline bint _is_listing(Executor executor, const Connection* c, const Comma
 
 
 cdef inline bint _counts_in_steps(Executor executor, const Connection* c, const Command* command) noexcept nogil:
-    """Whether a client's command is DBSIZE on a regional database that may be too large to scan at once."""
-    if not is_instance(c.database) or c.token or command == NULL or command.run != run_dbsize or c.parser.count != 1:
+    """Whether a client's command is DBSIZE on a database that may have too many regional keys to scan at once."""
+    if command == NULL or command.run != run_dbsize or c.token or c.parser.count != 1:
         return False
     executor._lock()
-    return keys_in(executor.store.keyspace, c.database) > UNSWEPT_KEYS_MAX
+    return count_takes_long(executor.store, executor.levels.databases, c.database, UNSWEPT_KEYS_MAX)
 
 
 cdef inline bint _waits_for_disk(
@@ -226,6 +226,15 @@ cdef class Executor:
         vector_free(&self.seen)
         cursors_free(&self.cursors)
         free(self.call.noop_runs)
+
+    def counts_by_scan(self, int database):
+        """Whether DBSIZE on the database with this id has to scan it in steps."""
+        cdef bint slow = is_instance(database)
+        with nogil:
+            self.store.lock()
+            slow = slow or count_takes_long(self.store, self.levels.databases, database, UNSWEPT_KEYS_MAX)
+            self.store.unlock()
+        return slow
 
     # -- rounds
 
@@ -411,7 +420,7 @@ cdef class Executor:
         if c.database and command != NULL and (command.keyed or command.family == Family.FAMILY_READ):
             if not self.call.features & FEATURE_REDIS_TYPES:
                 refusal = ONLY_DATABASE_0
-            elif not is_instance(c.database) and self.levels.databases[c.database] & REGION_TAG_MASK:
+            elif not is_instance(c.database) and self.levels.databases.ids[c.database] & REGION_TAG_MASK:
                 refusal = NOW_REGIONAL  # the client's node has yet to hear of it
         if c.met_damage and refusal == NULL:
             refusal = repair_refusal(c)
@@ -689,7 +698,7 @@ cdef class Executor:
         self.call.args = c.parser.args
         self.call.count = c.parser.count
         self.call.reply = reply
-        self.call.database = call_database(c, command)
+        self.call.database = call_database(c, command, self.levels.databases)
         self.call.user = buffer_slice(&c.user)
         self.call.client_id = c.id
         if command == NULL:

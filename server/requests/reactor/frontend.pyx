@@ -11,6 +11,7 @@ from cpython.ref cimport PyObject
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport cursors_find
 from everwrite.server.commands.scripting.interpreter cimport Interpreter
@@ -464,11 +465,34 @@ cdef class Frontend:
     @property
     def databases(self):
         """The id that each of the 16 database numbers has in this region, a list; see crdt/databases.pxd."""
-        return self.levels.databases
+        return self.levels.key_map.ids
 
-    @databases.setter
-    def databases(self, ids):
-        self.levels.databases = ids
+    @property
+    def key_map(self):
+        """The mapping from clients' keys to stored keys. Connections, transactions and waits follow a new one."""
+        return self.levels.key_map
+
+    @key_map.setter
+    def key_map(self, KeyMap after not None):
+        cdef KeyMap before = self.levels.key_map
+        cdef Connection* c = self.connections.first
+        if after == before:
+            return
+        self.levels.set_key_map(after)
+        while c != NULL:
+            if c.token == 0:
+                c.database = after.successor(before, c.database)
+                c.transaction.database = after.successor(before, c.transaction.database)
+                self.forwarder.transactions.remap(c, before, after)
+            c = c.next
+        self.blocking.remap()
+        if self.events.listener is not None:
+            self.events.listener.remapped()
+        self.connections.wake_up()
+
+    def counts_by_scan(self, int database):
+        """Whether DBSIZE on the database with this id has to scan it in steps."""
+        return self.executor.counts_by_scan(database)
 
     def level_of_keys(self, keys):
         """The level of a command on these keys that names none: the strongest that one of them asks for."""

@@ -250,7 +250,7 @@ cdef class Blocking:
         waiter.command = command_of(self.parser.args, count)
         if waiter.command == NULL or not self.may_block[waiter.command.index] or not arity_fits(waiter.command, count):
             return None
-        args = stored_arguments(waiter.command, self.parser.args, count, database, &self.space)
+        args = stored_arguments(waiter.command, self.parser.args, count, self.levels.databases, database, &self.space)
         if args == NULL:
             raise MemoryError("out of memory")
         waiter.words = [slice_bytes(args[i]) for i in range(count)]
@@ -377,6 +377,14 @@ cdef class Blocking:
         cdef Waiter waiter
         for waiter in [*self.clients.values(), *self.served.values()]:
             self._place(waiter, False)
+
+    def remap(self):
+        """Retry the commands whose stored keys a new `KeyMap` has changed."""
+        cdef Waiter waiter
+        for waiter in [*self.clients.values(), *self.served.values()]:
+            database = waiter.database if waiter.connection == NULL else waiter.connection.database
+            if self._waiter(waiter.text, database, 0).words != waiter.words:
+                self._wake(waiter)
 
     def renumber(self, list moved not None):
         """Members have other numbers: the new one of each by its old one, -1 for one that is gone."""

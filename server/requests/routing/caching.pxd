@@ -18,6 +18,7 @@ cimport cython
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
+from everwrite.crdt.key_map cimport KeyTable
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport Connection, Slot
@@ -45,7 +46,7 @@ cdef class Caching:
     cdef int bits                       # of a key's hash that say its partition
     cdef object teller
     cdef Buckets max_ages               # in milliseconds
-    cdef const int* databases           # `Levels.databases`
+    cdef const KeyTable* databases      # `Levels.databases`
     cdef Buffer written                 # hashes of keys that were written through here and that others own
     cdef bint cacheable[COMMANDS_MAX]
     cdef Parser reader                  # of commands that were answered

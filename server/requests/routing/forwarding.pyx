@@ -6,8 +6,9 @@ from libc.stdlib cimport free
 from libc.string cimport strlen
 
 from everwrite.server.commands.auth.policy cimport ALLOWED, Policy
+from everwrite.server.commands.handlers.group_commands cimport has_stored_keys
 from everwrite.server.commands.handlers.keyspace_commands cimport is_sweep
-from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command, command_at, command_of
+from everwrite.server.commands.resp.dispatch cimport FAMILY_WRITE, Command, command_at, command_of, maps_keys
 from everwrite.server.commands.resp.resp cimport (
     REPLY_BYTES_MAX, Parsed, Reply, parser_free, parser_init, parser_next, parser_restart,
 )
@@ -38,6 +39,13 @@ from everwrite.util.coding cimport Slice, buffer_free, buffer_init, buffer_slice
 
 cdef enum:
     RUN_BYTES_MAX = 1 << 20
+
+
+cdef inline bint _names_instance(Forwarder forwarder, const Command* command) noexcept nogil:
+    """Whether the scout's command, of database 0, has a key that is stored under another name."""
+    return command != NULL and not has_stored_keys(command) and maps_keys(
+        command, forwarder.scout.args, forwarder.scout.count, forwarder.levels.databases, 0
+    )
 
 
 @cython.final
@@ -206,6 +214,13 @@ cdef class Forwarder:
                 if parser_next(&self.scout, text.data, text.size, &text.size) != Parsed.PARSE_COMMAND:
                     break
                 command = command_of(self.scout.args, self.scout.count)
+            if database == 0 and self.levels.databases.count and _names_instance(self, command):
+                # Global keys of database 0 travel without a context, in another batch, which this one could overtake.
+                if not (wraps or carries_contexts(c)):
+                    if commands:
+                        break
+                    wraps = True
+                self.caching.run_writes = True  # bypasses the cache, which drops contexts
             self.wrapped.size = 0
             # A command with a context has its keys as the client names them.
             if wraps and put_command(&self.wrapped, c, &self.scout):

@@ -4,6 +4,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
+from everwrite.crdt.key_map cimport KeyMap, KeyTable
 from everwrite.server.commands.resp.dispatch cimport FAMILY_READ, Command, arity_fits, command_of
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.replication.replicator.watchdog cimport Watchdog
@@ -29,7 +30,8 @@ cdef class Levels:
     cdef int home_count
     cdef Buckets lapsed_homes           # the same once the leases of automatic homes have ended
     cdef int64_t homes_until_ns         # that moment, monotonic; 0: there are no such leases
-    cdef int databases[16]              # the id that each database number has in this region
+    cdef readonly KeyMap key_map
+    cdef KeyTable databases[1]          # a copy of its table, at an address that never changes
     cdef int64_t timeout_ns
     cdef Watchdog watchdog
 

@@ -5,6 +5,7 @@ from libc.stdint cimport int64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Dot
+from everwrite.crdt.key_map cimport KeyMap
 from everwrite.crdt.state cimport SPACE_USER, head_context
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.server.commands.resp.dispatch cimport (
@@ -27,7 +28,12 @@ cdef class Levels:
         self.watchdog = Watchdog()
         self.configure(LEVEL_LOCAL_QUORUM, {}, 2.0)
         self.set_homes({})
-        self.databases = list(range(16))
+        self.set_key_map(KeyMap())
+
+    def set_key_map(self, KeyMap key_map not None):
+        """Set the mapping from clients' keys to stored keys."""
+        self.databases[0] = key_map.table
+        self.key_map = key_map
 
     def configure(self, consistency, buckets, double timeout_seconds):
         """Set the level of commands that name none, its exceptions by key prefix, and how long a command may wait."""

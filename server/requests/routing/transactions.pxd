@@ -8,6 +8,7 @@ answers. Then it is *replayed*: its elements are copied to the output, and each 
 cimport cython
 from libc.stdint cimport uint8_t
 
+from everwrite.crdt.key_map cimport KeyMap
 from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command
 from everwrite.server.commands.resp.resp cimport Parser, Reply
 from everwrite.server.requests.connections.connection cimport Connection
@@ -56,6 +57,8 @@ cdef class Transactions:
     cdef bint is_plain_exec(self, const Connection* c, const Command* command, const Parser* parsed) noexcept nogil
     # Append the command that runs the connection's transaction. Nonzero: out of memory.
     cdef int put_exec(self, Connection* c, Buffer* out) noexcept nogil
+    # Replace the watched and declared keys by those that their names have in another mapping.
+    cdef int remap(self, Connection* c, KeyMap before, KeyMap after) except -1
     # Forget the transaction and the watched keys.
     cdef void end(self, Connection* c) noexcept nogil
     # Go on with the reply in `c.captured`, or with a replay.

@@ -4,6 +4,8 @@ cimport cython
 from libc.stdint cimport uint8_t
 from libc.string cimport memset, strlen
 
+from everwrite.crdt.databases cimport without_database
+from everwrite.crdt.key_map cimport KeyMap, stored_id, view_of
 from everwrite.server.commands.handlers.group_commands cimport database_after, runs_at_client
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, KeyWalk, check_call, command_of, keys_begin, keys_next, put_stored_key, reply_unknown,
@@ -18,8 +20,11 @@ from everwrite.server.requests.connections.connection cimport (
     AWAITS_NOTHING, AWAITS_RESULTS, AWAITS_VERSIONS, Connection, Transaction, buffer_reset,
 )
 from everwrite.server.requests.connections.connections cimport Connections
+from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes, slice_of
 from everwrite.util.decimals cimport write_decimal
+
+import hiredis
 
 from everwrite.server.commands.handlers.command_table import TABLE
 
@@ -142,6 +147,28 @@ cdef class Transactions:
         if c.awaits != AWAITS_RESULTS and t.results.size == 0:
             buffer_reset(&t.commands)
 
+    cdef int remap(self, Connection* c, KeyMap before, KeyMap after) except -1:
+        cdef Transaction* t = &c.transaction
+        cdef Reply writer = _writer(&t.keys)
+        cdef size_t count = 0
+        if t.keys.size == 0:
+            return 0
+        reader = hiredis.Reader()
+        reader.feed(slice_bytes(buffer_slice(&t.keys)))
+        t.keys.size = 0
+        for key in iter(reader.gets, False):
+            number = before.number_of(key)
+            if number is not None:
+                database = after.successor(before, before.ids[number])
+                key = after.stored(database, slice_bytes(without_database(bytes_slice(key))))
+            reply_bulk(&writer, bytes_slice(key))
+            count += 1
+            if count == t.watched_count:
+                t.watched_bytes = t.keys.size
+        if writer.failed:
+            self.connections.drop(c)
+        return 0
+
     # -- queueing
 
     cdef void _queue(self, Connection* c, const Command* command, Call* call, Slice text) noexcept nogil:
@@ -178,11 +205,13 @@ cdef class Transactions:
         cdef Transaction* t = &c.transaction
         cdef Reply writer = _writer(&t.keys)
         cdef KeyWalk walk = keys_begin(command, call.args, call.count)
+        cdef int database
         while keys_next(&walk) and walk.position:
-            if t.database:
+            database = stored_id(call.databases, t.database, walk.key)
+            if database:
                 self.key.size = 0
-                writer.failed |= put_stored_key(&self.key, t.database, walk.key)
-            reply_bulk(&writer, buffer_slice(&self.key) if t.database else walk.key)
+                writer.failed |= put_stored_key(&self.key, NULL, database, walk.key)
+            reply_bulk(&writer, buffer_slice(&self.key) if database else walk.key)
             t.key_count += 1
         return not writer.failed
 
@@ -245,7 +274,7 @@ cdef class Transactions:
         cdef uint8_t database[24]
         reply_array(&writer, 4 + t.key_count)
         _put_word(&writer, b"EW.EXEC" if t.writes else b"EW.EXEC_RO")
-        reply_bulk(&writer, slice_of(database, write_decimal(database, c.database)))
+        reply_bulk(&writer, slice_of(database, write_decimal(database, view_of(self.template.databases, c.database))))
         reply_bulk(&writer, buffer_slice(&t.commands))
         reply_bulk(&writer, buffer_slice(&t.versions))
         reply_raw(&writer, t.keys.data, t.keys.size)

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from everwrite.crdt.database_keys import database_prefix, is_instance
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
@@ -112,8 +111,8 @@ class Scatter:
         """Begin a command of a client; it is owed the reply from now on."""
         name = args[0].lower()
         starts_listing = name in _LISTINGS and not b"".join(args[1:2]).strip(b"0")
-        if name == b"dbsize" and is_instance(client.database):
-            # No node has a count of one region's keys in a regional database.
+        if name == b"dbsize" and self._frontend.counts_by_scan(client.database):
+            # No node has a count of one region's regional keys.
             self._dbsize(client, args)
         elif (
             self.list_here is not None and starts_listing and (name == b"dbsize" or not self._frontend.quorums.sharded)
@@ -243,6 +242,7 @@ class Scatter:
         nodes = random.sample(list(shares.items()), len(shares)) if shares else []
         level = client.level or self._frontend.level_of_keys([])
         number, protocol, database = client.id, client.protocol, client.database
+        key_map = self._frontend.key_map
         seconds = client.take_patience(self._timeout_seconds)
         reply = partial(self._frontend.reply, number)
 
@@ -276,10 +276,10 @@ class Scatter:
             name = key[key.index(b"\n") + 1 : -2]
             if key == b"$-1\r\n":
                 ask_next()
-            elif scope is not None and self._coordination.partition_of(database_prefix(database) + name) not in scope:
+            elif scope is not None and self._coordination.partition_of(key_map.stored(database, name)) not in scope:
                 list_share(b"0")
             else:
-                text, flags = request_in(database, [b"EXISTS", name])
+                text, flags = request_in(key_map.view(database), [b"EXISTS", name])
                 self._remote.run_commands(text, level, 2, seconds, checked, flags=flags)
                 # A peer's answer arrives outside a tick, and an idle follower has no other reason for one.
                 self._frontend.wake_up()

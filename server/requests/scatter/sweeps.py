@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import hiredis
 import trio
 
-from everwrite.crdt.database_keys import DATABASES, database_prefix
+from everwrite.crdt.database_keys import DATABASES
 from everwrite.server.commands.resp.arguments import LATER, OK, SYNTAX, CommandError, word
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
@@ -147,8 +147,8 @@ class Sweeps:
                 reader.feed(_checked(await self._run_anywhere(scope, command)))
                 cursor, keys = reader.gets()
                 if scope.partitions is not None:
-                    prefix = database_prefix(scope.database)
-                    keys = [key for key in keys if self.partition_of(prefix + key) in scope.partitions]
+                    stored = partial(self._frontend.key_map.stored, scope.database)
+                    keys = [key for key in keys if self.partition_of(stored(key)) in scope.partitions]
                 if keys:
                     await take(keys)
                 if cursor == b"0":
@@ -168,7 +168,7 @@ class Sweeps:
             replies.append(reply)
             over.set()
 
-        text, flags = request_in(scope.database, command)
+        text, flags = request_in(self._frontend.key_map.view(scope.database), command)
         self._remote.run_commands(text, scope.level, 2, self._timeout_seconds, done, flags=flags)
         self._frontend.wake_up()
         await over.wait()

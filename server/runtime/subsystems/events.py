@@ -29,6 +29,7 @@ class Events:
             redis.access.directory,
             neighbours=routing.coordination.living_neighbours,
             ready_reasons=node.ready_reasons,
+            key_map=lambda: redis.frontend.key_map,
             timeout_seconds=core.config.request_timeout_ms / 1000,
         )
         messaging.transport.watch_log(messaging.arrivals, redis.frontend, messaging.pubsub, self.feed.source)

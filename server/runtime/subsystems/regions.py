@@ -139,6 +139,11 @@ class Regions:
             stores="data" in core.config.roles,
             covers=lambda without: routing.coordination.shares(without=without) is not None,
         )
+        databases.older_nodes = lambda: [
+            f"{name}/{node}"
+            for name, ring in membership.rings().items()
+            for node in core.replicator.features.lacking(Feature.REGIONAL_PREFIXES, name, ring.nodes)
+        ]
         databases.follow(configuration.document.settings)
         configuration.followers.append(databases.follow)
         configuration.before_change.append(databases.check)

@@ -70,7 +70,7 @@ class Control:
         server, compaction = ServerCommands(host), CompactionCommands(host)
         self.info_fields["stats"].append(self._totals.fields)
         self.info_fields["memory"].append(self._script_memory)
-        self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.databases).fields)
+        self.info_fields["keyspace"].append(KeyspaceInfo(host.store, lambda: host.frontend.key_map).fields)
         self.info_fields["persistence"] += [server.persistence, compaction.persistence]
         self._commands = {
             "info": lambda client, args: self.info(args, client),

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from everwrite.bindings.access import database_key_counts
 from everwrite.bindings.census import count_expiring
 from everwrite.bindings.expired_keys import count_expired
-from everwrite.crdt.database_keys import database_number, database_prefix, is_instance
+from everwrite.crdt.database_keys import database_number, database_prefix, instances_prefix, is_instance, is_regional_id
+from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import EverwriteError
 
 if TYPE_CHECKING:
@@ -65,32 +66,52 @@ class _Census:
         return min(size, max(scaled, self._partial[number][0] if self._resume else 0))
 
 
+def _terms(key_map: KeyMap, database: int) -> dict[bytes, int]:
+    """The stored prefixes whose counts, added (1) and subtracted (-1), give those of a database. b"": its number."""
+    if is_regional_id(database):
+        return dict.fromkeys(key_map.stored_prefixes(database), 1)
+    terms = {database_prefix(database) if is_instance(database) else b"": 1}
+    if key_map.is_mixed(database):
+        if not is_instance(database):
+            terms[instances_prefix(database)] = -1
+        terms[database_prefix(key_map.view(database))] = 1
+        stems = (database_prefix(database) + prefix for prefix in key_map.prefixes)
+        terms |= {stem: -1 for stem in stems if not key_map.lists(database, stem)}
+    return terms
+
+
 class KeyspaceInfo:
     """`expires` and `avg_ttl` are exact up to KEYS_PER_CALL keys, and else extrapolated from the last whole scan.
 
-    So is `keys` of a regional database, since the store counts all instances together. `databases()`: the ids.
+    So is the number of regional keys, since the store counts those of all regions together.
     """
 
-    def __init__(self, store: Database, databases: Callable[[], Sequence[int]]) -> None:
-        self._store, self._databases = store, databases
-        self._all = _Census(store, b"")
-        self._instances: dict[int, _Census] = {}
+    def __init__(self, store: Database, key_map: Callable[[], KeyMap]) -> None:
+        self._store, self._key_map = store, key_map
+        self._censuses: dict[bytes, _Census] = {}
 
     def fields(self) -> dict[str, str]:
         """A line for each database that has keys on this node."""
-        ids, sizes, lines = self._databases(), _live_counts(self._store), {}
-        self._instances = {
-            each: self._instances.get(each) or _Census(self._store, database_prefix(each))
-            for each in filter(is_instance, ids)
+        key_map, sizes, lines = self._key_map(), _live_counts(self._store), {}
+        terms = [_terms(key_map, each) if sizes[database_number(each)] else {} for each in key_map.ids]
+        self._censuses = {
+            prefix: self._censuses.get(prefix) or _Census(self._store, prefix) for each in terms for prefix in each
         }
-        for census in (self._all, *self._instances.values()):
+        for census in self._censuses.values():
             census.advance()
-        for selected, database in enumerate(ids):
-            number, census = database_number(database), self._instances.get(database, self._all)
-            if size := census.share(number, sizes[number]) if is_instance(database) else sizes[number]:
-                seen, expiring, ttl_ms = census.sample(number)
+        for selected, number in enumerate(map(database_number, key_map.ids)):
+            size, expiring, ttl_ms = 0, 0.0, 0.0
+            for prefix, sign in terms[selected].items():
+                census = self._censuses[prefix]
+                keys = sign * (census.share(number, sizes[number]) if prefix else sizes[number])
+                seen, seen_expiring, seen_ttl_ms = census.sample(number)
+                size += keys
+                expiring += keys * seen_expiring / seen
+                ttl_ms += keys * seen_ttl_ms / seen
+            if size > 0:
+                expires = min(max(round(expiring), 0), size)
                 lines[f"db{selected}"] = (
-                    f"keys={size},expires={round(size * expiring / seen)},avg_ttl={int(ttl_ms / max(expiring, 1))},"
+                    f"keys={size},expires={expires},avg_ttl={max(int(ttl_ms / expiring), 0) if expires else 0},"
                     f"changes={self._store.user_changes}"
                 )
         return lines

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from everwrite.crdt.database_keys import database_of, database_prefix
-from everwrite.server.commands.handlers.command_table import key_positions, row_of
+from everwrite.crdt.database_keys import database_number, database_of
+from everwrite.server.commands.handlers.command_table import key_positions, keys_of, row_of, with_stored_keys
 from everwrite.server.commands.resp.arguments import LATER, OK, RESERVED_KEY, SYNTAX, CommandError, integer, word
 from everwrite.server.commands.resp.resp import Error, encode
 from everwrite.server.common.settings.consistency import Level
@@ -115,10 +115,9 @@ class ReplicationCommands:
                 raise CommandError("ERR EW.FRESH: the command must not block; nothing was done")
             if not info.accepts(len(command)):
                 raise CommandError(f"ERR wrong number of arguments for '{info.name}' command")
-            for position in key_positions(command):
-                if client.database == 0 and database_of(command[position]):
-                    raise CommandError(RESERVED_KEY)
-                command[position] = database_prefix(client.database) + command[position]
+            if database_number(client.database) == 0 and any(map(database_of, keys_of(command))):
+                raise CommandError(RESERVED_KEY)
+            command = with_stored_keys(command, self.host.frontend.key_map, client.database)
         self.host.sessions(client, command, None, within_ms=int(limit))
         return LATER
 
@@ -158,7 +157,8 @@ class ReplicationCommands:
             options[name.lower()] = value
         if len(args) % 2 == 0:
             return SYNTAX
-        count, prefix = integer(options[b"count"]), database_prefix(client.database) + options[b"prefix"]
+        count = integer(options[b"count"])
+        prefix = self.host.frontend.key_map.stored(client.database, options[b"prefix"])
         return [
             journal.shown(each) for each in journal.find(prefix=prefix, limit=min(max(1, count), 1000), looks=LOOKS)
         ]

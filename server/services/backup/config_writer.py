@@ -43,6 +43,8 @@ def add_settings(image: Image, nodes: Nodes, target: Layout) -> list[str]:
         if path.startswith(sections)
         and path != "features.rings"
         and path not in present
+        # A keeper only says where the source cluster stored the keys.
+        and not path.endswith(".keeper")
         # The home of a database may have moved since it was set: `add_homes` restores the current one.
         and not (path.startswith("databases.") and not path.endswith(".scope"))
     }

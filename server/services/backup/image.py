@@ -20,6 +20,7 @@ from everwrite.crdt.database_keys import (
     instances_prefix,
     reserved_range_end,
 )
+from everwrite.crdt.key_map import KeyMap
 from everwrite.crdt.partitions import PartitionSet
 from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.fs.files import PosixFiles
@@ -30,6 +31,7 @@ from everwrite.replica.identity import decode_identity
 from everwrite.server.common.placement.ring import bitmap_of
 from everwrite.server.common.settings.global_settings import regional_in
 from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import newest_in
 from everwrite.server.services.backup.capture import Progress
 from everwrite.server.services.backup.repository import Entry, Repository, Source, covering
@@ -47,6 +49,7 @@ class Image:
         self.backup, self.at_ms, self.stores = entry.backup, at_ms, stores
         self._settings = newest_in(stores[0]).settings
         self.regional = regional_in(self._settings)
+        self._key_maps: dict[str, KeyMap] = {}
         self._owners = {
             partition: store
             for source, store in zip(self.backup.sources, stores, strict=True)
@@ -57,12 +60,15 @@ class Image:
         """The store that answers for a stored key."""
         return self._owners[self.stores[0].placement.partition_of(key, self.backup.bits)]
 
+    def key_map(self, region: str) -> KeyMap:
+        """The mapping that the clients of a region had."""
+        if region not in self._key_maps:
+            self._key_maps[region] = key_map_of(self._settings, region)
+        return self._key_maps[region]
+
     def database_id(self, number: int, region: str) -> int:
         """The id of the database `number` of `region`, also if another region had taken it over."""
-        return instance_in(self._settings, number, region).id if number in self.regional else self._global_id(number)
-
-    def _global_id(self, number: int) -> int:
-        return instance_in(self._settings, number, ALL_REGIONS).id if number else 0
+        return instance_in(self._settings, number, region if number in self.regional else ALL_REGIONS).id
 
     def instances(self, number: int) -> set[int]:
         """The ids of a database's regional instances that have keys."""
@@ -72,8 +78,23 @@ class Image:
             while (page := access.keys(store, start, 1)) and page[0][0].startswith(prefix):
                 found.add(database := database_of(page[0][0]))
                 stem = database_prefix(database)
-                start = max(stem[:-1] + bytes([stem[-1] + 1]), page[0][0] + b"\0")
+                start = max(stem and stem[:-1] + bytes([stem[-1] + 1]), page[0][0] + b"\0")
         return found - {number}
+
+    def regional_scopes(self, number: int, region: str, prefix: bytes) -> list[bytes]:
+        """The regional prefixes under which a region had keys that begin with `prefix`; b"" for a regional database."""
+        return [
+            each
+            for each in ([b""] if number in self.regional else self.key_map(region).prefixes)
+            if (each.startswith(prefix) or prefix.startswith(each))
+            and any(self.keys_of(number, region, max(each, prefix)))
+        ]
+
+    def keys_of(self, number: int, region: str, prefix: bytes) -> Iterator[tuple[Database, bytes, str]]:
+        """As `keys`, for the database `number` as the clients of a region saw it."""
+        key_map, database = self.key_map(region), self.database_id(number, region)
+        for each in key_map.listed_ids(database, prefix):
+            yield from (found for found in self.keys(each, prefix) if key_map.lists(database, found[1]))
 
     def keys(self, database: int, prefix: bytes) -> Iterator[tuple[Database, bytes, str]]:
         """The store, stored key and kind of each key that has a database id and begins with `prefix`."""
@@ -140,7 +161,7 @@ def verify(repository: Repository, entry: Entry, scratch: Path | None, progress:
         for source, store in zip(entry.backup.sources, image.stores, strict=True):
             for damage in store.verify().damages:
                 raise CorruptionError(f"the data of node {source.node} is damaged: {damage.fault}", path=repository.url)
-        instances = [each for number in range(1, DATABASES) for each in image.instances(number)]
+        instances = [each for number in range(DATABASES) for each in image.instances(number)]
         return sum(1 for database in (*range(DATABASES), *instances) for _ in image.keys(database, b""))
 
 

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from everwrite.bindings import access
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import client_key
 from everwrite.errors import (
     AuthenticationError,
     BackupError,
@@ -44,7 +44,7 @@ TRANSIENT_CODES: Final = ("LOADING", "OVERLOADED", "TRYAGAIN", "BUSY")
 
 @dataclass(frozen=True)
 class Scope:
-    """The keys of some databases that begin with a prefix; of regional databases, those that `region` had."""
+    """The keys of some databases that begin with a prefix; of regional keys, those that `region` had."""
 
     databases: Sequence[int]
     prefix: bytes = b""
@@ -89,9 +89,9 @@ class KeyWriter:
                 live = _is_live(store, key)
                 counts.restored += live
                 counts.expired += not live
-            stem = self._stem(image, database)
+            had = self._had(image, database)
             for key in self._client_of(database).keys(prefix) if existing in ("keep", "replace") else ():
-                live = _is_live(image.store_of(stem + key), stem + key)
+                live = had(key)
                 counts.kept += live and existing == "keep"
                 counts.deleted += not live and existing == "replace"
         counts.restored -= counts.kept
@@ -107,17 +107,23 @@ class KeyWriter:
                 self._delete_others(image, database)
 
     def _keys(self, image: Image, database: int) -> Iterator[tuple[Database, bytes, str]]:
-        return image.keys(image.database_id(database, self._scope.region), self._scope.prefix)
+        return image.keys_of(database, self._scope.region, self._scope.prefix)
 
-    def _stem(self, image: Image, database: int) -> bytes:
-        return database_prefix(image.database_id(database, self._scope.region))
+    def _had(self, image: Image, database: int) -> Callable[[bytes], bool]:
+        """A test for whether the image has a client's key, unexpired."""
+        key_map, selected = image.key_map(self._scope.region), image.database_id(database, self._scope.region)
+
+        def had(key: bytes) -> bool:
+            stored = key_map.stored(selected, key)
+            return _is_live(image.store_of(stored), stored)
+
+        return had
 
     def _write_database(self, image: Image, database: int, *, keep: bool) -> None:
-        skipped = len(self._stem(image, database))
         batch: list[Words] = []
         size = 0
         for store, stored, _ in self._keys(image, database):
-            key, expiry_ms = stored[skipped:], access.deadline(store, stored)
+            key, expiry_ms = client_key(stored), access.deadline(store, stored)
             expired = expiry_ms is not None and expiry_ms <= time.time() * 1000
             commands = [] if expired else commands_for(store, stored, key, keep=keep)
             if not commands:
@@ -162,10 +168,8 @@ class KeyWriter:
         self.counts.restored += 1
 
     def _delete_others(self, image: Image, database: int) -> None:
-        client, stem = self._client_of(database), self._stem(image, database)
-        others = (
-            key for key in client.keys(self._scope.prefix) if not _is_live(image.store_of(stem + key), stem + key)
-        )
+        client, had = self._client_of(database), self._had(image, database)
+        others = (key for key in client.keys(self._scope.prefix) if not had(key))
         for keys in _batched(others):
             self.counts.deleted += sum(run_retried(client, [("DEL", key) for key in keys]))
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from everwrite.crdt.database_keys import DATABASES, database_number, instance_id, is_regional_id, without_generation
 from everwrite.errors import BackupError, EverwriteError, shown_key
 from everwrite.server.commands.handlers.flush_history import Flush
-from everwrite.server.common.settings.global_settings import regional_in
 from everwrite.server.common.settings.instance_settings import instances_in
+from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.services.backup.config_writer import add_homes, add_scripts, add_settings, add_users, settings_of
 from everwrite.server.services.backup.flushes import join_shards, merge_flushes
 from everwrite.server.services.backup.image import Image, rebuilt
@@ -86,7 +86,7 @@ def flushes_within(
     A FLUSHALL counts for one of the `regional` databases only if its record names the instance of the scope's region.
     """
     numbers = {number: number for number in scope.databases}
-    numbers |= {instance_id(number, scope.region): number for number in scope.databases if number}
+    numbers |= {instance_id(number, scope.region): number for number in scope.databases}
     found = {}
     for flush in flushes:
         emptied = {numbers[each] for each in _first_ids(flush) if each in numbers}
@@ -154,7 +154,7 @@ def catch_up(nodes: Nodes, target: Layout) -> list[str]:
 class Result:
     """What a restore has written. `users_kept`: the cluster has other users of these names.
 
-    `other_regions`: by regional database, the regions whose keys the backup also has. `lagging`: see `catch_up`.
+    `other_regions`: by database, the regions whose regional keys the backup also has. `lagging`: see `catch_up`.
     """
 
     keys: Counts
@@ -240,21 +240,23 @@ class Restore:
         return result
 
     def _other_regions(self, image: Image) -> dict[int, list[str]]:
-        found = {}
-        for number in sorted({*image.regional} & {*self.scope.databases}):
-            ids = image.instances(number) - {image.database_id(number, self.scope.region)}
-            if regions := [region for region in image.backup.regions if image.database_id(number, region) in ids]:
+        found, others = {}, [region for region in image.backup.regions if region != self.scope.region]
+        for number in self.scope.databases:
+            if regions := [region for region in others if image.regional_scopes(number, region, self.scope.prefix)]:
                 found[number] = regions
         return found
 
     def _check_scopes(self, image: Image, nodes: Nodes, *, adds_settings: bool) -> None:
         """Raise `BackupError` if one region's keys would be shared with all regions."""
-        for number in sorted({*image.regional} & {*self.scope.databases}):
-            if image.database_id(number, self.scope.region) not in image.instances(number):
-                continue
-            settings, path = settings_of(nodes), f"databases.{number}.scope"
-            if number not in regional_in(settings) and (path in settings or not adds_settings):
-                raise BackupError(
-                    f"database {number} is regional in the backup and global in the cluster, so nothing was restored: "
-                    f"run `everwrite config set {path}=regional`, or choose other databases with --database"
-                )
+        settings = settings_of(nodes)
+        key_map = key_map_of(settings, self.scope.region)
+        for number in self.scope.databases:
+            for prefix in image.regional_scopes(number, self.scope.region, self.scope.prefix):
+                what, path, others = f"database {number}", f"databases.{number}.scope", "databases with --database"
+                if name := prefix.decode():
+                    what, path, others = f"the prefix {name}", f"buckets.{name}.scope", "keys with --prefix"
+                if not key_map.is_regional(number, prefix) and (path in settings or not adds_settings):
+                    raise BackupError(
+                        f"{what} is regional in the backup and global in the cluster, so nothing was restored: "
+                        f"run `everwrite config set {path}=regional`, or choose other {others}"
+                    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.replication.protocol.request_kinds import FEED
 from everwrite.server.services.feed.region_feed import RegionFeed
 from everwrite.server.services.feed.source import Source
@@ -35,9 +36,10 @@ class Feed:
         neighbours: Callable[[], list[str]],
         ready_reasons: Callable[[], list[str]],
         timeout_seconds: float,
+        key_map: Callable[[], KeyMap] = KeyMap,
     ) -> None:
         self.source = Source(
-            store, membership, arrivals, neighbours, remote.ask, ready_reasons, timeout_seconds, remote.commits
+            store, membership, arrivals, neighbours, remote.ask, ready_reasons, timeout_seconds, remote.commits, key_map
         )
         remote.servers[FEED] = self.source.serve
         region = RegionFeed(self.source, membership, neighbours, remote.ask, timeout_seconds)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CursorExpiredError, ProtocolError, Unavailable
 from everwrite.feed.cursor import Shard
 from everwrite.feed.progress import lost_origins, rewound
@@ -51,8 +52,9 @@ class Source:
         ready_reasons: Callable[[], Sequence[str]],
         timeout_seconds: float,
         commits: CommitWaits,
+        key_map: Callable[[], KeyMap] = KeyMap,
     ) -> None:
-        self._store = store
+        self._store, self._key_map = store, key_map
         self._commits, self._timeout_seconds = commits, timeout_seconds
         self._reader = FeedReader(store)
         self._membership = membership
@@ -108,7 +110,7 @@ class Source:
         if not reader.is_located(shard):
             return ShardPage([], shard, True, rewind)
         self._learn_names()
-        events, shard, included = reader.read(shard, request.selection, self._regions)
+        events, shard, included = reader.read(shard, request.selection, self._regions, self._key_map())
         has_more = reader.has_more(shard)
         if events:
             awaited = self._commits.upto(included, partitions)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec.structs import replace
 
-from everwrite.crdt.database_keys import database_prefix
+from everwrite.crdt.database_keys import client_key
 from everwrite.errors import AuthenticationError
 from everwrite.feed.consumer import Fetched
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode, decode_cursor, encode_cursor
@@ -86,12 +86,11 @@ class Subscriptions:
         user, check = subscription.user, self._directory.policy.check
         if self._directory.users[user].unrestricted:
             return events, shards
-        start = len(database_prefix(subscription.selection.database))
 
         def may_read(key: bytes) -> bool:
             return check(user, (b"GET", key)) is None
 
         return [event for event in events if event.op in CONTROL or may_read(event.key)], [
-            replace(shard, remainders=tuple(each for each in shard.remainders if may_read(each.key[start:])))
+            replace(shard, remainders=tuple(each for each in shard.remainders if may_read(client_key(each.key))))
             for shard in shards
         ]

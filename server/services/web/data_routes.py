@@ -118,6 +118,7 @@ def data_routes(node: DataHost) -> list[Route]:
         key = parse_key(request.path_params["key"].encode("latin-1"))
         if node.legacy.is_needed(key, Level.ONE, writes=False, forwarded=USER_KEY not in request.scope):
             return response_of(await node.legacy.why(key))
+        key = node.frontend.key_map.stored(0, key)
         result = await node.sessions.execute([b"EW.EXPLAIN", key], Level.ONE, None)
         found = msgspec.msgpack.decode(decoded(result.reply))
         dot = found["visible"]

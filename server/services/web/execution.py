@@ -16,7 +16,8 @@ import hiredis
 
 from everwrite import errors
 from everwrite.client.replies import ErrorReply
-from everwrite.server.commands.handlers.command_table import keys_of, row_of
+from everwrite.crdt.key_map import KeyMap
+from everwrite.server.commands.handlers.command_table import keys_of, row_of, with_stored_keys
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.quorum.remote import request_of
@@ -92,6 +93,11 @@ class _Homes(Protocol):
     def home_of(self) -> Callable[[bytes], str | None]: ...
 
 
+class _Frontend(Protocol):
+    @property
+    def key_map(self) -> KeyMap: ...
+
+
 class _Legacy(Protocol):
     def is_needed(self, key: bytes, level: Level, *, writes: bool, forwarded: bool) -> bool: ...
     async def why(self, key: bytes) -> Reply: ...
@@ -111,6 +117,8 @@ class DataNode(Protocol):
     def coordination(self) -> Buckets: ...
     @property
     def homes(self) -> _Homes: ...
+    @property
+    def frontend(self) -> _Frontend: ...
     @property
     def legacy(self) -> _Legacy: ...
 
@@ -215,7 +223,7 @@ class Execution:
         keyed = len(segments) > 3
         key = parse_key(segments[3]) if keyed else b""
         if keyed and operation.method != "GET":
-            self._home = node.homes.home_of(key)
+            self._home = node.homes.home_of(node.frontend.key_map.stored(0, key))
         parameters = parse_query(query, operation.spec.query) if query else _NO_QUERY
         self.within_ms = parameters.get("max_staleness", 0)
         kind = operation.spec.body
@@ -251,11 +259,13 @@ class Execution:
             return self._finish(end.value)
         except Exception as error:
             return self._fail(error)
-        call, coordination = self._call, self._node.coordination
+        call, coordination, key_map = self._call, self._node.coordination, self._node.frontend.key_map
+        if key_map.is_mixed(0):
+            command = with_stored_keys(command, key_map, 0)
         self.level = call.level or coordination.level_of(keys_of(command))
         if self.cached:
             # The age in this node's cache and the age in an edge cache add up.
-            self._fresh_ms -= coordination.cached_age_ms(call.key, request_of(command), self.level)
+            self._fresh_ms -= coordination.cached_age_ms(key_map.stored(0, call.key), request_of(command), self.level)
         if self._once and (row := row_of(command)) is not None and row.writes:
             return (b"EW.ONCE_BATCH" if row.name == "ew.batch" else b"EW.ONCE", self._once, *command)
         return command

@@ -102,7 +102,7 @@ cdef class _Request:
 cdef class DataFastPath:
     """An `adapter.FastPath` for the operations on one key."""
 
-    cdef object node, guard, gate, shedding, policy, authorize, level_of_keys, max_age_ms, home_of, submit
+    cdef object node, frontend, guard, gate, shedding, policy, authorize, level_of_keys, max_age_ms, home_of, submit
     cdef double timeout_seconds
     cdef bint submitted
     # What holds for the rest of a round, in which nothing else runs.
@@ -111,7 +111,7 @@ cdef class DataFastPath:
 
     def __cinit__(self, node, guard):
         self.node, self.guard, self.policy = node, guard, node.access.policy
-        self.gate, self.shedding = node.coordination.gate, node.frontend.shedding
+        self.frontend, self.gate, self.shedding = node.frontend, node.coordination.gate, node.frontend.shedding
         self.level_of_keys, self.max_age_ms = node.frontend.level_of_keys, node.coordination.max_age_ms
         self.home_of, self.submit = node.homes.home_of, node.remote.submit
         self.timeout_seconds = node.config.request_timeout_ms / 1000
@@ -182,6 +182,7 @@ cdef class DataFastPath:
         cdef bytes value
         if request.query or not OPTIONS.isdisjoint(request.fields):
             return False
+        key = self.frontend.key_map.stored(0, key)
         if begun.operation is get_value and not self.max_age_ms(key):
             text = b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(key), key)
         elif begun.operation is put_value and self.home_of(key) is None:

@@ -18,6 +18,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.replication.leadership.leadership import Leadership
@@ -41,6 +42,8 @@ class MeasuredFrontend(Protocol):
 
     @property
     def databases(self) -> list[int]: ...
+    @property
+    def key_map(self) -> KeyMap: ...
     def statistics(self) -> Mapping[str, Any]: ...
     def latency(self) -> tuple[Sequence[float], Mapping[str, Sequence[int]]]: ...
     def latency_sums(self) -> Mapping[str, float]: ...

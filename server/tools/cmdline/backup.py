@@ -412,7 +412,7 @@ def restore(
             raise
     for number, regions in () if before_flush and in_place else result.other_regions.items():
         reporter.warning(
-            f"database {number} is regional, and the backup also has the keys of {', '.join(regions)}: restore "
+            f"database {number} has regional keys, and the backup also has the keys of {', '.join(regions)}: restore "
             f"them with --database {number} at a node of each region, or choose one with --from-region"
         )
     if result.lagging:

@@ -196,12 +196,12 @@ def test_a_change_of_scope_is_refused_with_its_cause(lab: Lab, connect: Connect)
     eventually(lambda: " is unreachable from " in refusal(3, "regional"))
     lab.heal()
 
-    # A client that waits in the former scope would never be served.
+    # A waiting client follows the change.
     waiting = connect("apac", 3).connection_pool.get_connection()
     waiting.send_command("BLPOP", "jobs", 0)
     make_regional(port, 3)
-    with pytest.raises(redis.ConnectionError):
-        waiting.read_response()
+    connect("apac", 3).rpush("jobs", 1)
+    assert waiting.read_response() == [b"jobs", b"1"]
     assert connect("apac", 3).info("everything")["regional_databases"] == [1, 3]
     eventually(lambda: set_scope(port, 3, "global")[0] == 200)
     connect("apac", 3).set("key", 2)

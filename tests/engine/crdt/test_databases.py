@@ -23,7 +23,7 @@ def test_a_prefix_names_its_database() -> None:
     assert [database_of(database_prefix(number) + b"k") for number in range(16)] == list(range(16))
     assert database_of(b"\0ew.db\0\x10") == database_of(b"\0ew.db\0") == 0
     with pytest.raises(ValueError, match="0 to 15"):
-        database_prefix(16)
+        database_prefix(1 << 24)
 
 
 def test_each_region_and_generation_has_its_own_stored_prefix() -> None:
@@ -32,8 +32,8 @@ def test_each_region_and_generation_has_its_own_stored_prefix() -> None:
     ids = [east, east | 127 << 24, instance_id(1, "eu-west"), instance_id(15, "us-east")]
     assert [database_of(database_prefix(each) + b"k") for each in ids] == ids
     assert len({*ids}) == 4
-    with pytest.raises(ValueError, match="1 to 15"):
-        instance_id(0, "us-east")
+    with pytest.raises(ValueError, match="0 to 15"):
+        instance_id(16, "us-east")
 
 
 def test_buckets_pins_and_counts_cover_regional_instances(tmp_path: Path) -> None:

@@ -125,7 +125,7 @@ def test_commands_with_a_protocol_of_their_own_abort_a_transaction(both: Both, c
 def test_the_internal_form_checks_its_arguments(both: Both) -> None:
     write = request("set", "a", 1)
     for words, error in [
-        (("ew.exec", 16, write, "", "a"), b"DB index is out of range"),
+        (("ew.exec", 1 << 24, write, "", "a"), b"DB index is out of range"),
         (("ew.exec", 0, write, ""), b"'a' is not declared"),
         (("ew.exec_ro", 0, write, "", "a"), b"'set' cannot be part of a group"),
         (("ew.exec", 0, write, b"\x03abc", "a"), b"the versions are not"),

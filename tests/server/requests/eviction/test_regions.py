@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from everwrite.crdt.database_keys import instance_id
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.requests.eviction.trimming import SILENCE_SECONDS, Trimming
 from tests.server.requests.eviction.conftest import KEY_BYTES, advance, fill, info, limit, names, settled_size, used
 from tests.support import eventually
@@ -103,9 +103,8 @@ def test_serial_keys_are_never_evicted(node: Region) -> None:
 
 
 def test_a_database_that_was_taken_over_has_a_limit_of_its_own(node: Region) -> None:
-    ids = [*range(16)]
-    ids[1], ids[9] = instance_id(1, "here"), instance_id(1, "lost")
-    node.host.call(setattr, node.host.frontend, "databases", ids)
+    settings = {"databases.1.scope": "regional", "instances.1/lost.holder": "here", "instances.1/lost.alias": 9}
+    node.host.call(setattr, node.host.frontend, "key_map", key_map_of(settings, "here"))
     limit(node, 50 * (KEY_BYTES + INSTANCE_PREFIX_BYTES), "allkeys-lru", "databases.1.")
     for database in (9, 1):
         node("select", database)

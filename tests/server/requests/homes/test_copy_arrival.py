@@ -12,9 +12,10 @@ import trio
 import trio.testing
 
 from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.global_settings import Settings, changed
-from everwrite.server.common.settings.instance_settings import Instance, database_ids
+from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.homes.home_table import HomeTable, Move
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
@@ -39,7 +40,7 @@ class Region:
     def _add(self, name: str, home: str, settings: Settings) -> None:
         store = open_store(len(self.nodes) + 1)
         node: Any = SimpleNamespace(
-            store=store, arrivals=Arrivals(store), servers={}, ask=self._ask, databases=database_ids({}, "b"),
+            store=store, arrivals=Arrivals(store), servers={}, ask=self._ask, key_map=KeyMap(),
             clients=list, table=HomeTable(store, "b", {database_prefix(2): home}), assign=lambda _moves: None,
         )  # fmt: skip
         node.subject = RegionalDatabases(
@@ -70,7 +71,7 @@ class Region:
         await trio.sleep(5)
 
     def switched(self) -> list[str]:
-        return [name for name, node in self.nodes.items() if node.databases[2] == self.sealed.id]
+        return [name for name, node in self.nodes.items() if node.key_map.ids[2] == self.sealed.id]
 
 
 @pytest.mark.parametrize(("home", "early"), [("a", []), ("b", ["n1", "api"])])

@@ -87,6 +87,9 @@ class Cluster:
     def targets(self, keys: list[bytes], _level: int) -> list[int]:
         return [key[0] - ord("a") for key in keys]
 
+    def counts_by_scan(self, database: int) -> bool:
+        return False
+
     def level_of_keys(self, keys: list[bytes]) -> int:
         return 2
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.resp.resp import RespParser, encode
 from everwrite.server.requests.scatter.sweeps import Sweeps
 
@@ -29,7 +30,7 @@ def flush(keys: list[bytes], failures: list[bytes | None]) -> bytes:
             done(b":1\r\n", 2)
 
     async def main() -> None:
-        frontend = SimpleNamespace(wake_up=lambda: None, reply=lambda _, data: replies.append(data))
+        frontend = SimpleNamespace(key_map=KeyMap(), wake_up=lambda: None, reply=lambda _, data: replies.append(data))
         sweeps = Sweeps(frontend, SimpleNamespace(run_commands=run_commands), 2.0)
         sweeps.commands["flushdb"](SimpleNamespace(id=1, database=0, level=2, wrote_at=0), [b"FLUSHDB"])
         with trio.move_on_after(60):
