@@ -145,4 +145,4 @@ groups:
         expr: max by (job, database, prefix, kind, setting) (everwrite_unsafe_sharing) == 1
         labels: {severity: warning}
         annotations:
-          summary: "Regions of {{ $labels.job }} race on the keys {{ $labels.prefix }}* of database {{ $labels.database }}, so jobs or locks are duplicated: set {{ $labels.setting }}."
+          summary: "Regions of {{ $labels.job }} race on the keys {{ $labels.prefix }}* of database {{ $labels.database }} ({{ $labels.kind }}): see everwrite status, or set {{ $labels.setting }}."

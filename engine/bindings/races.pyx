@@ -1,9 +1,15 @@
 """The races that a store's joins have found; see keys/claims.pxd."""
 
-from everwrite.keys.claims cimport CLAIM_POP, Claims
+from everwrite.keys.claims cimport ClaimKind, Claims
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport Reader, buffer_slice, get_slice, get_u8, get_u64, reader_left, reader_of
+
+cdef dict RACE_KINDS = {
+    ClaimKind.CLAIM_POP: "pop", ClaimKind.CLAIM_NX: "nx", ClaimKind.CLAIM_ABSENT: "nx",
+    ClaimKind.CLAIM_PRESENT: "revive", ClaimKind.CLAIM_TAKE: "take", ClaimKind.CLAIM_UPDATE: "update",
+    ClaimKind.CLAIM_ID: "id", ClaimKind.CLAIM_TAIL: "tail",
+}
 
 
 def watch_races(Store store not None):
@@ -18,7 +24,7 @@ def watch_races(Store store not None):
 
 
 def take_races(Store store not None):
-    """The races since the last call: the first 256 bytes of the stored key, "pop" or "nx", and the other origin."""
+    """The races since the last call: the first 256 bytes of the stored key, the kind, and the other origin."""
     cdef Claims claims = store.keyspace.claims
     cdef bytes data
     cdef Reader r
@@ -34,6 +40,6 @@ def take_races(Store store not None):
     r, found = reader_of(bytes_slice(data)), []
     while reader_left(&r):
         key = slice_bytes(get_slice(&r))
-        kind = "pop" if get_u8(&r) == CLAIM_POP else "nx"
+        kind = RACE_KINDS[get_u8(&r)]
         found.append((key, kind, get_u64(&r)))
     return found

@@ -9,7 +9,7 @@ from everwrite.crdt.state cimport (
     BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_decode, element_free,
     element_init, head_count, head_deadline, show,
 )
-from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals
+from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.strings cimport load_string
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
@@ -222,14 +222,22 @@ cdef int64_t _stable_writes(Keyspace keys, bint removes) noexcept nogil:
 
 cdef int _fold_if_due(Keyspace keys) noexcept nogil:
     cdef uint64_t period = max(head_count(&keys.head, KIND_BITS) // 2, <uint64_t>FOLD_LOOK_PERIOD_MIN)
-    cdef int64_t stable, size, deadline = head_deadline(&keys.head)
-    cdef Slice value
+    cdef int64_t stable, size
+    if not keys.absent and keys.evictions_win(keys.loaded_key()) and not takes_updates(keys):
+        # The eviction of a plain string spares concurrent writes, so the first bits must come with the rest.
+        return _fold_bits(keys)
     # Counting reads every word, so only a sample of the writes does it.
     if not _needs_bits(keys) or hash64(slice_of(&keys.local_changes, sizeof(uint64_t)), 0) % period:
         return Status.OK
     stable, size = _stable_writes(keys, False), size_with_bits(keys, keys.head.value)
     if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, <int64_t>FOLD_WRITES_MIN):
         return <int>min(stable, size, 0)
+    return _fold_bits(keys)
+
+
+cdef int _fold_bits(Keyspace keys) noexcept nogil:
+    cdef int64_t deadline = head_deadline(&keys.head)
+    cdef Slice value
     cdef int status = delta_begin(keys) or <int>min(_stable_writes(keys, True), 0)
     status = status or min(show_with_bits(keys, &value), 0) or put_register(&keys.delta, 0, keys.head.dot, value)
     status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size)

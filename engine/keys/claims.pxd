@@ -1,29 +1,56 @@
-"""Detects that another replica has taken what this one has also taken: a popped element, or a key won by SET NX.
+"""What this store's commands have relied on, so that race_checks.pxd can find the changes that contradict it.
 
-A *claim* is the time of this store's latest pop or NX write of a key. Claims are a direct-mapped cache, so a race can
-be missed, but one that keeps happening is found. Thread safety: needs the store's lock.
+A *cell* is the hash of a key, or of one of its elements. A *claim* is the time at which a command last relied on a
+cell. Claims are a direct-mapped cache, so a race can be missed, but one that keeps happening is found.
+
+Thread safety: needs the store's lock.
 """
 
 cimport cython
 from libc.stdint cimport uint64_t
 
 from everwrite.util.coding cimport Buffer, Slice
+from everwrite.util.hashing cimport hash64
 
 cdef enum ClaimKind:
-    CLAIM_POP = 1
-    CLAIM_NX = 2
+    CLAIM_POP = 1       # an element was handed to one consumer
+    CLAIM_NX = 2        # SET NX has won; the time is that of the register
+    CLAIM_ABSENT = 3    # another write needed the cell to be absent
+    CLAIM_PRESENT = 4   # a write needed it to exist
+    CLAIM_TAKE = 5      # its value was returned, and deleted or replaced
+    CLAIM_UPDATE = 6    # a write was computed from its value
+    CLAIM_ID = 7        # it is a counter that has issued an id
+    # In place of times, the two halves of the highest stream ID that XREAD has returned.
+    CLAIM_TAIL = 8
+    CLAIM_TAIL_SEQUENCE = 9
 
 
 cdef struct ClaimSlot:
-    uint64_t key_hash
+    uint64_t tag
     uint64_t timestamp
+
+
+cdef inline uint64_t key_cell(Slice key) noexcept nogil:
+    return hash64(key, 0)
+
+
+cdef inline uint64_t element_cell(uint64_t key, Slice name) noexcept nogil:
+    return hash64(name, key)
 
 
 @cython.final
 cdef class Claims:
     cdef ClaimSlot* slots
+    cdef uint64_t newest        # no claim is later
+    cdef int of_elements        # the ClaimKind for the elements that this store is changing; 0: none
+    cdef bint counts_ttl_changes
+    cdef uint64_t ttl_changes   # this store's changes that left the value as it was, while they are counted
+    cdef void* command_state    # of the server's dispatcher; freed with this object
     cdef Buffer races           # of each: the key (a slice), its ClaimKind (1 byte), the other origin (8 bytes)
 
-    cdef void add(self, int kind, Slice key, uint64_t timestamp) noexcept nogil
-    cdef uint64_t time_of(self, int kind, Slice key) noexcept nogil     # 0: there is no claim
+    cdef void put(self, int kind, uint64_t cell, uint64_t timestamp) noexcept nogil
+    cdef uint64_t get(self, int kind, uint64_t cell) noexcept nogil     # 0: there is no claim
     cdef void report(self, int kind, Slice key, uint64_t origin) noexcept nogil
+
+    cdef inline void add(self, int kind, Slice key, uint64_t timestamp) noexcept nogil:
+        self.put(kind, key_cell(key), timestamp)

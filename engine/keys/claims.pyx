@@ -5,10 +5,9 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 from everwrite.util.coding cimport Slice, buffer_free, buffer_init, put_slice, put_u8, put_u64
-from everwrite.util.hashing cimport hash64
 
 cdef enum:
-    CLAIM_SLOTS = 1 << 14
+    CLAIM_SLOTS = 1 << 16
     RACES_BYTES_MAX = 1 << 20       # of races that nobody has taken yet; further ones are dropped
     RACE_KEY_BYTES_MAX = 256
 
@@ -26,15 +25,16 @@ cdef class Claims:
     def __dealloc__(self):
         buffer_free(&self.races)
         free(self.slots)
+        free(self.command_state)
 
-    cdef void add(self, int kind, Slice key, uint64_t timestamp) noexcept nogil:
-        cdef uint64_t key_hash = hash64(key, kind)
-        self.slots[key_hash & (CLAIM_SLOTS - 1)] = ClaimSlot(key_hash, timestamp)
+    cdef void put(self, int kind, uint64_t cell, uint64_t timestamp) noexcept nogil:
+        self.slots[(cell + kind) & (CLAIM_SLOTS - 1)] = ClaimSlot(cell + kind, timestamp)
+        if kind < ClaimKind.CLAIM_TAIL:
+            self.newest = max(self.newest, timestamp)
 
-    cdef uint64_t time_of(self, int kind, Slice key) noexcept nogil:
-        cdef uint64_t key_hash = hash64(key, kind)
-        cdef const ClaimSlot* slot = &self.slots[key_hash & (CLAIM_SLOTS - 1)]
-        return slot.timestamp if slot.key_hash == key_hash else 0
+    cdef uint64_t get(self, int kind, uint64_t cell) noexcept nogil:
+        cdef const ClaimSlot* slot = &self.slots[(cell + kind) & (CLAIM_SLOTS - 1)]
+        return slot.timestamp if slot.tag == cell + kind else 0
 
     cdef void report(self, int kind, Slice key, uint64_t origin) noexcept nogil:
         cdef size_t mark = self.races.size

@@ -28,6 +28,7 @@ cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
     return (
         keys.delete_wins(keys.loaded_key())
+        or keys.evictions_win(keys.loaded_key())
         or _has_unstable_delete(keys)
         or (own != NULL and own.basis != 0 and not vector_covers(&keys.horizon, own.origin, own.context))
     )

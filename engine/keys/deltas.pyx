@@ -11,7 +11,7 @@ from everwrite.crdt.clock cimport Dot, vector_get, vector_raise
 from everwrite.crdt.partitions cimport leaf_set_has
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KINDS_WITH_ROWS, Kind, Row, element_decode, element_has_increments, head_context, head_deadline,
-    head_live_kinds, head_string_live, row_live, rows_find,
+    head_kind, head_live_kinds, head_string_live, row_live, rows_find,
 )
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT, FrameKind
@@ -285,8 +285,15 @@ cdef int put_tombstone(Keyspace keys, bint may_win=True) noexcept nogil:
 
 
 cdef int put_eviction(Keyspace keys) noexcept nogil:
-    cdef int status = delta_begin(keys) or put_seen(&keys.delta, NULL, 0)
-    if keys.absent:
+    # A concurrent update would survive as a part of the key. Other strings are only written whole, and may survive.
+    cdef bint has_parts = takes_updates(keys) and head_kind(&keys.head) != Kind.KIND_MULTI
+    cdef bint wins = has_parts and not keys.absent and keys.evictions_win(keys.loaded_key())
+    cdef int status = _begin_update(keys, wins) or put_seen(&keys.delta, NULL, 0)
+    if wins:
+        status = status or put_register(&keys.delta, REGISTER_TOMBSTONE, keys.head.dot, empty_slice())
+        status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size)
+        status = status or _put_clears(keys, head_live_kinds(&keys.head), False)
+    elif keys.absent:
         status = status or put_removals(keys, Kind.KIND_NONE)
     elif status == Status.OK:
         if head_deadline(&keys.head) and not takes_updates(keys):

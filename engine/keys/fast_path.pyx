@@ -16,6 +16,7 @@ from everwrite.crdt.state cimport (
 from everwrite.keys.change_log cimport FRAME_CHANGES, GROUP_BYTES_LIMIT
 from everwrite.keys.deltas cimport begins_anew_in
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.keys.race_checks cimport check_plain_races
 from everwrite.keys.size_log cimport SizeFlag, SizeRecord, log_size
 from everwrite.storage.memtable cimport Entry, memtable_prefetch_room, memtable_put_at
 from everwrite.util.coding cimport (
@@ -99,7 +100,9 @@ cdef int _find_plain(
     """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, that origin's, in memory, and to be written."""
     cdef Slice stored
     cdef int found
-    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY or keys.delete_wins(key):
+    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY:
+        return Status.WOULD_BLOCK
+    if keys.delete_wins(key) or keys.evictions_win(key):
         return Status.WOULD_BLOCK
     room[0] = <uint8_t>SPACE_USER
     memcpy(&room[1], key.data, key.size)
@@ -194,6 +197,8 @@ cdef int join_quick(Keyspace keys, const Change* change, uint64_t key_hash) noex
         or plain.dot.timestamp != change.previous or dot_compare(plain.dot, part.over) != 0
     ):
         return Status.WOULD_BLOCK
+    if keys.claims is not None and part.flags == 0:
+        check_plain_races(keys, change)
     return _write_register(keys, &plain, change.dot, part.value, part.flags == REGISTER_TOMBSTONE)
 
 

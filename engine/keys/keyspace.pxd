@@ -13,7 +13,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport HybridClock, Vector, vector_get
-from everwrite.crdt.databases cimport REGION_TAG_MASK, database_of
+from everwrite.crdt.databases cimport REGION_TAG_MASK, database_of, reserved_range_of
 from everwrite.crdt.digest cimport LEAF_BITS, DigestKey
 from everwrite.crdt.partitions cimport LeafSet
 from everwrite.crdt.placement cimport PlacementRule
@@ -152,6 +152,7 @@ cdef class Keyspace:
     # that a policy may change at any time. None: this store's user knows of no policies, and the kinds are apart.
     cdef Buckets policies
     cdef bint has_policies
+    cdef uint32_t evicting_databases    # bit n: database n has an eviction policy
     cdef bint has_other_regions
     cdef bint has_older_peers           # which cannot decode stamps, bit writes and conditions
     cdef uint32_t stream_id_tag         # ends the sequence part of generated stream IDs; 0: one region
@@ -290,6 +291,12 @@ cdef class Keyspace:
     cdef inline bint uses_merge_rules(self, Slice key) noexcept nogil:
         """Whether updates of the key record their bits and conditions, so that concurrent ones can merge."""
         return self.is_shared(key) and not self.has_older_peers
+
+    cdef inline bint evictions_win(self, Slice key) noexcept nogil:
+        """Whether another region may evict the key with a winning delete; see `put_eviction`."""
+        # The range 0 holds the records of EW.ONCE, and -1 is database 0.
+        cdef int number = reserved_range_of(key) if self.evicting_databases else 0
+        return number != 0 and self.evicting_databases >> max(number, 0) & 1 and self.uses_merge_rules(key)
 
     cdef inline int begin_as(self, Slice key, int kind) noexcept nogil:
         """As `begin`, but ERR_WRONG_TYPE when the key holds something else than a `kind`."""

@@ -17,9 +17,8 @@ from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, Collection, Replacement,
     Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_expired, head_kind, head_row, put_expiry_key, reset_row,
+    head_decode, head_encode, head_kind, head_row, put_expiry_key, reset_row,
 )
-from everwrite.keys.claims cimport CLAIM_NX, CLAIM_POP
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
@@ -31,6 +30,7 @@ from everwrite.keys.increment_hints cimport hinted_elements, update_hint
 from everwrite.keys.json_conflicts cimport note_json_losers
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.order_index cimport make_order_key
+from everwrite.keys.race_checks cimport check_nx_race, check_pop_race, check_races, check_state_races
 from everwrite.keys.replacements cimport discard_writes
 from everwrite.keys.size_log cimport SizeFlag, SizeRecord, describe_head, log_size
 from everwrite.storage.memtable cimport INLINE_LIMIT, Entry, entry_value, memtable_find, memtable_patch
@@ -141,6 +141,8 @@ cdef int merge_change(Keyspace keys, const Change* change) noexcept nogil:
             return keys.errors.fail(status)
     if keys.key.data[0] == SPACE_USER:
         keys.user_change_count += 1
+        if keys.claims is not None and not change.flags & CHANGE_FULL_STATE:
+            check_races(keys, change)
         if keys.sizes.databases:
             _log_merged_size(keys, change, kind_before != 0)
     status = _find_field_deadline(keys) if keys.order.earliest_removed else Status.OK
@@ -203,7 +205,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
                 if keys.large.size and change.body.data == keys.delta.data:
                     part.value = keys.large
                 if not own and keys.claims is not None and not part.flags & REGISTER_TOMBSTONE:
-                    _check_nx_race(keys, change.dot, part.over)
+                    check_nx_race(keys, change.dot, part.over)
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
                 status = join_register(&keys.head, came.dot, came.deleted, came.value, part.over)
@@ -340,7 +342,7 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
     if status < 0:
         return status
     if keys.claims is not None and not part.flags and part.dot_count and (status == 0 or keys.element.size == 0):
-        _check_pop_race(keys, change.dot, dot_at(part.dots, 0))
+        check_pop_race(keys, change.dot, dot_at(part.dots, 0))
     status = merge_element(keys, part.kind, status == 1, seen)
     if status == Status.OK and part.kind == KIND_BOUNDED and part.name.size == CREATION_NAME:
         if keys.element.size == 0:
@@ -351,25 +353,6 @@ cdef int _delta_element(Keyspace keys, const Change* change, const Part* part, c
             nothing.own.origin = nothing.own.timestamp = 0
             status = sweep_kinds(keys, 1 << KIND_BOUNDED, &nothing, NULL)
     return status
-
-
-cdef void _check_pop_race(Keyspace keys, Dot removal, Dot removed) noexcept nogil:
-    """A change removes an element that is gone already. That is a race if this store has popped since its write."""
-    if removal.origin != keys.own_origin and keys.claims.time_of(CLAIM_POP, keys.loaded_key()) > removed.timestamp:
-        keys.claims.report(CLAIM_POP, keys.loaded_key(), removal.origin)
-
-
-cdef void _check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil:
-    """A change writes a value in place of `over`. That is a race if this store has won the key since then."""
-    cdef uint64_t won = keys.claims.time_of(CLAIM_NX, keys.loaded_key())
-    if won <= over.timestamp or not keys.head.has_register:
-        return
-    # Without `over`, the writer may instead have seen the key end, and have collected it. That takes over a second.
-    if over.timestamp or write.timestamp < won + (<uint64_t>1000 << 16) or not (
-        keys.head.tombstone or head_expired(&keys.head, keys.clock.now_ms())
-    ):
-        keys.claims.report(CLAIM_NX, keys.loaded_key(), write.origin)
-        keys.claims.add(CLAIM_NX, keys.loaded_key(), 0)
 
 
 cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
@@ -390,6 +373,8 @@ cdef int _merge_full(Keyspace keys, const Change* change) noexcept nogil:
     status = defeat_before_state(keys) or spell_out_context(keys)
     if status < 0:
         return status
+    if keys.claims is not None:
+        check_state_races(keys)
     elements = slice_of(r.at, reader_left(&r))
     for i in range(keys.theirs.size):
         # Whoever lets a state in has checked the drift. After a restart, too, what is written next must be newer.

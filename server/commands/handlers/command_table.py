@@ -9,7 +9,7 @@ from typing import Final
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers import store_calls
 from everwrite.server.commands.handlers.rows import Native, Row
-from everwrite.server.commands.resp import dispatch
+from everwrite.server.commands.resp import claiming, dispatch
 
 __all__ = [
     "BY_NAME",
@@ -81,8 +81,10 @@ def _load() -> dict[Row, str]:
     found = {row: group for family, group in FAMILIES.items() for row in _rows_of(family)}
     # A family may add subcommands to a container of another.
     groups = {row: found[row] for row in sorted(found, key=lambda row: "|" in row.name)}
+    claims = importlib.import_module("everwrite.server.commands.table.claims").CLAIMS
     for row in groups:
         index = dispatch.define(row, _handler_of(row))
+        claiming.define_claims(index, row, claims.get(row.name, ()))
         if callable(row.run):
             store_calls.HANDLERS[index] = row.run
     return groups

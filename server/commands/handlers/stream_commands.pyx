@@ -7,6 +7,7 @@ from libc.string cimport memchr, memcpy, memmove, memset
 from everwrite.crdt.state cimport KIND_STREAM, head_count
 from everwrite.crdt.stream_format cimport StreamId, id_decrement, id_equal, id_increment, id_less, id_max, stream_id
 from everwrite.keys.deltas cimport delta_end
+from everwrite.keys.claims cimport CLAIM_TAIL, CLAIM_TAIL_SEQUENCE, key_cell
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.streams cimport (
     TRIM_BLOCK, AddOutcome, EntryWalk, IdMode, Summary, Trim, TrimRule, entries_next, entries_open, entries_take,
@@ -470,6 +471,13 @@ cdef size_t _entry_range_bytes(
 cdef int64_t reply_entry_range(
     Keyspace keys, Reply* reply, StreamId low, StreamId high, uint64_t count, bint reverse
 ) noexcept nogil:
+    cdef StreamId last
+    return _reply_entries_until(keys, reply, low, high, count, reverse, &last)
+
+
+cdef int64_t _reply_entries_until(
+    Keyspace keys, Reply* reply, StreamId low, StreamId high, uint64_t count, bint reverse, StreamId* last
+) noexcept nogil:
     cdef EntryWalk walk
     cdef size_t start = reply.out.size
     cdef int64_t sent = 0
@@ -481,6 +489,7 @@ cdef int64_t reply_entry_range(
         if status <= 0:
             break
         status = reply_entry(reply, walk.id, walk.body)
+        last[0] = walk.id
         entries_take(&walk)
         sent += 1
         if not measured and reply_may_outgrow(reply, start, sent, most):
@@ -658,10 +667,21 @@ cdef int64_t _reply_stream(Store store, Call* call, Slice key, StreamId after, i
     if call.reply.protocol == 2:
         reply_array(call.reply, 2)
     reply_bulk(call.reply, client_key(call, key))
-    sent = reply_entry_range(store.keyspace, call.reply, after, id_max(), count if count > 0 else INT64_MAX, False)
+    count = count if count > 0 else INT64_MAX
+    sent = _reply_entries_until(store.keyspace, call.reply, after, id_max(), count, False, &after)
     if sent == 0:
         call.reply.out.size = mark
+    elif sent > 0 and store.keyspace.claims is not None:
+        _claim_tail(store.keyspace, key_cell(key), after, summary.last)
     return sent
+
+
+cdef void _claim_tail(Keyspace keys, uint64_t cell, StreamId returned, StreamId last) noexcept nogil:
+    cdef StreamId held = stream_id(keys.claims.get(CLAIM_TAIL, cell), keys.claims.get(CLAIM_TAIL_SEQUENCE, cell))
+    # A position beyond the last ID is that of a deleted stream.
+    if id_less(held, returned) or id_less(last, held):
+        keys.claims.put(CLAIM_TAIL, cell, returned.ms)
+        keys.claims.put(CLAIM_TAIL_SEQUENCE, cell, returned.seq)
 
 
 cdef void _block_on_streams(Call* call, const Read* read) noexcept nogil:

@@ -11,6 +11,7 @@ from everwrite.crdt.key_map cimport KeyTable
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.change_log cimport GROUP_BYTES_LIMIT
 from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.claiming cimport run_claiming
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport (
     is_word, reply_error_about, reply_sent, reply_status, reply_wrong_arity,
@@ -242,7 +243,10 @@ cdef void run_checked(Store store, const Command* command, Call* call) noexcept 
         if call.depth == 0:
             fault.offset = fault.refused = 0
         if not _has_failed_read(fault):
-            command.run(store, call)
+            if store.keyspace.claims is None:
+                command.run(store, call)
+            else:
+                run_claiming(store, command, call)
         if _has_failed_read(fault):
             # Another replica would have succeeded, so a transaction or script must not go on without this command.
             call.aborted, status = True, fault.refused

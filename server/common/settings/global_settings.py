@@ -151,7 +151,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ),
     ("buckets", "sharing"): _Kind(
         "report or allow", _word("report", "allow"), "report",
-        "`allow`: it is not reported when regions pop the same element, or both win `SET NX`",
+        "`allow`: races between regions on these keys are not reported",
     ),
     ("buckets", "scope"): _Kind(
         "global or regional", _word("global", "regional"), "global",

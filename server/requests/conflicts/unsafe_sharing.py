@@ -1,4 +1,4 @@
-"""Reports keys that several regions use as if one Redis held them: they pop the same element, or each win a SET NX."""
+"""Reports keys on which regions gave answers that one Redis would not have given, with the fix for each kind."""
 
 from __future__ import annotations
 
@@ -19,7 +19,13 @@ from everwrite.crdt.database_keys import (
     is_regional_id,
     reserved_range_end,
 )
-from everwrite.server.common.settings.global_settings import Settings, regional_in, shared_prefixes_in
+from everwrite.server.common.settings.global_settings import (
+    Settings,
+    policies_in,
+    regional_in,
+    regional_prefixes,
+    shared_prefixes_in,
+)
 from everwrite.server.common.util.cadence import next_beat
 
 if TYPE_CHECKING:
@@ -33,15 +39,24 @@ POLL_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 120.0
 # A problem ends this long after its last race.
 ACTIVE_SECONDS: Final = 900.0
-# Further prefixes are counted under the empty one.
+# While so many groups are active, further prefixes are counted under the empty one.
 PREFIXES_MAX: Final = 32
 # Only the leading word, because anyone who may read metrics sees it, and the rest of a key may be a secret.
 _PREFIX: Final = re.compile(rb"(?::[0-9]:)?[A-Za-z_{}-]{0,24}[:./]?")
-_RACES: Final = {"pop": "pop the same elements of", "nx": "both win SET NX on"}
+# By kind: what the regions do, and what to know about the fix.
+_RACES: Final = {
+    "pop": ("pop the same elements of", "A scheduler's keys need the home: in a regional scope it runs in each region"),
+    "nx": ("both win SET NX or HSETNX on", "A regional scope would grant a lock, or run a scheduler, once per region"),
+    "take": ("both take the value of", "A regional scope would hide a one-time code from the other regions"),
+    "update": ("read and then write", "A regional scope would multiply a rate limit by the number of regions"),
+    "id": ("issue the same ids from", "Or add the region's name to each id: a regional scope would still repeat them"),
+    "tail": ("add entries that XREAD has passed to", "Or read with a consumer group, which gets late entries too"),
+    "revive": ("undo deletes by conditional writes to", "Concurrent writes then lose to the delete"),
+}
 
 
 class Sharing(NamedTuple):
-    """The races of one `kind`, "pop" or "nx", on the keys of a database that begin with `prefix`."""
+    """The races of one `kind`, such as "pop" or "nx", on the keys of a database that begin with `prefix`."""
 
     database: int
     prefix: str
@@ -49,17 +64,29 @@ class Sharing(NamedTuple):
 
     @property
     def setting(self) -> str:
-        """The setting that gives each region its own keys. Database 0 is always global, so they have to move."""
-        return f"databases.{self.database or 'N'}.scope=regional"
+        """The setting that prevents the races. Words in upper case are for the operator to choose."""
+        if self.kind == "revive":
+            return f"buckets.{self.prefix or 'PREFIX'}.policy=delete-wins"
+        if self.kind == "pop" and not self.database:
+            return f"buckets.{self.prefix or 'PREFIX'}.scope=regional"
+        return f"databases.{self.database or 'N'}.{'scope=regional' if self.kind == 'pop' else 'home=REGION'}"
 
     def __str__(self) -> str:
+        race, remark = _RACES[self.kind]
         keys = f"keys {self.prefix}*" if self.prefix else "keys"
-        regional = "empty it" if self.database else "move them to an unused database N"
-        home = f", or run `everwrite home move {self.prefix} REGION`" if self.prefix else ""
-        return (
-            f"unsafe sharing: regions {_RACES[self.kind]} {keys} in database {self.database}: "
-            f"{regional} and run `everwrite config set {self.setting}`{home}"
-        )
+        return f"unsafe sharing: regions {race} {keys} in database {self.database}: {self._fix()}. {remark}"
+
+    def _fix(self) -> str:
+        configure = f"run `everwrite config set {self.setting}`"
+        prefix = self.prefix or "PREFIX"
+        home = f"run `everwrite home move {prefix} REGION`"
+        if self.kind == "pop" and self.database:
+            return f"empty it and {configure}, or {home}"
+        if self.kind == "pop":
+            return f"run `everwrite config set {self.setting} buckets.{prefix}.keeper=REGION`, or {home}"
+        if self.kind == "revive":
+            return configure
+        return f"{home}, or {configure}" if self.database else home
 
 
 class UnsafeSharing:
@@ -99,8 +126,8 @@ class UnsafeSharing:
 
     def active(self) -> list[Sharing]:
         """The groups with a recent race that has not been fixed or allowed since."""
-        since = trio.current_time() - ACTIVE_SECONDS
-        return sorted(each for each, (at, key) in self._last.items() if at > since and not self._is_settled(key))
+        found = self._unsettled()
+        return sorted(each for each in found if not _is_symptom(each, found))
 
     def collect(self) -> None:
         """Take the store's races."""
@@ -110,6 +137,7 @@ class UnsafeSharing:
             return
         neighbours = {origin >> 16 for origin, (region, _) in self._names().items() if region == self._region}
         allowed, before = shared_prefixes_in(self._settings()), self.active()
+        ended = self._last.keys() - self._unsettled()
         for (key, kind, origin), count in races.items():
             database = database_of(key)
             name = key[len(database_prefix(database)) :]
@@ -117,8 +145,9 @@ class UnsafeSharing:
             if origin >> 16 in neighbours or internal or name.startswith(allowed):
                 continue
             group = Sharing(database_number(database), _prefix_of(name), kind)
-            if group not in self.counts and len(self.counts) >= PREFIXES_MAX:
+            if group not in self.counts and not self._make_room(ended):
                 group = group._replace(prefix="")
+            ended.discard(group)
             self.counts[group] += count
             self._last[group] = trio.current_time(), database_prefix(group.database) + name
         for group in sorted({*self.active()} - {*before}):
@@ -146,10 +175,37 @@ class UnsafeSharing:
             else:
                 self._retry_at = trio.current_time() + RETRY_SECONDS
 
-    def _is_settled(self, key: bytes) -> bool:
+    def _unsettled(self) -> set[Sharing]:
+        since = trio.current_time() - ACTIVE_SECONDS
+        return {each for each, (at, key) in self._last.items() if at > since and not self._is_settled(each.kind, key)}
+
+    def _make_room(self, ended: set[Sharing]) -> bool:
+        """Forget groups that have ended until a new one fits. Returns whether it does."""
+        while ended and len(self.counts) >= PREFIXES_MAX:
+            ended.remove(oldest := min(ended, key=self._last.__getitem__))
+            del self.counts[oldest], self._last[oldest]
+        return len(self.counts) < PREFIXES_MAX
+
+    def _is_settled(self, kind: str, key: bytes) -> bool:
         settings, database = self._settings(), database_of(key)
         name = key[len(database_prefix(database)) :]
+        if kind == "revive" and _deletes_win(settings, name):
+            return True
+        if name.startswith(tuple(regional_prefixes(settings))):
+            return True
         return database in regional_in(settings) or name.startswith(shared_prefixes_in(settings)) or self._has_home(key)
+
+
+def _deletes_win(settings: Settings, name: bytes) -> bool:
+    policies = policies_in(settings)
+    matching = [prefix for prefix, policy in policies.items() if policy.name and name.startswith(prefix)]
+    return bool(matching) and policies[max(matching)].name == "delete-wins"
+
+
+def _is_symptom(group: Sharing, active: set[Sharing]) -> bool:
+    """Whether the fix for another race on the same keys covers this one, whose own advice would mislead."""
+    others = {each.kind for each in active if each[:2] == group[:2] and each != group and each.prefix}
+    return bool(others) if group.kind == "revive" else "pop" in others and group.kind != "nx"
 
 
 def _prefix_of(key: bytes) -> str:

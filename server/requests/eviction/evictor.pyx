@@ -85,7 +85,7 @@ cdef class Evictor(MemoryLimits):
         cdef Usage usage = self.usage
         cdef Pool* pool
         cdef bint regrouped = False
-        cdef int i
+        cdef int i, evicting = 0
         limits = {
             number: (size, RANKINGS[policy.partition("-")[2]], policy.startswith("volatile"))
             for number, (size, policy) in {**own, SHARED_POOL: shared}.items() if size or policy != "noeviction"
@@ -113,6 +113,8 @@ cdef class Evictor(MemoryLimits):
             pool = usage.pools[i if i in own else SHARED_POOL]
             regrouped |= pool != usage.by_number[i]
             usage.by_number[i] = pool
+            evicting |= (pool != NULL and pool.ranking != Ranking.RANK_NONE) << i
+        self.store.keyspace.evicting_databases = evicting
         self.active = bool(limits)
         self.call.memory = <void*>self if self.active else NULL
         self.due &= self.active

@@ -327,7 +327,7 @@ REGION_MISSED = _counter(
 _SHARING_LABELS: Final = ("database", "prefix", "kind", "setting")
 UNSAFE_SHARING = _counter(
     "unsafe_sharing_races",
-    "Elements that another region also popped (`pop`), and keys that it also won with SET NX (`nx`).",
+    "Writes of other regions that have raced with a command of this node, by kind of race.",
     *_SHARING_LABELS,
 )
 UNSAFE_SHARING_ACTIVE = _gauge(

@@ -1,0 +1,23 @@
+"""Finds the changes of other stores that contradict this store's claims (claims.pxd).
+
+The test is that of timestamp ordering: a change that arrives after a claim on its cell, but is older, was missed by
+the claiming command. Of two racing commands, the store of the later one finds that. A pop and a SET NX name what they
+replace, so both stores find theirs.
+
+All functions need `keys.claims`. Thread safety: needs the lock.
+"""
+
+from everwrite.crdt.change cimport Change
+from everwrite.crdt.clock cimport Dot
+from everwrite.keys.keyspace cimport Keyspace
+
+# After a delta has been joined into the loaded key. This store's own makes the claims that its command has asked for.
+cdef void check_races(Keyspace keys, const Change* change) noexcept nogil
+# Before the full state in `keys.theirs` is joined.
+cdef void check_state_races(Keyspace keys) noexcept nogil
+# For a change that writes a plain register, whose key need not be loaded.
+cdef void check_plain_races(Keyspace keys, const Change* change) noexcept nogil
+# Before a change removes an element that is gone already.
+cdef void check_pop_race(Keyspace keys, Dot removal, Dot removed) noexcept nogil
+# Before a change writes a value in place of `over`.
+cdef void check_nx_race(Keyspace keys, Dot write, Dot over) noexcept nogil

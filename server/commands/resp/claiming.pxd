@@ -1,0 +1,11 @@
+"""Records what commands rely on as the store's claims (keys/claims.pxd), by the rules of table/claims.py.
+
+A read in a script becomes a claim when the script goes on to change the value of the same key.
+Thread safety: needs the store's lock.
+"""
+
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport Call, Command
+
+# Run a handler on a store that has claims.
+cdef void run_claiming(Store store, const Command* command, Call* call) noexcept nogil

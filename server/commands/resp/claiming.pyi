@@ -1,0 +1,3 @@
+from collections.abc import Iterable
+
+def define_claims(index: int, row: object, claims: Iterable[object]) -> None: ...

@@ -1,0 +1,216 @@
+"""The claims of commands; see claiming.pxd."""
+
+from libc.stdint cimport int64_t, uint64_t
+from libc.stdlib cimport calloc
+from libc.string cimport memcpy
+
+from everwrite.crdt.databases cimport REGION_TAG_MASK, without_database
+from everwrite.keys.claims cimport ClaimKind, element_cell, key_cell
+from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.store cimport Store
+from everwrite.server.commands.resp.dispatch cimport COMMANDS_MAX, Call, Command, Family, KeyWalk, keys_begin, keys_next
+from everwrite.server.commands.resp.id_counters cimport IdCounter, IdCounters, note_increment, note_written_name
+from everwrite.server.commands.resp.replies cimport is_word
+from everwrite.util.coding cimport Slice, slice_of
+from everwrite.util.decimals cimport parse_integer
+
+cdef enum:
+    CLAIM_RULES_MAX = 8
+    SCRIPT_READS_MAX = 64
+
+
+cdef enum ClaimTarget:
+    ON_KEYS = 0
+    ON_FIRST_KEY = 1
+    ON_LAST_KEY = 2
+    ON_CHANGED = 3
+    ON_NAMED = 4
+    ON_EXISTENCE = 5
+
+
+cdef struct ClaimRule:
+    # See table/claims.py.
+    int kind
+    int target
+    char option[8]
+    size_t first, last
+    bint unless
+
+
+cdef struct ClaimRules:
+    ClaimRule each[CLAIM_RULES_MAX]
+    int count
+    bint is_leaf, is_script
+
+
+cdef struct ScriptRead:
+    uint64_t key
+    uint64_t cell
+    int kind                # 0: only that the key exists
+    bint existed
+
+
+cdef struct ClaimingState:
+    bint in_script
+    ScriptRead reads[SCRIPT_READS_MAX]      # the latest ones
+    size_t read_count
+    IdCounters counters
+
+
+cdef ClaimRules claim_rules[COMMANDS_MAX]
+cdef dict CLAIM_KINDS = {
+    "pop": ClaimKind.CLAIM_POP, "nx": ClaimKind.CLAIM_ABSENT, "revive": ClaimKind.CLAIM_PRESENT,
+    "take": ClaimKind.CLAIM_TAKE, "update": ClaimKind.CLAIM_UPDATE, "id": ClaimKind.CLAIM_ID,
+}
+cdef tuple CLAIM_TARGETS = ("keys", "first key", "last key", "changed", "named", "existence")
+
+
+def define_claims(int index, row, claims):
+    """Take the claims of the `rows.Row` at an index of the command table. Raises ValueError if they do not fit."""
+    cdef ClaimRules* rules = &claim_rules[index]
+    cdef ClaimRule* rule
+    cdef bytes option
+    rules.is_leaf, rules.is_script = row.is_leaf, "@scripting" in row.categories and row.writes
+    for claim in claims:
+        for option in claim.options.encode().split() or [b""]:
+            if rules.count == CLAIM_RULES_MAX or <size_t>len(option) >= sizeof(rule.option):
+                raise ValueError(f"no room in the command table for the claims of {row.name}")
+            rule = &rules.each[rules.count]
+            rule.kind, rule.target = CLAIM_KINDS[claim.kind], CLAIM_TARGETS.index(claim.on)
+            rule.first, rule.last, rule.unless = claim.first, claim.last, claim.unless
+            memcpy(rule.option, <const char*>option, len(option))
+            rules.count += 1
+
+
+cdef void run_claiming(Store store, const Command* command, Call* call) noexcept nogil:
+    cdef const ClaimRules* rules = &claim_rules[command.index]
+    if store.keyspace.claims.command_state == NULL:
+        store.keyspace.claims.command_state = calloc(1, sizeof(ClaimingState))
+    cdef ClaimingState* state = <ClaimingState*>store.keyspace.claims.command_state
+    if state == NULL or call.database & REGION_TAG_MASK:
+        command.run(store, call)
+    elif rules.is_script:
+        state.in_script = True
+        command.run(store, call)
+        state.in_script = store.keyspace.claims.counts_ttl_changes = False
+        state.read_count = 0
+    elif call.internal or not rules.is_leaf:
+        command.run(store, call)
+    elif command.family == Family.FAMILY_WRITE:
+        _run_write(store, command, call, state)
+    else:
+        if state.in_script:
+            _note_reads(store.keyspace, call, rules.each[0].target, state)
+        command.run(store, call)
+
+
+cdef bint _rule_applies(const ClaimRule* rule, const Call* call) noexcept nogil:
+    cdef size_t i
+    if not rule.option[0]:
+        return True
+    for i in range(rule.first, min(rule.last + 1, call.count) if rule.last else call.count):
+        if is_word(call.args[i], rule.option):
+            return not rule.unless
+    return rule.unless
+
+
+cdef void _run_write(Store store, const Command* command, Call* call, ClaimingState* state) noexcept nogil:
+    cdef const ClaimRules* rules = &claim_rules[command.index]
+    cdef uint64_t live = store.keyspace.live_keys, changes = _value_changes(store.keyspace)
+    cdef size_t reply_start = call.reply.out.size
+    cdef int i, applying = 0
+    for i in range(rules.count):
+        if not _rule_applies(&rules.each[i], call):
+            continue
+        if rules.each[i].target == ON_CHANGED:
+            store.keyspace.claims.of_elements = rules.each[i].kind
+        # The delete of an absent key can be a change, but takes nothing.
+        elif rules.each[i].kind != ClaimKind.CLAIM_TAKE or command.creates or store.keyspace.begin(call.args[1]) > 0:
+            applying |= 1 << i
+    command.run(store, call)
+    store.keyspace.claims.of_elements = 0
+    if _value_changes(store.keyspace) == changes or call.aborted:
+        return
+    if state.read_count:
+        _claim_reads(store.keyspace, command, call, state, store.keyspace.live_keys < live)
+    for i in range(rules.count if applying else 0):
+        if rules.each[i].kind == ClaimKind.CLAIM_ID:
+            _claim_issued_id(store.keyspace, call, rules.each[i].target == ON_NAMED, reply_start, &state.counters)
+            return
+        if applying >> i & 1:
+            _claim_keys(store.keyspace, command, call, &rules.each[i])
+    if store.keyspace.live_keys > live and command.only_key:
+        _claim_used_id(store.keyspace, call.args[command.only_key], &state.counters)
+
+
+cdef inline uint64_t _value_changes(Keyspace keys) noexcept nogil:
+    return keys.local_changes - keys.claims.ttl_changes
+
+
+cdef void _claim_keys(Keyspace keys, const Command* command, const Call* call, const ClaimRule* rule) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, call.args, call.count)
+    while keys_next(&walk):
+        if rule.target == ON_KEYS or (rule.target == ON_FIRST_KEY and walk.found == 1):
+            keys.claims.add(rule.kind, walk.key, keys.clock.last)
+    if rule.target == ON_LAST_KEY:
+        keys.claims.add(rule.kind, walk.key, keys.clock.last)
+
+
+# -- ids
+
+cdef void _claim_issued_id(
+    Keyspace keys, const Call* call, bint of_field, size_t reply_start, IdCounters* counters
+) noexcept nogil:
+    cdef Slice name = call.args[2] if of_field else without_database(call.args[1])
+    cdef uint64_t cell = key_cell(call.args[1])
+    cdef size_t size = call.reply.out.size - reply_start
+    cdef int64_t result = 0
+    if size < 4 or not parse_integer(slice_of(call.reply.out.data + reply_start + 1, size - 3), &result):
+        return
+    if of_field:
+        cell = element_cell(cell, name)
+    if note_increment(counters, cell, name, <uint64_t>result, keys.clock.last):
+        keys.claims.put(ClaimKind.CLAIM_ID, cell, keys.clock.last)
+
+
+cdef void _claim_used_id(Keyspace keys, Slice key, IdCounters* counters) noexcept nogil:
+    cdef const IdCounter* counter = note_written_name(counters, key, keys.clock.last)
+    if counter != NULL:
+        keys.claims.put(ClaimKind.CLAIM_ID, counter.cell, counter.timestamp)
+
+
+# -- scripts
+
+cdef void _note_reads(Keyspace keys, const Call* call, int target, ClaimingState* state) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(call.command, call.args, call.count)
+    cdef ScriptRead read
+    cdef size_t i
+    keys.claims.counts_ttl_changes = True
+    while keys_next(&walk) and walk.position:
+        read.key = read.cell = key_cell(walk.key)
+        read.existed = keys.begin(walk.key) > 0
+        read.kind = ClaimKind.CLAIM_UPDATE
+        if target == ON_EXISTENCE:
+            read.kind = 0 if read.existed else <int>ClaimKind.CLAIM_ABSENT
+        for i in range(2, call.count if target == ON_NAMED else 3):
+            if target == ON_NAMED:
+                read.cell = element_cell(read.key, call.args[i])
+            state.reads[state.read_count % SCRIPT_READS_MAX] = read
+            state.read_count += 1
+
+
+cdef void _claim_reads(
+    Keyspace keys, const Command* command, const Call* call, const ClaimingState* state, bint deleted
+) noexcept nogil:
+    cdef KeyWalk walk = keys_begin(command, call.args, call.count)
+    cdef const ScriptRead* read
+    cdef uint64_t key
+    cdef size_t i
+    while keys_next(&walk):
+        key = key_cell(walk.key)
+        for i in range(min(state.read_count, <size_t>SCRIPT_READS_MAX)):
+            read = &state.reads[i]
+            if read.key == key and read.kind:
+                keys.claims.put(read.kind, read.cell, keys.clock.last)
+            if read.key == key and read.existed:
+                keys.claims.put(ClaimKind.CLAIM_TAKE if deleted else ClaimKind.CLAIM_PRESENT, key, keys.clock.last)

@@ -1,0 +1,94 @@
+"""An eviction that meets another region's write leaves the whole key, or nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from everwrite.bindings.races import take_races, watch_races
+from everwrite.bindings.siblings import set_peers
+from tests.server.requests.eviction.conftest import limit
+from tests.support import eventually
+from tests.support.regions import regions
+from tests.support.stores import exchange
+
+CREATE = """
+    hset hash user ada seen 0 / hset counts a 1 b 2 / sadd set a / rpush list a / zadd ranks 1 a / xadd stream 1 f v
+    json.set json $ '{"a":1}' / pfadd sketch a / incrby counter 5 / set number 5 / setbit bits 1 1
+    set text old / set edited old / set patched old
+"""
+UPDATE = """
+    eval "return redis.call('exists', 'hash') == 1 and redis.call('hset', 'hash', 'seen', 1)" 0
+    hincrby counts a 1 / sadd set b / rpushx list b / zincrby ranks 1 b / xadd stream 2 f v
+    json.set json $.b 2 / pfadd sketch b / incr counter / incr number / setbit bits 99 1
+    set text new / append edited er / setrange patched 1 d
+"""
+
+
+@pytest.fixture
+def three(tmp_path):
+    with regions(tmp_path, 3, shared=True) as every:
+        for region in every:
+            watch_races(region.store)
+            limit(region, "1gb", "allkeys-lru")
+        yield every
+
+
+def evict_all(region):
+    limit(region, 1, "allkeys-lru")
+    eventually(lambda: region("dbsize") == 0)
+    limit(region, "1gb", "allkeys-lru")
+
+
+def settle(*order):
+    for one, other in zip(order * 2, order[1:] + order, strict=False):
+        exchange(one.store, other.store)
+        other.store.repair_expiry(100)
+    assert len({region.store.digest() for region in order}) == 1
+
+
+@pytest.mark.parametrize("ttl", [False, True])
+@pytest.mark.parametrize("evicts_first", [False, True])
+def test_no_part_of_an_evicted_key_survives(three, ttl, evicts_first):
+    east, west, third = three
+    east.run(CREATE)
+    east.pipeline([("expire", key, 1000) for key in east("keys", "*") if ttl])
+    settle(*three)
+    if evicts_first:
+        evict_all(east)
+        west.after(east).run(UPDATE)
+        settle(east, third, west)
+    else:
+        west.run(UPDATE)
+        evict_all(east.after(west))
+        settle(west, third, east)
+    for region in three:
+        assert sorted(region("keys", "*")) == [b"edited", b"patched", b"text"]
+        assert region("mget", "edited", "patched", "text") == [b"older", b"odd", b"new"]
+        assert take_races(region.store) == []
+
+    west.run(CREATE)
+    settle(*three)
+    assert east.run("hlen hash / get counter / hget counts a / ttl hash / dbsize") == [2, b"5", b"1", -1, 14]
+
+
+def test_a_key_that_is_filled_again_has_nothing_of_its_predecessor(three):
+    east, west, _ = three
+    east.run("hset login user ada")
+    settle(*three)
+    evict_all(east)
+    east.run("hset login user bob")
+    west.after(east).run("hset login role admin")
+    settle(*three)
+    assert [region("hgetall", "login") for region in three] == [[b"user", b"bob"]] * 3
+
+
+def test_beside_an_older_release_an_eviction_removes_what_it_has_seen(three):
+    east, west, _ = three
+    for region in three:
+        set_peers(region.store, other_regions=True, older_release=True)
+    east.run("sadd set a")
+    settle(*three)
+    evict_all(east)
+    west.run("sadd set b")
+    settle(*three)
+    assert east("smembers", "set") == [b"b"]
