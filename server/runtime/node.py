@@ -49,6 +49,7 @@ from everwrite.server.runtime.subsystems.client_limits import descriptor_budget
 from everwrite.server.runtime.subsystems.conflicts import Conflicts
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.credentials import Credentials
+from everwrite.server.runtime.subsystems.deferred import assemble_intake
 from everwrite.server.runtime.subsystems.discovery import assemble_discovery
 from everwrite.server.runtime.subsystems.events import Events
 from everwrite.server.runtime.subsystems.failover import Failover
@@ -60,7 +61,6 @@ from everwrite.server.runtime.subsystems.redis_server import RedisServer
 from everwrite.server.runtime.subsystems.regions import Regions
 from everwrite.server.runtime.subsystems.reloading import Reloader
 from everwrite.server.runtime.subsystems.routing import Routing
-from everwrite.server.runtime.subsystems.sessions import assemble_sessions
 from everwrite.server.runtime.subsystems.web import DRAIN_HTTP_SECONDS, Web
 from everwrite.server.services.web.lab_routes import LabHost
 from everwrite.wal.watermark import current_boot_id
@@ -105,12 +105,12 @@ class Node:
         self.failover = failover = Failover(self, core, messaging, routing, multi_node, regions)
         conflicts.follow_policies()
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
-        self.sessions = sessions = assemble_sessions(core, redis, messaging, routing, multi_node, regions)
+        self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node, regions)
         self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
         self.eviction = assemble_eviction(core, redis, routing.remote, regions.configuration, messaging.pubsub)
         routing.configure_admission()
         self.web = Web(
-            self, core, redis, messaging, routing, events, regions, conflicts, failover, sessions,
+            self, core, redis, messaging, routing, events, regions, conflicts, failover, intake,
             key_pages=multi_node.key_pages, budget=budget, ports=self.ports, lab=lab,
         )  # fmt: skip
         self.reloader = Reloader(load or (lambda: config), core, redis, self.credentials, failover, self.web)
@@ -128,7 +128,7 @@ class Node:
             remote=self.routing.remote,
             ring=self.routing.ring,
             scatter=self.multi_node.scatter,
-            sessions=self.sessions,
+            intake=self.intake,
             policies=self.conflicts.policies,
             resolvers=self.conflicts.resolvers,
             journal=self.conflicts.journal,
@@ -284,7 +284,7 @@ class Node:
         coordination = routing.coordination
         keeper = RingKeeper(regions.configuration, routing.ring, self.config.node, coordination.living_neighbours)
         parts = (
-            credentials.certificates, coordination, routing.remote, self.sessions, routing.serial, routing.recovery,
+            credentials.certificates, coordination, routing.remote, self.intake, routing.serial, routing.recovery,
             multi_node.missed_keys, regions.move_sync, regions.home_leases, regions.home_sealer,
             multi_node.watermarks, regions.convergence, regions.homes, regions.drains, regions.configuration,
             conflicts.resolvers, conflicts.journal, regions.rights, failover.health, failover.failing.missed,

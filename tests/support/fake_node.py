@@ -16,8 +16,8 @@ from everwrite.server.control.database_moves.messages import Order, Show
 from everwrite.server.control.region_health.health import State
 from everwrite.server.control.region_health.plan import Action, Situation, plan
 from everwrite.server.requests.conflicts.unsafe_sharing import Sharing
+from everwrite.server.requests.deferred.intake import Result
 from everwrite.server.requests.homes.home_table import database_with
-from everwrite.server.requests.sessions.causal_sessions import Result
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.server.services.web.adapter import HttpStatistics
 from tests.support.config import alone
@@ -273,7 +273,7 @@ class FakeRegions:
         return {"state": state, **proven, "keys_differed": 2}
 
 
-class FakeSessions:
+class FakeIntake:
     """Runs commands on `data`, after using up the `replies`. Sessions see timestamp 5 of origin 7."""
 
     def __init__(self) -> None:
@@ -406,7 +406,7 @@ class FakeNode:
         self.repairs = FakeRepairs()
         self.regions = FakeRegions()
         self.health = FakeHealth()
-        self.sessions = FakeSessions()
+        self.intake = FakeIntake()
         self.forwarded = {"us-east-1": 4}
         self.homes = FakeHomes()
         self.standby = FakeStandby()

@@ -18,11 +18,13 @@ class Links:
     `asked` are the nodes that got one, `answers` what this node answers itself, and why it refuses.
     """
 
-    def __init__(self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None]) -> None:
+    def __init__(
+        self, reply: Callable[[str, Forward], ForwardAnswered | ForwardLost | None], frontend: Any = None
+    ) -> None:
         self.asked: list[str] = []
         self.answers: list[tuple[bytes, str]] = []
         self._reply = reply
-        frontend: Any = SimpleNamespace(set_forwarding=lambda *_: None)
+        frontend = frontend or SimpleNamespace(set_forwarding=lambda *_: None)
         self.remote = Remote(frontend, self, node="here", name_of=str, choice=NodeChoice(dict))
 
     def forward(self, node: str, forward: Forward) -> None:

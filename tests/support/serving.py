@@ -25,7 +25,12 @@ from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
 from everwrite.server.requests.connections.client import Client
+from everwrite.server.requests.deferred.home_runs import HomeRuns
+from everwrite.server.requests.deferred.home_writes import HomeWrites
+from everwrite.server.requests.deferred.intake import Intake
+from everwrite.server.requests.deferred.stages import Stages
 from everwrite.server.requests.eviction.service import Eviction
+from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.pubsub.router import Router
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.quorum.coordinator import Coordination
@@ -38,6 +43,7 @@ from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.reactor.loop import close_frontend, serve_frontend
 from everwrite.server.requests.scatter.sweeps import Sweeps
 from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.fetches import Fetches
 from everwrite.server.requests.sessions.watermarks import Watermarks
 from everwrite.server.services.admin.access import Access
 from everwrite.server.services.admin.acl_commands import AclCommands
@@ -138,7 +144,7 @@ class Serving:
         self.ring = FakeRing()
         self.others: list[Place] = []
         self.token: trio.lowlevel.TrioToken | None = None
-        self.session_host: Sessions | None = None
+        self.deferred: Intake | None = None
         self.waits: list[tuple[int, int, float, Callable[[int], object]]] = []
         self._started = time.monotonic()
         listener = socket.socket()
@@ -185,17 +191,17 @@ class Serving:
         raise AssertionError("a node without peers has all keys")
 
     @property
-    def sessions(self) -> Sessions:
-        assert self.session_host is not None, "sessions need a loop: use serving()"
-        return self.session_host
+    def intake(self) -> Intake:
+        assert self.deferred is not None, "deferred commands need a loop: use serving()"
+        return self.deferred
 
     @property
     def coordination(self) -> Coordination:
-        return self.sessions._coordination
+        return self.intake._coordination
 
     @property
     def remote(self) -> Remote:
-        return self.sessions._remote
+        return self.intake._remote
 
     def call(self, function: Callable[..., object], *args: object) -> None:
         """Call a function in the serving thread."""
@@ -212,17 +218,17 @@ async def serving(path: Path, durability: str = "os", **limits: int) -> AsyncIte
     """Serve inside this trio run; clients must be trio tasks or threads."""
     with everwrite.open(path, durability=durability) as store:
         host = Serving(store, **limits)
-        host.session_host, serial = sessions_of(host)
+        host.deferred, serial = intake_of(host)
         async with trio.open_nursery() as nursery:
-            gate = host.session_host._coordination.gate
+            gate = host.deferred._coordination.gate
             host.frontend.on_write = host.pubsub.log_grew
             nursery.start_soon(serve_frontend, host.frontend, gate.apart)
-            nursery.start_soon(host.session_host.run)
+            nursery.start_soon(host.deferred.run)
             nursery.start_soon(serial.run)
             nursery.start_soon(host.access.run)
             nursery.start_soon(host.pubsub.run)
             nursery.start_soon(host.eviction.run)
-            sweeps = Sweeps(host.frontend, host.session_host._remote, 30.0)
+            sweeps = Sweeps(host.frontend, host.deferred._remote, 30.0)
             host.control.add(sweeps.commands)
             nursery.start_soon(sweeps.run)
             yield host
@@ -230,7 +236,7 @@ async def serving(path: Path, durability: str = "os", **limits: int) -> AsyncIte
             nursery.cancel_scope.cancel()
 
 
-def sessions_of(host: Serving) -> tuple[Sessions, Serial]:
+def intake_of(host: Serving) -> tuple[Intake, Serial]:
     """What carries out the commands of sessions, and those at SERIAL, on a node without peers."""
     nobody: Any = None
     coordination = Coordination(
@@ -259,19 +265,18 @@ def sessions_of(host: Serving) -> tuple[Sessions, Serial]:
         window_ms=20,
     )
     arrivals = Arrivals(host.store)
-    sessions = Sessions(
-        host.store,
-        host.frontend,
-        coordination,
-        remote,
-        take_apart=nobody,
-        timeout_seconds=0.2,
-        arrivals=arrivals,
-        watermarks=Watermarks(
-            host.store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody
-        ),
-    )
-    return sessions, coordination.serial
+    store, frontend = host.store, host.frontend
+    homes = Homes(
+        store, arrivals, coordination, remote,
+        region="local", configured={}, regions=dict, neighbours=list, changed=frontend.set_homes, joined=lambda: None,
+    )  # fmt: skip
+    fetches = Fetches(store, coordination, remote, arrivals, regions=dict, holders=lambda _: (), timeout_seconds=0.2)
+    sessions = Sessions(store, arrivals, fetches)
+    marks = Watermarks(store, arrivals, own_region="local", regions=dict, required=lambda region: 0, call=nobody)
+    runs = HomeRuns(store, frontend, remote, homes, sessions, coordination.name_of)
+    writes = HomeWrites(runs, coordination, dict)
+    stages = Stages(store, frontend, coordination, remote, homes, sessions, marks, writes, runs)
+    return Intake(stages, 0.2), coordination.serial
 
 
 @contextmanager

@@ -647,7 +647,7 @@ cdef void _record_flush(Store store, const int* databases, int count) noexcept w
 
 cdef bint _refuses_home(Call* call, int database) noexcept with gil:
     """Whether this node may not write a database, because of its home. True: the error was replied."""
-    home = (<object>call.host).sessions.home_of([b"del", database_prefix(database)])
+    home = (<object>call.host).intake.home_of([b"del", database_prefix(database)])
     if home is None:
         return False
     error = (

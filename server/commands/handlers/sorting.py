@@ -41,6 +41,7 @@ class _Patterns:
     def __init__(self, call: StoreCall) -> None:
         self._call = call
         self._bytes_left = FETCHED_BYTES_MAX
+        self.stale = False  # a key has to be fetched first; the run goes on, to find further ones
 
     def values(self, patterns: list[bytes], elements: list[bytes]) -> list[bytes | None]:
         """For each element, the value of each pattern."""
@@ -76,6 +77,9 @@ class _Patterns:
         suffix, _, name = after.partition(b"->")
         key = before + element + (suffix if name else after)
         _check_undeclared(self._call, key)
+        if self._call.host is not None and not self._call.host.frontend.use_undeclared(self._call.stored(key)):
+            self.stale = True
+            self._call.abort()
         try:
             return self._call.run(f"h{command}", key, name) if name else self._call.run(command, key)
         except CommandError as error:
@@ -158,7 +162,10 @@ def _result(call: StoreCall, options: _Options) -> list[bytes | None]:
     elif kind == b"set" and options.target is not None:
         elements.sort(reverse=options.descending)
     elements = elements[options.offset : None if options.count < 0 else options.offset + options.count]
-    return patterns.values(options.gets, elements) if options.gets else [*elements]
+    result: list[bytes | None] = patterns.values(options.gets, elements) if options.gets else [*elements]
+    if patterns.stale:
+        raise CommandError("TRYAGAIN the leader could not fetch the keys that the patterns name; nothing was done")
+    return result
 
 
 def sort_ro(call: StoreCall) -> object:

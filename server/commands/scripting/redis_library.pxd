@@ -38,6 +38,8 @@ cdef class KeyScope:
     cdef bint is_open(self) noexcept nogil
     # The error if it may not use this stored key, else NULL.
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil
+    # It is about to list, count or delete all keys.
+    cdef void use_all(self) noexcept nogil
 
 
 cdef struct Session:

@@ -56,6 +56,9 @@ cdef class KeyScope:
     cdef const char* refusal(self, Slice key, bint writes) noexcept nogil:
         return NULL
 
+    cdef void use_all(self) noexcept nogil:
+        pass
+
 
 cdef inline Session* _session(State* L) noexcept nogil:
     return <Session*>limits_of(L).owner
@@ -121,6 +124,8 @@ cdef const char* _collect_arguments(State* L, Session* session) noexcept nogil:
 cdef void _check_keys(State* L, Session* session, const Command* command, size_t count) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, <Slice*>session.arguments.data, count)
     cdef const char* error
+    if command.spec_count == 0 and command.family <= FAMILY_WRITE:
+        (<KeyScope>session.scope).use_all()
     while keys_next(&walk) and walk.position:
         spend(L, limits_of(L), 64 + walk.key.size)
         session.key.size = 0

@@ -14,3 +14,7 @@ CONTEXT: Final = 8
 BLOCKING: Final = 16
 # Record the replies of reads too: a later write of the same client keeps them from being repeated.
 RECORD_READS: Final = 32
+# Never sent. The command is not run: it takes a call to the node of its key; see `Remote.route`.
+CALL: Final = 64
+# That call must not be repeated once it may have been executed.
+CALL_WRITES: Final = 128

@@ -133,10 +133,24 @@ cdef class Syncer:
         self.worker.store.committer.settle(Status.OK, status)
         return timestamp
 
-    def close(self):
-        """Wait for the commit in progress, end the thread and close `descriptor`. Idempotent."""
+    def stop_thread(self):
+        """For a simulator: end the thread. From now on it calls `commit` when one is `requested`."""
         self.worker.stop()
         self.thread.join()
+
+    @property
+    def requested(self):
+        """Whether a request waits for its commit to begin."""
+        return self.worker.requested
+
+    def commit(self):
+        """Commit on the caller's thread; see `stop_thread`."""
+        with nogil:
+            self.worker._commit()
+
+    def close(self):
+        """Wait for the commit in progress, end the thread and close `descriptor`. Idempotent."""
+        self.stop_thread()
         if self.descriptor >= 0:
             close(self.descriptor)
             self.descriptor = self.worker.descriptor = -1

@@ -18,3 +18,4 @@ cdef class Client:
     cdef public str lib_name
     cdef public str lib_version
     cdef int regions
+    cdef object trace                   # see `Frontend.serve_forward`

@@ -60,6 +60,8 @@ cdef enum RequestFlag:
     FLAG_CONTEXT = 8
     FLAG_BLOCKING = 16
     FLAG_RECORD_READS = 32
+    FLAG_CALL = 64
+    FLAG_CALL_WRITES = 128
 
 
 cdef enum Awaited:
@@ -189,6 +191,7 @@ cdef struct Connection:
     uint64_t token              # of one without a socket: what it runs is another node's, or Python's; 0: a client
     uint64_t request_id         # of a forwarded batch whose replies are recorded; 0: they are not
     uint64_t tenure             # such a batch is refused once this node has begun a later tenure
+    bint traced                 # its `Client` has a trace; see `Frontend.serve_forward`
     bint loops                  # its token is the number of a batch of this node itself
     bint roams                  # a connection with a token, whose commands may be forwarded
     bint refused                # a connection with a token, whose next command this node doesn't serve

@@ -308,8 +308,24 @@ cdef void list_free(ConnectionList* list_) noexcept nogil:
     list_.capacity = 0
 
 
+cdef int64_t manual_ns = 0
+
+
+def set_monotonic_ns(int64_t nanoseconds):
+    """For a simulator: stop the monotonic clock of all frontends at this time. 0: use the system's clock again."""
+    global manual_ns
+    manual_ns = nanoseconds
+
+
+def get_monotonic_ns():
+    """The time of the frontends' monotonic clock."""
+    return monotonic_ns()
+
+
 cdef int64_t monotonic_ns() noexcept nogil:
     cdef timespec now
+    if manual_ns:
+        return manual_ns
     clock_gettime(CLOCK_MONOTONIC, &now)
     return <int64_t>now.tv_sec * 1000000000 + now.tv_nsec
 

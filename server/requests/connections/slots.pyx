@@ -7,6 +7,7 @@ from libc.string cimport memset, strlen
 from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.resp.dispatch cimport Command, Family
 from everwrite.server.requests.connections.connection cimport (
+    FLAG_CALL_WRITES,
     KEPT_BUFFER_BYTES,
     OUTPUT_SOFT_BYTES_MAX,
     Connection,
@@ -53,7 +54,7 @@ cdef Slot* new_slot(
         slot.protocol = c.protocol
         slot.flags = c.flags
         slot.partition = partition
-        slot.writes = command.family == Family.FAMILY_WRITE or command.creates
+        slot.writes = command.family == Family.FAMILY_WRITE or command.creates or c.flags & FLAG_CALL_WRITES != 0
         slot.once = command.run == run_once
         buffer_init(&slot.reply)
     return slot

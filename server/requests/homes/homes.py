@@ -26,8 +26,6 @@ from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import database_of
 from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
-from everwrite.server.commands.handlers.command_table import keys_of, row_of
-from everwrite.server.commands.resp.resp import RespParser
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import beat_after
 from everwrite.server.replication.protocol.reports import origin_names
@@ -42,7 +40,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
 
-__all__ = ["Homes"]
+__all__ = ["Homes", "not_shown"]
 
 # Of the time that is left, what the home region gets: it can say more than that it hasn't answered.
 THERE_PART: Final = 0.9
@@ -99,6 +97,7 @@ class Homes:
         self.writes: Counter[str] = Counter()
         self.round_trips: Counter[str] = Counter()
         self.seconds: defaultdict[str, float] = defaultdict(float)
+        self._stopped: tuple[int, dict[str, dict[int, int]]] = 0, {}  # the final `log_positions` of a drain, by node
         self._store = store
         self._arrivals = arrivals
         self._coordination = coordination
@@ -186,39 +185,31 @@ class Homes:
         """Whether this region forwards all writes, including those of keys that it has written itself."""
         return self.table.drain_of(self._region) is not None
 
-    def follows_log(self, words: Sequence[bytes]) -> bool:
-        """Whether a forwarded command may use writes of this region to keys that it does not declare."""
-        if not self.is_drained() and all(map(self.table.has_database_home, keys_of(words))):
-            return False
-        commands: Sequence[Sequence[bytes]] = [words]
-        if words[0].lower() == b"ew.exec":
-            with suppress(EverwriteError):  # the home reports it
-                commands = RespParser().feed(words[2])
-        return any(row is not None and "routed" in row.flags for row in map(row_of, commands))
+    def is_home(self, key: bytes) -> bool:
+        """Whether this region is the home of a key's bucket or database, so that no other one writes it."""
+        homes = [
+            (len(move.prefix), move.region, here) for move, here in self.table.moves() if key.startswith(move.prefix)
+        ]
+        return bool(homes) and max(homes)[1:] == (self._region, True)
 
     async def log_positions(self, nodes: Collection[str], seconds: float) -> dict[int, int]:
         """Positions that cover the clients' writes at these nodes of this region. Raises `Unavailable`."""
-        own = self._coordination.node
-        found = {self._store.origin: self._store.last_timestamp} if own in nodes else {}
-        if others := sorted({*nodes} - {own}):
+        own, drain = self._coordination.node, self.table.drain_of(self._region)
+        # A drained node's log grows only by housekeeping: this one's from now on, all others' after `MOVE_SECONDS`.
+        stopped = drain.epoch + (int(MOVE_SECONDS * 1000) << 16) if drain is not None else 1 << 64
+        if drain is None or self._stopped[0] != stopped:
+            self._stopped = stopped, {own: {self._store.origin: self._store.last_timestamp}}
+        known = self._stopped[1] if self._store.wall_ms() << 16 > stopped else dict(self._stopped[1])
+        if others := sorted({*nodes} - known.keys()):
             request = Request(self._remote.ask, POSITIONS, self._region.encode(), _POSITIONS.decode, seconds)
             replies, names = await call_peers(request, everybody(others)), origin_names(self._store)
             if replies.failures:
                 raise _refused(f"{min(replies.failures)} does not answer")
             for node, applied in replies.answers.items():
-                found |= {origin: at for origin, at in applied.items() if names.get(origin) == (self._region, node)}
-        if (drain := self.table.drain_of(self._region)) is not None:
-            # The later entries of these logs are only housekeeping.
-            stopped = drain.epoch + (int(MOVE_SECONDS * 1000) << 16)
-            found = {origin: min(at, stopped) for origin, at in found.items()}
-        return found
-
-    async def reaches(self, positions: Mapping[int, int], seconds: float) -> bool:
-        """Whether this node applies another region's `log_positions` in time."""
-        with trio.move_on_after(seconds):
-            await self._arrivals.reach(positions)
-            return True
-        return False
+                known[node] = {
+                    origin: at for origin, at in applied.items() if names.get(origin) == (self._region, node)
+                }
+        return {origin: min(at, stopped) for node in nodes for origin, at in known[node].items()}
 
     def question(self, keys: Sequence[bytes]) -> bytes:
         """What goes with a request to another region: about what is here of the keys that it writes."""
@@ -253,12 +244,7 @@ class Homes:
             if level is Level.ONE:
                 return
             received = error.received if isinstance(error, ReadTimeout) else error.alive
-            raise WriteTimeout(
-                "written in the home region of the key, but too few local replicas acknowledged it in time: others "
-                "may read the old value here until it has replicated "
-                f"(received {received}, required {error.required})",
-                received=received, required=error.required,
-            ) from None  # fmt: skip
+            raise not_shown(received, error.required) from None
 
     async def write(self, keys: Sequence[bytes], kind: int, request: bytes, level: Level, seconds: float) -> bytes:
         """Have a request carried out in the home region of the keys that it writes; the answer.
@@ -545,6 +531,15 @@ class Homes:
             why = replies.failures[node].refused or "can't be reached"
             raise _refused(f"{node} {why}")
         return msgspec.msgpack.encode(merge(applied, *replies.answers.values()))
+
+
+def not_shown(received: int, required: int) -> WriteTimeout:
+    """The error for a write of the home region that this region cannot show in time."""
+    return WriteTimeout(
+        "written in the home region of the key, but too few local replicas acknowledged it in time: others may read "
+        f"the old value here until it has replicated (received {received}, required {required})",
+        received=received, required=required,
+    )  # fmt: skip
 
 
 def _refused(why: str) -> Unavailable:

@@ -22,19 +22,20 @@ cdef class CommandLinks:
     """`carrier` is a `Transport`, `name_of` gives a member's name by its number, `other(effect)` gets what is not ours.
 
     `serving` says by token where replies go: to a callable of (replies, more, refused, wrote_at), or to the request
-    (connection, number) of another node. `forwarded` counts the commands that were sent, by node.
+    (connection, number) of another node. `forwarded` counts the commands that were sent, by node. `calls` has, by
+    token, what sends a call that the reactor routes: a callable of (batch number, node).
     """
 
-    cdef readonly dict serving, forwarded
+    cdef readonly dict serving, forwarded, calls
     cdef object _frontend, _carrier, _name_of, _other
     cdef uint64_t _tokens
     cdef readonly uint64_t request_base     # a batch's number plus this is its id in the region
 
     def __init__(self, frontend, carrier, name_of, other):
-        self.serving, self.forwarded = {}, {}
+        self.serving, self.forwarded, self.calls = {}, {}, {}
         self.request_base = secrets.randbits(62)
         self._frontend, self._carrier, self._name_of, self._other = frontend, carrier, name_of, other
-        frontend.set_forwarding(self._send_batch, self._served)
+        frontend.set_forwarding(self._send_batch, self._served, self._send_call)
 
     cpdef uint64_t next_token(self) noexcept:
         """A token for `Frontend.serve_forward`."""
@@ -74,6 +75,12 @@ cdef class CommandLinks:
             self._carrier.answer((<tuple>target)[0], (<tuple>target)[1], replies, more, refused)
         else:
             target(replies, more, refused, wrote_at)
+
+    def _send_call(self, number, member, token):
+        if token in self.calls:
+            self.calls[token](number, self._name_of(member))
+        else:
+            self._frontend.forwarded(number, b"-ERR the call was cancelled\r\n")
 
     def _send_batch(self, number, member, level, protocol, int64_t timeout_ns, count, text, flags, tenure=0):
         cdef int64_t timeout_ms = max(1, min(86_400_000, timeout_ns // 1_000_000))

@@ -338,16 +338,11 @@ class Coordination:
         others = zip(region.members[1:], region.alive[1:], strict=True)
         return [name for name, living in others if living and (ring is None or name in ring.data_nodes())]
 
-    def coordinators_of(self, key: bytes, level: Level = Level.ONE) -> list[str]:
-        """The nodes that answer for a key at a level and can be reached, in the order of preference.
-
-        Above ONE that is the leader. While none is known they are the replicas, which refuse until one is elected.
-        """
+    def coordinators_of(self, key: bytes) -> list[str]:
+        """The replicas that answer for a key and can be reached, in the order of preference."""
         ring = self._ring
         if ring is None:
             return []
-        if level is not Level.ONE and (leader := self.leadership.leader_of(self.partition_of(key))) is not None:
-            return [leader]
         living = {name for name, living in zip(self.region.members, self.region.alive, strict=True) if living}
         return [
             name

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import trio
 
 from everwrite.server.replication.protocol.effects import LeadersChanged
+from everwrite.server.requests.connections.connection import get_monotonic_ns
 
 if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
@@ -30,7 +30,7 @@ class Leadership:
         """Take an effect of the lease machine."""
         before, self.shown = self.shown, shown
         # In this order a pause between the two readings shortens the lease.
-        until_ns = time.monotonic_ns() + int((shown.until - trio.current_time()) * 1e9)
+        until_ns = get_monotonic_ns() + int((shown.until - trio.current_time()) * 1e9)
         if _roles(shown) != _roles(before) or shown.tenures != before.tenures:
             self.on_roles(shown.tenures)
             self.place(self._members)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import trio
 from msgspec.structs import replace
@@ -19,21 +19,21 @@ from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.messages import Forward
-from everwrite.server.replication.protocol.request_flags import BLOCKING, CONTEXT
+from everwrite.server.replication.protocol.request_flags import BLOCKING, CALL, CALL_WRITES, CONTEXT
 from everwrite.server.replication.protocol.request_kinds import ACCEPTOR, COMMANDS, HOLD, REGION, SERIAL, WITH_STATES
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.watchdog import Watchdog
 from everwrite.server.requests.quorum.command_links import CommandLinks
+from everwrite.server.requests.quorum.error_replies import exception_of
 from everwrite.server.requests.quorum.node_choice import NodeChoice
 from everwrite.server.requests.quorum.pending_calls import FIRST_CALL, PendingCalls
-from everwrite.server.requests.quorum.rpc import Outcome, Request, Server, call_one
+from everwrite.server.requests.quorum.rpc import Outcome, Server, no_answer, not_done, seconds_until
 
 if TYPE_CHECKING:
     from everwrite.server.replication.leadership.commit_gate import Awaited
-    from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.reactor.frontend import Frontend
 
-__all__ = ["Remote", "ask_for_key", "request_in", "request_of"]
+__all__ = ["Remote", "request_in", "request_of"]
 
 logger = logging.getLogger("everwrite.forward")
 
@@ -41,6 +41,7 @@ logger = logging.getLogger("everwrite.forward")
 TARGETS_PART: Final = 0.9
 # Requests with key states.
 _PUSHES: Final = frozenset((REGION, HOLD, SERIAL, ACCEPTOR))
+_ENDED: Final = b"+OK\r\n"
 _NO_MEMORY: Final = b"-ERR the node's memory for requests is used up; try again later\r\n"
 
 # Gets the replies of a virtual connection, whether it was refused, and the members that ran its writes.
@@ -167,6 +168,38 @@ class Remote:
         await over.wait()
         return found[0]
 
+    async def route(
+        self, key: bytes, kind: int, payload: bytes, *, writes: bool, seconds: float, level: Level = Level.ONE
+    ) -> bytes:
+        """Call the node that runs commands on a key at a level. The reactor routes, parks and retries it like these.
+
+        Raises `Unavailable` (nothing was done), `ReadTimeout`, or `WriteTimeout` if a write may have been executed.
+        """
+        deadline, token = trio.current_time() + seconds, self._commands.next_token()
+        outcomes: list[Outcome] = []
+
+        def ended(batch: int, outcome: Outcome) -> None:
+            outcomes.append(outcome)
+            if outcome.data is not None or (outcome.sent and (writes or trio.current_time() >= deadline)):
+                self._frontend.forwarded(batch, _ENDED)
+            else:
+                self._frontend.forward_lost(batch, sent=False)
+
+        def send(batch: int, node: str) -> None:
+            self.call(node, kind, payload, seconds_until(deadline), partial(ended, batch))
+
+        self._commands.calls[token] = send
+        try:
+            text, flags = request_of([b"EXISTS", key]), CALL | writes * CALL_WRITES
+            reply, _ = await self.run_pipeline(text, level, 2, seconds, token=token, flags=flags, roams=True)
+        finally:
+            del self._commands.calls[token]
+        if data := next((each.data for each in outcomes if each.data), None):
+            return data
+        if outcomes and outcomes[-1].refused and reply.startswith(b"-UNAVAILABLE"):
+            raise not_done(outcomes[-1].refused)
+        raise exception_of(reply[1:].decode().rstrip()) if reply[:1] == b"-" else no_answer(writes=writes)
+
     def run_commands(
         self,
         text: bytes,
@@ -186,7 +219,7 @@ class Remote:
             done(replies, wrote_at)
 
         # The caller waits for the replies however long they take, so no write can come too late.
-        self._run(text, level, protocol, seconds, finish, flags, roams=True, expires=False)
+        self._run(text, level, protocol, seconds, finish, flags=flags, roams=True, bypass=True)
 
     def submit(
         self, text: bytes, level: int, seconds: float, done: Callable[[bytes], object], *, cached: bool = False
@@ -195,86 +228,51 @@ class Remote:
 
         With `cached` it runs at its default level instead of `level`, and the cache may answer it.
         """
-        token, pieces = self._commands.next_token(), []
-
-        def take(replies: bytes, more: bool, _refused: str, _wrote_at: int) -> None:
-            pieces.append(replies)
-            if not more:
-                done(b"".join(pieces))
-
-        timeout_ns = int(seconds * 1e9)
-        if self._frontend.serve_forward(
-            token, 0 if cached else level, 3, timeout_ns, text, roams=True, bypass=not cached
-        ):
-            self._serving[token] = take
-        else:
-            done(_NO_MEMORY)
+        level = 0 if cached else level
+        self._run(text, level, 3, seconds, lambda replies, *_: done(replies), roams=True, bypass=not cached)
 
     async def run_anywhere(self, text: bytes, level: int, protocol: int, seconds: float, *, flags: int = 0) -> bytes:
         """As `run_commands`, but returns the replies."""
-        return await self._run_and_wait(text, level, protocol, seconds, flags, roams=True) or b""
+        return await self.run_here(text, level, protocol, seconds, flags=flags, roams=True) or b""
 
-    async def run_here(
-        self, text: bytes, level: int, protocol: int, seconds: float, *, flags: int = 0, user: bytes = b""
-    ) -> bytes | None:
-        """Run commands as a client of this node does, but only here; the replies. None: another node has to."""
-        return await self._run_and_wait(text, level, protocol, seconds, flags, roams=False, user=user)
+    async def run_here(self, text: bytes, level: int, protocol: int, seconds: float, **options: Any) -> bytes | None:
+        """As `run_pipeline`, but returns the replies, or None if another node has to run the commands."""
+        replies, refused = await self.run_pipeline(text, level, protocol, seconds, **options)
+        return None if refused else replies
 
     async def run_pipeline(
-        self, text: bytes, level: int, protocol: int, seconds: float, *, user: bytes
+        self, text: bytes, level: int, protocol: int, seconds: float, *, roams: bool = False, **options: Any
     ) -> tuple[bytes, bool]:
-        """As `run_here`, for several commands: the replies, and whether those without one were refused."""
-        send, receive = trio.open_memory_channel[tuple[bytes, bool]](1)
+        """Run commands as a client of this node does, by default only here. `options`: see `Frontend.serve_forward`.
 
-        def done(replies: bytes, refused: bool, _wrote_at: int) -> None:
-            send.send_nowait((replies, refused))
-
-        self._run(text, level, protocol, seconds, done, 0, roams=False, user=user)
-        self._frontend.serve()
-        return await receive.receive()
-
-    async def _run_and_wait(
-        self, text: bytes, level: int, protocol: int, seconds: float, flags: int, *, roams: bool, user: bytes = b""
-    ) -> bytes | None:
+        Returns the replies, and whether the commands without one were refused.
+        """
         over = trio.Event()
-        found: list[bytes | None] = []
+        found: list[tuple[bytes, bool]] = []
 
         def done(replies: bytes, refused: bool, _wrote_at: int) -> None:
-            found.append(None if refused else replies)
+            found.append((replies, refused))
             over.set()
 
-        self._run(text, level, protocol, seconds, done, flags, roams=roams, user=user)
+        self._run(text, level, protocol, seconds, done, roams=roams, bypass=roams, expires=True, **options)
         self._frontend.serve()
         await over.wait()
         return found[0]
 
     def _run(
-        self,
-        text: bytes,
-        level: int,
-        protocol: int,
-        seconds: float,
-        done: _Done,
-        flags: int,
-        *,
-        roams: bool,
-        user: bytes = b"",
-        expires: bool = True,
+        self, text: bytes, level: int, protocol: int, seconds: float, done: _Done, token: int = 0, **options: Any
     ) -> None:
-        pieces: list[bytes] = []
+        token, pieces = token or self._commands.next_token(), []
 
         def take(replies: bytes, more: bool, refused: str, wrote_at: int) -> None:
             pieces.append(replies)
             if not more:
                 done(b"".join(pieces), bool(refused), wrote_at)
 
-        token = self._commands.next_token()
-        self._serving[token] = take
-        timeout_ns = max(1, int(seconds * 1e9))  # 0 would be the default
-        if not self._frontend.serve_forward(
-            token, level, protocol, timeout_ns, text, roams=roams, bypass=roams, flags=flags, user=user, expires=expires
-        ):
-            del self._serving[token]
+        # A timeout of 0 would be the default.
+        if self._frontend.serve_forward(token, level, protocol, max(1, int(seconds * 1e9)), text, **options):
+            self._serving[token] = take
+        else:
             done(_NO_MEMORY, False, 0)
 
     # -- what comes from links --------------------------------------------------------------------
@@ -334,28 +332,6 @@ class Remote:
             awaited = self.commits.exported(arrived_at) if forward.kind in WITH_STATES else None
             if await self.commits.committed(awaited, seconds):
                 reply.data = data
-
-
-async def ask_for_key(
-    coordination: Coordination,
-    remote: Remote,
-    key: bytes,
-    kind: int,
-    payload: bytes,
-    *,
-    writes: bool,
-    seconds: float,
-    level: Level = Level.ONE,
-) -> bytes:
-    """Have a coordinator of the key in this region execute a request. Raises what `call_one` raises."""
-    try:
-        return await call_one(
-            Request(remote.ask, kind, payload, bytes), lambda: coordination.coordinators_of(key, level),
-            writes=writes, seconds=seconds, lacking="no node that serves the key can be reached",
-        )  # fmt: skip
-    finally:
-        if writes:
-            coordination.wrote(key)
 
 
 def request_of(words: Sequence[bytes]) -> bytes:

@@ -33,6 +33,8 @@ __all__ = [
     "call_peers",
     "everybody",
     "no_answer",
+    "not_done",
+    "seconds_until",
 ]
 
 # Pause before nodes that failed are called again: rings and leaders change.
@@ -293,7 +295,17 @@ async def call_one(
     if replies.maybe_executed and (writes or trio.current_time() >= deadline):
         raise no_answer(writes=writes)
     reason = next((each.refused for each in reversed(replies.failures.values()) if each.refused), lacking)
-    raise Unavailable(f"{reason}; nothing was done: try again (required 1, alive 0)", required=1, alive=0)
+    raise not_done(reason)
+
+
+def seconds_until(deadline: float) -> float:
+    """The time that is left until a deadline in trio time; never 0, which would mean a default timeout."""
+    return max(0.001, deadline - trio.current_time())
+
+
+def not_done(reason: str) -> Unavailable:
+    """The error for a request that had no effect."""
+    return Unavailable(f"{reason}; nothing was done: try again (required 1, alive 0)", required=1, alive=0)
 
 
 def no_answer(*, writes: bool) -> ReadTimeout | WriteTimeout:

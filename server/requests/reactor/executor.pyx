@@ -22,9 +22,9 @@ from everwrite.server.commands.resp.resp cimport (
 )
 from everwrite.server.requests.connections.access cimport anonymous_excess, judge_command
 from everwrite.server.requests.connections.connection cimport (
-    AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX, Connection,
-    ConnectionState, Muting, Pausing, buffer_reset, connection_stamp, has_sequel, input_drop, input_waiting, is_skipped,
-    monotonic_ns, must_wait, output_waiting, unix_ns,
+    AWAITS_ATTEMPT, AWAITS_NOTHING, FLAG_ASK, FLAG_CALL, FLAG_RECORD_READS, KEPT_BUFFER_BYTES, OUTPUT_SOFT_BYTES_MAX,
+    Connection, ConnectionState, Muting, Pausing, buffer_reset, connection_stamp, has_sequel, input_drop, input_waiting,
+    is_skipped, monotonic_ns, must_wait, output_waiting, unix_ns,
 )
 from everwrite.server.requests.connections.connections cimport REPLY_BYTES_MIN
 from everwrite.server.requests.connections.context cimport adopt_context, carries_contexts, put_vector, strip_context
@@ -391,6 +391,9 @@ cdef class Executor:
             self.break_off(c, b"ERR the context of a forwarded command is malformed")
             return 0
         command = command_of(c.parser.args, c.parser.count)
+        if c.flags & FLAG_CALL and is_data_command(command, &c.parser):
+            self._forward(c, command, text)
+            return text.size
         if c.in_session and c.spans.size and not carries_contexts(c) and (
             self.quorums.sharded or not is_data_command(command, &c.parser)
         ):

@@ -106,7 +106,8 @@ cdef class Frontend:
     cdef uint64_t ticks
     cdef Alarm alarm
     cdef Source alarm_source
-    cdef int64_t alarm_ns, expire_ns    # monotonic; 0: not set
+    cdef readonly int64_t alarm_ns      # monotonic; 0: not set
+    cdef int64_t expire_ns
 
     def __cinit__(self, Store store not None, handler, *, clients_max=10000, buffer_bytes_max=1 << 30):
         self.quorums = Quorums()
@@ -406,9 +407,9 @@ cdef class Frontend:
         self.executor.resolves = resolves
 
     def use_undeclared(self, key):
-        """Whether the handler that is running at the leader may rely on a stored key that its command does not name.
+        """Whether the handler that is running may rely on a stored key that its command does not name.
 
-        If not, it has to abort. The key is then read from a quorum, and the command starts again.
+        If not, it has to abort. The key is then fetched, and the command starts again.
         """
         return self.executor.script_scope.use_undeclared(key)
 
@@ -566,6 +567,11 @@ cdef class Frontend:
         if self.executor.reply_log is not None:
             self.forwarder.exchange.tenures, self.leaders.tenure = tenures, tenures.get(0, (0, 0))[1]
 
+    @property
+    def syncer(self):
+        """The `Syncer` whose commits release held replies; None unless the durability is `always`."""
+        return self.replies.syncer
+
     def awaits_sync(self, timestamp):
         """Whether a reply may still be waiting for this node's fsync of its writes up to `timestamp`."""
         return self.replies.synced < min(timestamp, self.replies.sync_wanted)
@@ -600,13 +606,14 @@ cdef class Frontend:
 
     # -- forwarding
 
-    def set_forwarding(self, send_batch, on_served):
+    def set_forwarding(self, send_batch, on_served, send_call=None):
         """Say who carries batches, and who is told what other nodes' batches were answered.
 
         `send_batch(number, member, level, protocol, timeout_ns, count, text, flags)` sends a batch to the member of
         that number; later `forwarded` and at last `forwarded(..., more=False)`, or `forward_lost`, is called for it.
-        For `on_served` see `serve_forward`.
+        For `on_served` see `serve_forward`. A batch with the flag CALL goes to `send_call(number, member, token)`.
         """
+        self.forwarder.exchange.send_call = send_call
         self.forwarder.exchange.send_batch = self.blocking.send_batch = send_batch
         self.forwarder.exchange.on_served = self.blocking.on_served = on_served
 
@@ -672,7 +679,7 @@ cdef class Frontend:
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
-                      uint64_t request_id=0, uint64_t tenure=0):
+                      uint64_t request_id=0, uint64_t tenure=0, trace=None):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -684,6 +691,9 @@ cdef class Frontend:
         can be taken on now. A `tick` does the work: call it soon. The rules of `user` apply to commands inside these.
         With `expires`, `timeout_ns` limits the batch as a whole: writes that have not started by then fail. With a
         `request_id`, replies are recorded, and commands are refused in tenures that began after `tenure`.
+
+        `trace(key, writes)` is told of each undeclared key that a command uses; None stands for all keys. If it returns
+        False, the command is rolled back and refused.
         """
         if flags & FLAG_BLOCKING:
             self.blocking.serve(token, level, flags, text)
@@ -692,6 +702,9 @@ cdef class Frontend:
             return False
         if self.executor.reply_log is not None:
             self.connections.first.request_id, self.connections.first.tenure = request_id, tenure
+        if trace is not None:
+            self.connections.client_of(self.connections.first).trace = trace
+            self.connections.first.traced = True
         if expires and timeout_ns:
             self.connections.first.expires_ns = monotonic_ns() + timeout_ns
         if put_bytes(&self.connections.first.user, <const char*>user, len(user)) < 0:

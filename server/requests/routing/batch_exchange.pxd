@@ -21,7 +21,7 @@ cdef class BatchExchange:
     cdef Leaders leaders
     cdef Routes routes
     cdef Caching caching
-    cdef object send_batch
+    cdef object send_batch, send_call
     cdef object on_served
     cdef object on_orphaned
     cdef dict tenures                   # (origin, start) of each member's newest tenure

@@ -8,7 +8,7 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Parsed, ReplyScan, reply_scan
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_RECORD_READS, FLAG_RELAY, Connection, Slot, monotonic_ns,
+    FLAG_CALL, FLAG_RECORD_READS, FLAG_RELAY, Connection, Slot, monotonic_ns,
 )
 from everwrite.server.requests.connections.context cimport raise_to
 from everwrite.server.requests.connections.slots cimport answer, deliver, prefetch_slot
@@ -42,8 +42,8 @@ cdef inline bint _was_deposed(Slice reply, bint follows) noexcept nogil:
 
 
 cdef inline bint _may_grow(const Batch* batch) noexcept nogil:
-    """Whether a batch is worth holding back for more commands. Reads never wait."""
-    return not batch.reads and batch.member >= 0 and batch.count < GATHER_COMMANDS
+    """Whether a batch is worth holding back for more commands. Reads and calls never wait."""
+    return not batch.reads and batch.member >= 0 and batch.count < GATHER_COMMANDS and not batch.flags & FLAG_CALL
 
 
 cdef inline int64_t _held_until(const Batch* batch) noexcept nogil:
@@ -92,6 +92,8 @@ cdef class BatchExchange:
                 remote |= _may_grow(batch) and batch.member > 0
                 self._send(batch, now)
                 batch = self.queue.batches
+        if self.connections.served.size:
+            self.connections.wake_up()  # a batch has ended at once, and a virtual connection has its replies
         if departed and not held and self.routes.quorums.sharded:
             self.waves.depart(now, departed, self.connections.slots_waiting if remote else 0)
         return 0
@@ -116,6 +118,7 @@ cdef class BatchExchange:
             if (
                 before.state == BATCH_SENT and before.member == batch.member and before.writes
                 and before.level == batch.level and 0 < now - before.sent_ns < GATHER_NS
+                and not before.flags & FLAG_CALL
             ):
                 return True
             before = before.next
@@ -127,7 +130,6 @@ cdef class BatchExchange:
         cdef Connection* c
         if left <= 0:
             self.queue.expire_batch(batch, monotonic_ns())
-            self.connections.wake_up()  # to hand out the replies of virtual connections
             batch_unlink(&self.queue.batches, batch)
             self.queue.requeue(batch, False, False)
             return 0
@@ -136,6 +138,10 @@ cdef class BatchExchange:
         # The target gives up first: it can say more than that it hasn't answered.
         left = left - left // 10 if left > 1_000_000 else 1_000_000
         self.queue.counters.batches += 1
+        if flags & FLAG_CALL and batch.member != MEMBER_GONE:
+            c = batch.slots[0].connection
+            self.send_call(batch.number, batch.member, c.token if c != NULL else 0)
+            return 0
         if batch.member == 0:
             c = open_virtual(
                 self.connections, batch.number, batch.level, batch.protocol, flags, left, buffer_slice(&batch.text)

@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
 
-from everwrite.server.requests.connections.connection cimport Slot, monotonic_ns, slot_free
+from everwrite.server.requests.connections.connection cimport FLAG_CALL, Slot, monotonic_ns, slot_free
 from everwrite.util.coding cimport buffer_free, buffer_init, put_bytes
 
 cdef enum:
@@ -30,7 +30,7 @@ cdef Batch* batch_for(Batch** first, const Slot* slot, int member, size_t size) 
     while batch != NULL:
         if batch.state == state and (state == BATCH_PARKED or (
             batch.member == member and batch.level == slot.level and batch.protocol == slot.protocol
-            and batch.flags == slot.flags
+            and batch.flags == slot.flags and not slot.flags & FLAG_CALL
             # The target goes by the batch's deadline, and must not run a command after its own.
             and 0 <= slot.deadline_ns - batch.deadline_ns <= _tolerance_ns(batch)
             # One connection's commands stay together: at the target those of two batches may overtake each other.

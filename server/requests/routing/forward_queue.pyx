@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 from everwrite.server.commands.resp.dispatch cimport Command, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.resp.resp cimport Parsed, parser_free, parser_init, parser_next, parser_restart
 from everwrite.server.requests.connections.connection cimport (
-    FLAG_CONTEXT, Connection, Slot, input_prepend, monotonic_ns, slots_leave,
+    FLAG_CALL, FLAG_CONTEXT, Connection, Slot, input_prepend, monotonic_ns, slots_leave,
 )
 from everwrite.server.requests.connections.connections cimport Connections
 from everwrite.server.requests.connections.context cimport carries_contexts, put_command, strip_context
@@ -272,6 +272,8 @@ cdef class ForwardQueue:
         parser_restart(&self.rereader)
         if slot.in_doubt and target < TARGET_HERE:
             target = TARGET_LATER
+        if slot.flags & FLAG_CALL and target == TARGET_HERE and batch.member == 0:
+            target = TARGET_LATER   # this node has just refused it
         if target == TARGET_NO_QUORUM:
             self.reads.describe(REFUSAL_UNAVAILABLE, self.routes.lack, refusal)
             answer(self.connections, slot, refusal)

@@ -29,16 +29,19 @@ cdef class ScriptScope(KeyScope):
     cdef QuorumReads reads
     cdef KeySpread spread
     cdef list unfetched                 # the keys that have made it `stale`
+    cdef bint lacks                     # the connection's trace has made it `stale`
     cdef dict fetches                   # a `_Fetch` by connection id
 
     cdef inline void begin(self, const Connection* c) noexcept nogil:
         self.connection = c
-        self.stale = self.timed_out = False
+        self.stale = self.timed_out = self.lacks = False
 
-    # After a stale run, ask a quorum for the keys. False: the command's time is up, and its error reply stays.
+    # After a stale run, ask a quorum for the keys, or refuse the command so that the owner of its trace gets them.
+    # False: the command's time is up, and its error reply stays.
     cdef bint fetch(self, Connection* c, int level) noexcept with gil
 
     cdef bint _allows_all(self) noexcept nogil
+    cdef void _trace(self, const Slice* key, bint writes) noexcept with gil
     cdef bint _note_use(self, Slice key) noexcept with gil
     cdef object _current_fetch(self)
     cdef bint _shares_replicas(self, int partition, Slice declared) noexcept nogil

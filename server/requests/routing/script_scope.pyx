@@ -4,7 +4,7 @@ cimport cython
 
 from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, KeyWalk, keys_begin, keys_next
 from everwrite.server.commands.scripting.redis_library cimport KeyScope
-from everwrite.server.requests.connections.connection cimport Connection, monotonic_ns
+from everwrite.server.requests.connections.connection cimport Connection, ConnectionState, monotonic_ns
 from everwrite.server.requests.routing.key_spread cimport KeySpread
 from everwrite.server.requests.routing.leaders cimport ROLE_CATCHING_UP, ROLE_LEADER
 from everwrite.server.requests.routing.quorum_reads cimport QuorumReads
@@ -54,6 +54,7 @@ cdef class ScriptScope(KeyScope):
     cdef bint _allows_all(self) noexcept nogil:
         return not (
             self.quorums.sharded
+            or self.connection.traced
             or self.levels.home_count
             or self.levels.bucket_count
             or (self.call.leased and self.leaders.least_role < ROLE_LEADER)
@@ -87,15 +88,31 @@ cdef class ScriptScope(KeyScope):
             return OTHER_LEVEL
         if not shares_all or (self.call.leased and self.leaders.roles[partition] < ROLE_CATCHING_UP):
             return MOVING
+        if self.connection.traced:
+            self._trace(&key, writes)
         if self.call.leased and self.leaders.roles[partition] == ROLE_CATCHING_UP and not self._note_use(key):
             return b"OOM out of memory"
         return NULL
 
+    cdef void use_all(self) noexcept nogil:
+        if self.connection.traced:
+            self._trace(NULL, False)
+
+    cdef void _trace(self, const Slice* key, bint writes) noexcept with gil:
+        trace = self.reads.connections.client_of(<Connection*>self.connection).trace
+        if not trace(slice_bytes(key[0]) if key != NULL else None, writes):
+            self.stale = self.lacks = True
+
     def use_undeclared(self, bytes key not None):
         """See `Frontend.use_undeclared`."""
-        if self.leaders.roles[self.quorums.ring_partition(bytes_slice(key))] != ROLE_CATCHING_UP:
+        cdef Slice name = bytes_slice(key)
+        if name.size > KEY_BYTES_MAX:
             return True
-        return self._note_use(bytes_slice(key)) and not self.stale
+        if self.connection.traced:
+            self._trace(&name, False)
+        if self.call.leased and self.leaders.roles[self.quorums.ring_partition(name)] == ROLE_CATCHING_UP:
+            return self._note_use(name) and not self.stale
+        return not self.lacks
 
     cdef bint _note_use(self, Slice key) noexcept with gil:
         """Make the run stale unless the key was fetched. It goes on, to find further keys. False: out of memory."""
@@ -112,6 +129,9 @@ cdef class ScriptScope(KeyScope):
         return fetch if fetch is not None and fetch.command == (self.connection.commands, self.reads.restarts) else None
 
     cdef bint fetch(self, Connection* c, int level) noexcept with gil:
+        if self.lacks:
+            c.refused, c.credit, c.state = True, 0, ConnectionState.CONNECTION_CLOSING
+            return True
         now, fetch = monotonic_ns(), self._current_fetch()
         # The oldest come first.
         while self.fetches and next(iter(self.fetches.values())).deadline_ns < now:

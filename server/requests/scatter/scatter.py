@@ -1,25 +1,25 @@
-"""Commands about keys of several nodes: taken apart, run where the keys are, put together again.
+"""Commands that ask several nodes: listings, counts and WAIT.
 
-MSET, and DEL of several keys, are atomic on each node and not across them. A scan goes from node to node: each lists
-the partitions that it was asked for, so that replicas don't repeat each other's keys.
+A scan goes from node to node: each lists the partitions that it was asked for, so that no key comes twice.
 """
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from everwrite.server.commands.handlers.command_table import has_flag
 from everwrite.server.commands.resp.resp import Error, encode, reply_elements
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import WAIT
-from everwrite.server.requests.quorum.remote import request_in, request_of
+from everwrite.server.requests.quorum.remote import request_in
 from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.requests.scatter.scan_cursors import Scan, ScanCursors
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from everwrite.server.requests.reactor.frontend import Frontend
     from everwrite.server.requests.scatter.fresh_listings import FreshListings
 
-__all__ = ["Scatter", "failure_of"]
+__all__ = ["Scatter"]
 
 # Of a count: what a node walks over at a time, how many counts are under way, and how often one begins anew with
 # partitions that have moved.
@@ -91,15 +91,12 @@ class Scatter:
         self._counts_waiting: deque[Client] = deque()
         self._wait_here = wait
         self._wait_orphaned = wait_orphaned
-        # Where a key is written, if not here: see homes.py.
-        self.home_of: Callable[[bytes], str | None] = lambda _key: None
         # Takes DBSIZE, and where this node holds every key also SCAN and RANDOMKEY: see listings.py.
         self.list_here: Callable[[Client, list[bytes]], object] | None = None
         # The partitions that a client's listings cover, or None for all: see discovery/slot_map.py.
         self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
         remote.servers[WAIT] = self.wait
         self._commands: dict[bytes, Callable[[Client, list[bytes]], object]] = {
-            **dict.fromkeys(_PUT_TOGETHER, self._keyed),
             b"dbsize": self._dbsize,
             b"scan": self._scan,
             b"randomkey": self._randomkey,
@@ -110,7 +107,7 @@ class Scatter:
     def __call__(self, client: Client, args: list[bytes]) -> None:
         """Begin a command of a client; it is owed the reply from now on."""
         name = args[0].lower()
-        starts_listing = name in _LISTINGS and not b"".join(args[1:2]).strip(b"0")
+        starts_listing = has_flag(args, "listing") and not b"".join(args[1:2]).strip(b"0")
         if name == b"dbsize" and self._frontend.counts_by_scan(client.database):
             # No node has a count of one region's regional keys.
             self._dbsize(client, args)
@@ -125,52 +122,6 @@ class Scatter:
         """Take a listing back from `list_here`."""
         if not client.closed:
             self._commands[args[0].lower()](client, args)
-
-    # -- keys -------------------------------------------------------------------------------------
-
-    def take_apart(self, args: list[bytes], level: int) -> tuple[list[list[bytes]], Callable[[Sequence[bytes]], bytes]]:
-        """A command of several keys as one for each node that answers for some; and what makes one reply of theirs."""
-        if args[0].lower() not in _PUT_TOGETHER:
-            return [args], lambda replies: replies[0]
-        step, end = _step_of(args), _end_of(args)
-        groups = self._groups(args[1:end], step, level, writes=args[0].lower() in _WRITES)
-        parts = [
-            [args[0], *(word for at in group for word in args[1 + at * step : 1 + (at + 1) * step]), *args[end:]]
-            for group in groups
-        ]
-        return parts, partial(_PUT_TOGETHER[args[0].lower()], groups)
-
-    def _groups(self, arguments: Sequence[bytes], step: int, level: int, *, writes: bool) -> list[list[int]]:
-        """The places of the keys among them, by where each goes; of whom nobody can be reached, each by itself."""
-        keys = list(arguments[::step])
-        groups: dict[tuple[int, int, str | None], list[int]] = {}
-        for place, (key, target) in enumerate(zip(keys, self._frontend.targets(keys, level), strict=True)):
-            home = self.home_of(key) if writes else None
-            groups.setdefault((target, place if target < 0 else -1, home), []).append(place)
-        return list(groups.values())
-
-    def _keyed(self, client: Client, args: list[bytes]) -> None:
-        # One level for all parts: the strongest that a key asks for.
-        level = client.level or self._frontend.level_of_keys(args[1 : _end_of(args) : _step_of(args)])
-        if client.tracking and args[0].lower() not in _WRITES:
-            level = max(level, Level.LOCAL_QUORUM)  # invalidations come from the leader
-        parts, put_together = self.take_apart(args, level)
-        replies: list[bytes | None] = [None] * len(parts)
-        number = client.id
-        seconds = client.take_patience(self._timeout_seconds)
-        client.use_bypass()
-        writes = args[0].lower() in _WRITES
-
-        def done(index: int, reply: bytes, wrote_at: int) -> None:
-            replies[index] = reply
-            client.wrote_at |= wrote_at
-            found = [each for each in replies if each is not None]
-            if len(found) == len(parts):
-                failure = failure_of(found, writes=writes)
-                self._frontend.reply(number, put_together(found) if failure is None else failure)
-
-        for index, words in enumerate(parts):
-            self._remote.run_commands(request_of(words), level, client.protocol, seconds, partial(done, index))
 
     # -- other regions ----------------------------------------------------------------------------
 
@@ -460,66 +411,3 @@ def _scanned(reply: bytes) -> tuple[bytes, bytes]:
 def _unserved(reply: bytes) -> bytes:
     """The bitmap of the partitions that a node has refused to list."""
     return bytes.fromhex(reply.split()[-1].decode())
-
-
-def failure_of(replies: Sequence[bytes], *, writes: bool) -> bytes | None:
-    """The error of a command whose parts were answered so; None when all were carried out.
-
-    A write that was done in part is neither done nor undone, whatever its parts say of themselves.
-    """
-    failures = [reply for reply in replies if reply.startswith(b"-") or not reply]
-    if not failures:
-        return None
-    unknown = next((reply for reply in failures if reply.startswith(b"-WRITETIMEOUT ")), None)
-    if unknown is not None:
-        return unknown
-    if writes and (len(failures) < len(replies) or b"" in failures):
-        done = len(replies) - len(failures)
-        reason = next((reply[1:].decode("utf-8", "replace").strip() for reply in failures if reply), "no answer")
-        return encode(
-            Error(
-                "WRITETIMEOUT the command's keys are on several nodes, and not all of them applied it: try "
-                f"again (received {done}, required {len(replies)}); {reason[:200]}"
-            )
-        )
-    return failures[0] or encode(GONE)
-
-
-def _step_of(args: Sequence[bytes]) -> int:
-    return 2 if args[0].lower() == b"mset" else 1
-
-
-def _end_of(args: Sequence[bytes]) -> int:
-    """Where the arguments begin that every part of a command gets."""
-    return len(args) - (args[0].lower() == b"json.mget")
-
-
-Groups = Sequence[Sequence[int]]
-
-
-def _all_ok(_groups: Groups, _replies: Sequence[bytes]) -> bytes:
-    return b"+OK\r\n"
-
-
-def _sum(_groups: Groups, replies: Sequence[bytes]) -> bytes:
-    return encode(sum(int(reply[1:]) for reply in replies))
-
-
-def _in_order(groups: Groups, replies: Sequence[bytes]) -> bytes:
-    values: dict[int, bytes] = {}
-    for group, reply in zip(groups, replies, strict=True):
-        values.update(zip(group, reply_elements(reply), strict=True))
-    return b"*%d\r\n%s" % (len(values), b"".join(values[place] for place in range(len(values))))
-
-
-_LISTINGS: Final = (b"dbsize", b"scan", b"randomkey")
-_WRITES: Final = (b"mset", b"del", b"unlink")
-_PUT_TOGETHER: Final[dict[bytes, Callable[[Groups, Sequence[bytes]], bytes]]] = {
-    b"mget": _in_order,
-    b"json.mget": _in_order,
-    b"mset": _all_ok,
-    b"del": _sum,
-    b"unlink": _sum,
-    b"exists": _sum,
-    b"touch": _sum,
-}

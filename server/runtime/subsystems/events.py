@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from everwrite.server.replication.protocol import effects
-from everwrite.server.replication.replicator.transport import Transport
-from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.runtime.subsystems.messaging import Messaging
@@ -20,7 +18,6 @@ class Events:
     """Owns the change feed, and subscribes it and the earlier subsystems to the transport."""
 
     def __init__(self, node: Lifecycle, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing) -> None:
-        self._coordination, self._pubsub = routing.coordination, messaging.pubsub
         self.feed = Feed(
             core.store,
             core.membership,
@@ -33,23 +30,6 @@ class Events:
             timeout_seconds=core.config.request_timeout_ms / 1000,
         )
         messaging.transport.watch_log(messaging.arrivals, redis.frontend, messaging.pubsub, self.feed.source)
-        self._subscribe(messaging.transport, routing.remote)
+        routing.subscribe(messaging.transport)
+        messaging.transport.subscribe(effects.PubSubReceived, messaging.pubsub.received)
         redis.control.add(feed_commands(self.feed.subscriptions, redis.access))
-
-    def _subscribe(self, transport: Transport, remote: Remote) -> None:
-        subscribe, coordination = transport.subscribe, self._coordination
-        subscribe(effects.Acknowledged, coordination.members.acknowledged)
-        subscribe(effects.Answered, coordination.answered)
-        subscribe(effects.RegionChanged, coordination.region_changed)
-        subscribe(effects.RingChanged, coordination.ring_changed)
-        subscribe(effects.CachesChanged, coordination.cache_changed)
-        subscribe(effects.KeysChanged, coordination.cache_changed)
-        subscribe(effects.LeadersChanged, self._leaders_changed)
-        subscribe(effects.PubSubReceived, self._pubsub.received)
-        subscribe(effects.ForwardReceived, remote.handle)
-        subscribe(effects.ForwardAnswered, remote.handle)
-        subscribe(effects.ForwardLost, remote.handle)
-
-    def _leaders_changed(self, changed: effects.LeadersChanged) -> None:
-        self._coordination.leadership.changed(changed)
-        self._pubsub.leaders_changed(changed)

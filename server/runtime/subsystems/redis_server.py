@@ -18,12 +18,12 @@ from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.reports import known_stores
 from everwrite.server.requests.conflicts.journal import Journal
 from everwrite.server.requests.conflicts.resolvers import Resolvers
+from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.pubsub.service import PubSub
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.scatter.scatter import Scatter
-from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.lifecycle import Lifecycle
 from everwrite.server.services.admin.access import Access
@@ -76,7 +76,7 @@ class RedisServer:
         remote: Remote,
         ring: LocalRing,
         scatter: Scatter,
-        sessions: Sessions,
+        intake: Intake,
         policies: Policies,
         resolvers: Resolvers,
         journal: Journal,
@@ -85,7 +85,7 @@ class RedisServer:
         """Supply the services that commands use. Call it before the first command runs."""
         self.pubsub, self.wait_for_regions = pubsub, wait_for_regions
         self.coordination, self._remote, self.ring = coordination, remote, ring
-        self.scatter, self.sessions = scatter, sessions
+        self.scatter, self.intake = scatter, intake
         self.policies, self.resolvers, self.journal = policies, resolvers, journal
         self.health = health
 

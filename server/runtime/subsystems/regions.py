@@ -109,7 +109,7 @@ class Regions:
             self.homes, self.rights, remote, region=config.region, node=config.node, neighbours=core.other_nodes
         )
         self.control = LocalRegions(store, replicator, transport, self.convergence, self.homes, self.drains)
-        multi_node.scatter.home_of = routing.serial.home_of = self.homes.home_of
+        routing.serial.home_of = self.homes.home_of
         routing.serial.has_home = self.homes.has_own
         neighbours = coordination.living_neighbours
         self.configuration = self.control.configuration(config, partial(core.reachable, CONFIG), neighbours, remote)

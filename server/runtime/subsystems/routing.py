@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.rings.ring_host import LocalRing
+from everwrite.server.replication.protocol import effects
 from everwrite.server.replication.protocol.request_kinds import HOLD, REGION
 from everwrite.server.replication.replicator.commit_waits import CommitWaits
 from everwrite.server.replication.replicator.repair_pace import RepairPace
+from everwrite.server.replication.replicator.transport import Transport
 from everwrite.server.requests.quorum.coordinator import Coordination
 from everwrite.server.requests.quorum.global_quorum import GlobalQuorum
 from everwrite.server.requests.quorum.local_quorum import LocalReplicas
 from everwrite.server.requests.quorum.node_choice import NodeChoice
 from everwrite.server.requests.quorum.region_calls import Reach
-from everwrite.server.requests.quorum.remote import Remote, ask_for_key
+from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.quorum.reply_recovery import ReplyRecovery
 from everwrite.server.requests.quorum.serial import Serial
 from everwrite.server.runtime.subsystems.core import Core
@@ -28,7 +28,7 @@ class Routing:
     """Takes a request to the replicas that its consistency level needs."""
 
     def __init__(self, core: Core, redis: RedisServer, messaging: Messaging) -> None:
-        self._core, self._frontend = core, redis.frontend
+        self._core, self._frontend, self._pubsub = core, redis.frontend, messaging.pubsub
         config, store, replicator = core.config, core.store, core.replicator
         frontend, transport = redis.frontend, messaging.transport
         self.coordination = Coordination(
@@ -73,14 +73,13 @@ class Routing:
                 lambda: store.wall_ms() - config.max_clock_drift_ms,
             )
             self.coordination.leadership.on_roles = self.recovery.leaders_changed
-        pass_on = partial(ask_for_key, self.coordination, self.remote)
         tunnelled = transport.is_tunnelled
 
         def directly_reachable() -> dict[str, list[str]]:
             return {region: [] if tunnelled(region) else nodes for region, nodes in core.reachable().items()}
 
         arrive = messaging.arrivals.reach_transactions
-        reach = Reach(config.region, directly_reachable, self.remote.ask, pass_on, choice, tunnelled, arrive)
+        reach = Reach(config.region, directly_reachable, self.remote.ask, self.remote.route, choice, tunnelled, arrive)
         self.replicas = replicas = LocalReplicas(self.coordination, self.remote, config.request_timeout_ms / 1000)
         across = GlobalQuorum(
             store,
@@ -99,6 +98,24 @@ class Routing:
         )
         self.remote.servers.update({REGION: across.serve, HOLD: across.take, **serial.servers})
         self.coordination.across, self.coordination.serial, self.serial = across, serial, serial
+
+    def subscribe(self, transport: Transport) -> None:
+        """Take the replicator's effects from now on."""
+        subscribe, coordination = transport.subscribe, self.coordination
+        subscribe(effects.Acknowledged, coordination.members.acknowledged)
+        subscribe(effects.Answered, coordination.answered)
+        subscribe(effects.RegionChanged, coordination.region_changed)
+        subscribe(effects.RingChanged, coordination.ring_changed)
+        subscribe(effects.CachesChanged, coordination.cache_changed)
+        subscribe(effects.KeysChanged, coordination.cache_changed)
+        subscribe(effects.LeadersChanged, self._leaders_changed)
+        subscribe(effects.ForwardReceived, self.remote.handle)
+        subscribe(effects.ForwardAnswered, self.remote.handle)
+        subscribe(effects.ForwardLost, self.remote.handle)
+
+    def _leaders_changed(self, changed: effects.LeadersChanged) -> None:
+        self.coordination.leadership.changed(changed)
+        self._pubsub.leaders_changed(changed)
 
     def configure_admission(self) -> None:
         """Apply the settings of admission control and load shedding, and make repairs yield to clients."""

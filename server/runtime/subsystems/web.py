@@ -15,8 +15,8 @@ from everwrite.server.control.rings.pinning import Pinning
 from everwrite.server.replication.protocol.request_kinds import BACKUP
 from everwrite.server.requests.conflicts.lost_writes import LostWrites
 from everwrite.server.requests.conflicts.unsafe_sharing import UnsafeSharing
+from everwrite.server.requests.deferred.intake import Intake
 from everwrite.server.requests.scatter.key_pages import KeyPages
-from everwrite.server.requests.sessions.causal_sessions import Sessions
 from everwrite.server.runtime.subsystems.conflicts import Conflicts
 from everwrite.server.runtime.subsystems.core import Core
 from everwrite.server.runtime.subsystems.events import Events
@@ -63,7 +63,7 @@ class Web:
         regions: Regions,
         conflicts: Conflicts,
         failover: Failover,
-        sessions: Sessions,
+        intake: Intake,
         *,
         key_pages: KeyPages,
         budget: ClientBudget,
@@ -80,7 +80,7 @@ class Web:
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
         self.standby = regions.standby
         self.policies, self.journal = conflicts.policies, conflicts.journal
-        self.feed, self.health, self.sessions, self.lab = events.feed, failover.health, sessions, lab
+        self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab
 
         self.sharing = UnsafeSharing(
             store,

@@ -8,10 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from everwrite.errors import EverwriteError
-from everwrite.server.commands.handlers.command_table import keys_of, row_of
+from everwrite.server.commands.handlers.command_table import row_of
 from everwrite.server.commands.resp.arguments import LATER, OK, CommandError, shown, word
 from everwrite.server.commands.resp.resp import Error, Verbatim, encode
-from everwrite.server.common.settings.consistency import Level
 from everwrite.server.services.admin import command_info
 from everwrite.server.services.admin.client_commands import ClientCommands
 from everwrite.server.services.admin.client_pause import ClientPause
@@ -121,7 +120,7 @@ class Control:
         row = row_of(args)
         assert row is not None
         if row.run is not None and row.name not in self._commands:
-            (self.host.sessions if self._is_of_session(client, args) else self.host.scatter)(client, args)
+            (self.host.intake if row.keyed else self.host.scatter)(client, args)
             return None
         run = self._commands.get(row.name) or self._commands.get(word(args[0]))
         if row.name.endswith("|help") and row.name not in self._commands:
@@ -139,13 +138,6 @@ class Control:
         if self._diagnostics is not None:
             self._diagnostics.note_control(client, row, args, time.monotonic_ns() - began_ns, reply or b"")
         return reply
-
-    def _is_of_session(self, client: Client, args: list[bytes]) -> bool:
-        """Whether a command with keys goes with a token, has a level of regions, or writes another region's keys."""
-        keys = keys_of(args)
-        if not keys or client.across or client.positions is not None or self.host.sessions.home_of(args) is not None:
-            return bool(keys)
-        return not client.level and Level(self.host.frontend.level_of_keys(keys)).of_regions
 
     def info(self, args: list[bytes], client: Client | None = None) -> object:
         """The reply to INFO with these arguments, the first of which is its name."""

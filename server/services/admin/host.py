@@ -43,7 +43,7 @@ class Host(InfoHost, Protocol):
     def store(self) -> Database: ...
     @property
     def scatter(self) -> Callable[[Client, list[bytes]], None]:
-        """Takes a command about keys of several nodes apart; it answers later, by `frontend.reply`."""
+        """Takes a listing or WAIT that involves several nodes; it answers later, by `frontend.reply`."""
         ...
 
     @property
@@ -55,8 +55,8 @@ class Host(InfoHost, Protocol):
     @property
     def resolvers(self) -> Resolvers: ...
     @property
-    def sessions(self) -> Leveled:
-        """Takes the commands with keys of connections with a session, or at a level of regions."""
+    def intake(self) -> Leveled:
+        """Takes the commands with keys that the reactor defers."""
         ...
 
     def wait_for_regions(

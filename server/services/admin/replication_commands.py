@@ -97,7 +97,7 @@ class ReplicationCommands:
 
     def _compare_and_set(self, client: Client, args: list[bytes]) -> object:
         _, key, expected, value, *options = args
-        self.host.sessions(client, [b"SET", key, value, b"IFEQ", expected, *options], Level.SERIAL)
+        self.host.intake(client, [b"SET", key, value, b"IFEQ", expected, *options], Level.SERIAL)
         return LATER
 
     def _fresh(self, client: Client, args: list[bytes]) -> object:
@@ -118,7 +118,7 @@ class ReplicationCommands:
             if database_number(client.database) == 0 and any(map(database_of, keys_of(command))):
                 raise CommandError(RESERVED_KEY)
             command = with_stored_keys(command, self.host.frontend.key_map, client.database)
-        self.host.sessions(client, command, None, within_ms=int(limit))
+        self.host.intake(client, command, None, within_ms=int(limit))
         return LATER
 
     def _consistency(self, client: Client, args: list[bytes]) -> object:

@@ -21,7 +21,7 @@ from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.version import software_version
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import HEALTH, INSPECT, answers
-from everwrite.server.requests.quorum.remote import ask_for_key, request_of
+from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.quorum.rpc import InTurn, Outcome, call_peers, everybody
 from everwrite.server.services.inspection.cluster_status import TOO_OLD, NodeReport, RingSummary, links_of, summarize
 from everwrite.server.services.inspection.key_report import key_report
@@ -299,9 +299,7 @@ class Inspector:
         if query.passed_on:
             raise Unavailable("this node does not serve the key", required=1, alive=0)
         payload = msgspec.msgpack.encode(msgspec.structs.replace(query, passed_on=True))
-        return await ask_for_key(
-            node.coordination, node.remote, query.key, INSPECT, payload, writes=False, seconds=seconds
-        )
+        return await node.remote.route(query.key, INSPECT, payload, writes=False, seconds=seconds)
 
     async def _key_report(self, key: bytes, previews: Sequence[str], seconds: float) -> dict[str, Any]:
         node = self._node

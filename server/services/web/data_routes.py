@@ -56,7 +56,7 @@ JSON_BYTES_MAX: Final = 16 << 20
 BODIES_BYTES_MAX = 256 << 20
 
 
-class _Sessions(Commands, Protocol):
+class _Intake(Commands, Protocol):
     async def held_by(self, key: bytes, positions: Mapping[int, int]) -> dict[str, bool | None]: ...
 
 
@@ -64,7 +64,7 @@ class DataHost(DataNode, Protocol):
     """The part of a node that these routes use."""
 
     @property
-    def sessions(self) -> _Sessions: ...
+    def intake(self) -> _Intake: ...
     @property
     def policies(self) -> PoliciesHost: ...
     @property
@@ -119,10 +119,10 @@ def data_routes(node: DataHost) -> list[Route]:
         if node.legacy.is_needed(key, Level.ONE, writes=False, forwarded=USER_KEY not in request.scope):
             return response_of(await node.legacy.why(key))
         key = node.frontend.key_map.stored(0, key)
-        result = await node.sessions.execute([b"EW.EXPLAIN", key], Level.ONE, None)
+        result = await node.intake.execute([b"EW.EXPLAIN", key], Level.ONE, None)
         found = msgspec.msgpack.decode(decoded(result.reply))
         dot = found["visible"]
-        held_by = {} if dot is None else await node.sessions.held_by(key, {dot["origin"]: dot["timestamp"]})
+        held_by = {} if dot is None else await node.intake.held_by(key, {dot["origin"]: dot["timestamp"]})
         shown = presentable(found, node.origin_names())
         assert isinstance(shown, dict)
         return json_response(shown | {"policy": node.policies.policy_of(key).name, "held_by": held_by})
@@ -160,7 +160,7 @@ def _endpoint(node: DataNode, operation: Operation, bodies: _Bodies) -> Callable
         if step is FORWARD_WHOLE:
             step = await execution.forward_whole()
         while not isinstance(step, Reply):
-            result = await node.sessions.execute(
+            result = await node.intake.execute(
                 step,
                 execution.level,
                 execution.positions,

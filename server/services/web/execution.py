@@ -20,8 +20,8 @@ from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers.command_table import keys_of, row_of, with_stored_keys
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.token_keys import tokens_of
+from everwrite.server.requests.deferred.intake import Result
 from everwrite.server.requests.quorum.remote import request_of
-from everwrite.server.requests.sessions.causal_sessions import Result
 from everwrite.server.services.web import json_operations, type_operations, value_operations
 from everwrite.server.services.web.batch_operation import run_batch
 from everwrite.server.services.web.error_responses import bad_request, error_of, response_to
@@ -75,7 +75,7 @@ class Buckets(Protocol):
 
 
 class Commands(Protocol):
-    """The part of `causal_sessions.Sessions` that runs commands."""
+    """The part of `Intake` that runs commands."""
 
     async def execute(
         self,
@@ -112,7 +112,7 @@ class DataNode(Protocol):
     @property
     def store(self) -> Any: ...
     @property
-    def sessions(self) -> Commands: ...
+    def intake(self) -> Commands: ...
     @property
     def coordination(self) -> Buckets: ...
     @property
@@ -137,7 +137,7 @@ class Execution:
     """Steps through one request: `begin`, then `resume` with the reply to each command, until one gives a `Reply`.
 
     Attributes:
-        level, positions, within_ms, cached: How to run the next command; see `Sessions.execute`.
+        level, positions, within_ms, cached: How to run the next command; see `Intake.execute`.
     """
 
     __slots__ = (
@@ -207,7 +207,7 @@ class Execution:
         return self._step(reply)
 
     def resume_session(self, result: Result) -> Command | Reply:
-        """As `resume`, with what `Sessions.execute` returns."""
+        """As `resume`, with what `Intake.execute` returns."""
         self.positions, self._ages = result.positions, result.ages
         return self.resume(result.reply)
 

@@ -95,7 +95,7 @@ cdef class _Request:
 
     cdef bint submit(self, command) except -1:
         self.path.submitted = True
-        return self.path.node.sessions.submit(command, self.execution.level, self, cached=self.execution.cached)
+        return self.path.node.intake.submit(command, self.execution.level, self, cached=self.execution.cached)
 
 
 @cython.final
@@ -125,7 +125,7 @@ cdef class DataFastPath:
         self.users.clear()
         if self.submitted:
             self.submitted = False
-            self.node.sessions.flush()
+            self.node.intake.flush()
 
     def start(self, ParsedRequest request not None, bint certified, respond):
         """Begin a complete request, unless it needs the application; see `adapter.FastPath`."""

@@ -17,7 +17,6 @@ import trio
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import HTTP
-from everwrite.server.requests.quorum.remote import ask_for_key
 from everwrite.server.services.web.execution import TOKEN_HEADER
 from everwrite.server.services.web.text import Reply
 
@@ -88,7 +87,7 @@ class LegacyRequests:
         return writes and self._homes.home_of(key) is not None
 
     async def why(self, key: bytes) -> Reply:
-        """The answer of a replica to `why`. Raises what `ask_for_key` raises."""
+        """The answer of a replica to `why`. Raises what `Remote.route` raises."""
         return await self._ask_replica(_Request(key, "GET", _path_of(key) + b"/why", b""), Level.ONE)
 
     async def reinstate(
@@ -109,17 +108,15 @@ class LegacyRequests:
         return response.reply()
 
     async def _ask_replica(self, request: _Request, level: Level) -> Reply:
-        answer = await ask_for_key(
-            self._coordination, self._remote, request.key, HTTP, msgspec.msgpack.encode(request),
+        answer = await self._remote.route(
+            request.key, HTTP, msgspec.msgpack.encode(request),
             writes=request.method == "PUT", seconds=self._timeout_seconds, level=level.routed_as,
         )  # fmt: skip
         return msgspec.msgpack.decode(answer, type=_Response).reply()
 
     async def _pass_to_replica(self, payload: bytes, seconds: float) -> bytes:
         key = msgspec.msgpack.decode(payload, type=_Request).key
-        return await ask_for_key(
-            self._coordination, self._remote, key, HTTP, payload, writes=True, seconds=seconds, level=Level.LOCAL_QUORUM
-        )
+        return await self._remote.route(key, HTTP, payload, writes=True, seconds=seconds, level=Level.LOCAL_QUORUM)
 
 
 def _path_of(key: bytes) -> bytes:

@@ -67,6 +67,19 @@ def test_pipelined_scripts_see_undeclared_keys_through_any_node(regions: tuple[R
             assert pipeline.execute() == [node.name.encode()] * 2
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+def test_the_undeclared_writes_of_a_script_are_visible_with_its_reply(
+    regions: tuple[Region, Region], depth: int
+) -> None:
+    script = "return redis.call('SET', ARGV[1], string.rep('v', ARGV[2]))"
+    with regions[1].nodes[0].client() as client:
+        for size in (*range(1, 12), 70_000):
+            pipeline, key = client.pipeline(transaction=False), f"undeclared:{depth}:{size}"
+            for _ in range(depth):
+                pipeline.eval(script, 1, "orders:untouched", key, size)
+            assert pipeline.strlen(key).execute()[-1] == size
+
+
 def test_transactions_run_at_home_and_an_item_is_popped_once_worldwide(regions: tuple[Region, Region]) -> None:
     home, away = regions
     with ExitStack() as stack:

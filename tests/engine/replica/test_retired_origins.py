@@ -47,9 +47,7 @@ def after_crashes(count: int, peer: Database, *, stable: bool) -> Database:
 
 def session_positions(db: Database) -> dict[int, int]:
     unused: Any = SimpleNamespace(servers={})
-    sessions = Sessions(
-        db, unused, unused, unused, take_apart=unused, timeout_seconds=1, arrivals=unused, watermarks=unused
-    )
+    sessions = Sessions(db, unused, unused)
     return sessions.seen({}, [b"register"])
 
 

@@ -44,11 +44,7 @@ def test_what_a_peer_may_yet_send_of_a_node_that_has_left_is_not_passed_over() -
     peer = peers.settle(Identity("test", "us", "us-b"))
     rings = {"us": initial_ring("us", [RingNode("us-b")], 16, 1)}
     others: Any = SimpleNamespace(servers={})
-    sessions = Sessions(
-        here, others, others, others,
-        take_apart=others, timeout_seconds=1, arrivals=others, watermarks=others,
-        rings=lambda: rings, ahead=peers.ahead,
-    )  # fmt: skip
+    sessions = Sessions(here, others, others, lambda: rings, peers.ahead)
     peer.told(3 << 16, dict(gone.applied))
     assert gone.origin not in sessions.seen({}, [b"answer"]), "who has it isn't connected"
     peer.receiver = others

@@ -114,7 +114,7 @@ async def test_commands_of_sessions_are_refused_and_plain_ones_are_not(tmp_path:
     async with serving(tmp_path) as host:
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
-                busy = Busy(host.sessions._coordination.gate)
+                busy = Busy(host.intake._coordination.gate)
                 await busy.fill(nursery)
                 await trio.to_thread.run_sync(refused, host)
                 busy.empty()
@@ -328,8 +328,8 @@ async def test_a_write_that_its_client_has_given_up_replaces_no_newer_one(tmp_pa
             assert other.ask("SET", "k", "new") == b"+OK\r\n"
 
     async with serving(tmp_path) as host:
-        host.sessions._timeout_seconds = 60.0
-        gate = host.sessions._coordination.gate
+        host.intake._timeout_seconds = 60.0
+        gate = host.intake._coordination.gate
         await full(gate)
         peer = await trio.to_thread.run_sync(begin)
         await eventually_async(lambda: waits(gate))
@@ -356,7 +356,7 @@ async def test_a_deadline_is_for_one_command_and_counts_from_its_coming(
     given: list[float] = []
 
     async def reply_to(*asked: Any) -> bytes:
-        given.append(asked[-1])
+        given.append(asked[-1] - trio.current_time())
         return b"+OK\r\n"
 
     def refused_and_sent_again() -> None:
@@ -373,13 +373,13 @@ async def test_a_deadline_is_for_one_command_and_counts_from_its_coming(
 
     async with serving(tmp_path) as host:
         host_call = trio.from_thread.run_sync
-        monkeypatch.setattr(host.sessions, "_reply_to", reply_to)
-        gate = host.sessions._coordination.gate
+        monkeypatch.setattr(host.intake, "_reply_to", reply_to)
+        gate = host.intake._coordination.gate
         async with trio.open_nursery() as nursery:
             busy = Busy(gate)
             await busy.fill(nursery)
             await trio.to_thread.run_sync(refused_and_sent_again)
-            assert given.pop() <= host.sessions._timeout_seconds
+            assert given.pop() <= host.intake._timeout_seconds
             gate._admission._slow_at = -math.inf
             await full(gate)
             nursery.start_soon(trio.to_thread.run_sync, waited_for)
@@ -393,9 +393,9 @@ async def test_a_deadline_is_for_one_command_and_counts_from_its_coming(
 
 async def test_what_another_node_has_passed_on_waits_for_nobody(tmp_path: Path) -> None:
     async with serving(tmp_path) as host:
-        await full(host.sessions._coordination.gate)
+        await full(host.intake._coordination.gate)
         host.store[b"k"] = b"1"
-        await eventually_async(lambda: host.sessions._nursery)
+        await eventually_async(lambda: host.intake._nursery)
         with trio.fail_after(60):
-            reply = await host.sessions._remote.run_here(request("EW.CAS", "k", "1", "2"), Level.ONE, 2, 30.0)
+            reply = await host.intake._remote.run_here(request("EW.CAS", "k", "1", "2"), Level.ONE, 2, 30.0)
         assert reply == b"+OK\r\n"

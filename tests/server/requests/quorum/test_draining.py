@@ -16,7 +16,7 @@ from tests.support.serving import serving
 def test_own_commands_run_and_those_of_other_nodes_are_refused(tmp_path: Path) -> None:
     async def main() -> None:
         async with serving(tmp_path) as host:
-            remote, command = host.sessions._remote, request_of([b"INCR", b"n"])
+            remote, command = host.intake._remote, request_of([b"INCR", b"n"])
             assert await remote.run_here(command, 0, 2, 10.0) == b":1\r\n"
             host.frontend.drain()
             assert await remote.run_here(command, 0, 2, 10.0) == b":2\r\n"

@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 from everwrite.errors import TooLargeError, WriteTimeout
+from everwrite.server.requests.deferred import stages
 from everwrite.server.requests.quorum import global_quorum
-from everwrite.server.requests.sessions import causal_sessions
 from tests.simulation.global_world import World
 from tests.simulation.history_soak import check
 from tests.support.sampling import seed_range, sized
@@ -31,7 +31,7 @@ def test_registers_are_linearizable() -> None:
     ],
 )
 def test_only_what_overwrites_whatever_is_there_may_skip_asking(command: bytes, written: object) -> None:
-    assert causal_sessions._overwrites(command.split()) == written
+    assert stages._overwrites(command.split()) == written
 
 
 def test_what_is_too_large_to_travel_is_refused_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:

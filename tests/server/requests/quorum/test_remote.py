@@ -2,48 +2,85 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 import trio
+import trio.testing
 
 from everwrite.errors import EverwriteError, Unavailable, WriteTimeout
-from everwrite.server.replication.protocol.effects import ForwardLost, ForwardReceived
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.replication.protocol.effects import ForwardAnswered, ForwardLost, ForwardReceived
 from everwrite.server.replication.protocol.messages import Forward
 from everwrite.server.replication.protocol.request_kinds import HOME, OPERATE
 from everwrite.server.requests.quorum.region_calls import Reach
-from everwrite.server.requests.quorum.remote import ask_for_key
 from everwrite.server.requests.quorum.rpc import no_answer
 from everwrite.server.requests.quorum.serial import Serial
 from tests.simulation.global_world import run_in_virtual_time
+from tests.support.leased import Leased
 from tests.support.links import Links
+from tests.support.serving import ticking
 from tests.support.stores import open_store
 
 
-def links_that_break() -> Links:
+def links_that_break(frontend: Any = None) -> Links:
     """To nodes that are lost as soon as they have a request."""
-    return Links(lambda _node, forward: ForwardLost(forward.number, sent=True))
+    return Links(lambda _node, forward: ForwardLost(forward.number, sent=True), frontend)
 
 
-def test_an_operation_at_serial_that_was_passed_on_is_passed_on_once() -> None:
-    links = links_that_break()
-    coordination: Any = SimpleNamespace(
-        serves=lambda _key: False, coordinators_of=lambda *_: ["us-1", "us-2"], wrote=lambda _key: None,
-        partition_of=lambda _key: 0,
-    )  # fmt: skip
-    reach = Reach("us", dict, links.remote.ask, partial(ask_for_key, coordination, links.remote), links.remote.choice)
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Leased]:
+    with ticking(tmp_path) as host:
+        yield Leased(host)
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
+@pytest.mark.trio
+async def test_a_refused_call_is_parked_until_its_key_has_another_leader(node: Leased, cancelled: bool) -> None:
+    def reply(name: str, forward: Forward) -> ForwardAnswered:
+        refused = "deposed" * (name == "1")
+        return ForwardAnswered(0, SimpleNamespace(number=forward.number, replies=b"done", more=False, refused=refused))
+
+    async def call() -> None:
+        with scope:
+            answers.append(await links.remote.route(b"k", HOME, b"", writes=True, seconds=60, level=Level.LOCAL_QUORUM))
+
+    links, scope, answers = Links(reply, node.frontend), trio.CancelScope(), []
+    node.follow(1)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call)
+        await trio.testing.wait_all_tasks_blocked()
+        if cancelled:
+            scope.cancel()
+            await trio.testing.wait_all_tasks_blocked()
+        node.follow(2)
+        node.frontend.serve()
+    assert ({*links.asked}, answers) == (({"1"}, []) if cancelled else ({"1", "2"}, [b"done"]))
+    assert not node.frontend.waiting
+
+
+def test_an_operation_at_serial_that_was_passed_on_is_passed_on_once(node: Leased) -> None:
+    links = links_that_break(node.frontend)
+    node.follow(1)
+    coordination: Any = SimpleNamespace(serves=lambda _key: False, partition_of=lambda _key: 0)
+    reach = Reach(
+        "us", dict, links.remote.ask, partial(links.remote.route, level=Level.LOCAL_QUORUM), links.remote.choice
+    )
     serial = Serial(open_store(1), coordination, reach, joined=lambda: None, patience=1.0, drift_ms=0)
     increment = msgspec.msgpack.encode([b"k", [[[b"INCR", b"k"], 3, 1 << 62]], False])
 
     async def run() -> None:
+        trio.lowlevel.current_trio_token().run_sync_soon(node.frontend.serve)
         with pytest.raises(WriteTimeout):
-            await serial.servers[OPERATE](increment, 1.0)
+            await serial.servers[OPERATE](increment, 60.0)
 
     run_in_virtual_time(1, run)
-    assert links.asked == ["us-1"]
+    assert links.asked == ["1"]
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,6 @@ from typing import Any, cast
 import pytest
 import trio
 
-from everwrite import errors
-from everwrite.client.replies import Remedy, error_of
 from everwrite.server.commands.resp.resp import encode
 from everwrite.server.common.placement.ring import bitmap_of, partitions_in
 from everwrite.server.replication.protocol.request_kinds import COMMANDS, WAIT
@@ -21,7 +19,7 @@ from everwrite.server.requests.quorum.remote import Remote
 from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.requests.reactor.frontend import Frontend
 from everwrite.server.requests.scatter.scan_cursors import ScanCursors
-from everwrite.server.requests.scatter.scatter import ATTEMPTS_MAX, Scatter, failure_of
+from everwrite.server.requests.scatter.scatter import ATTEMPTS_MAX, Scatter
 
 PARTITIONS = 16
 
@@ -33,12 +31,7 @@ class FakeClient:
     level: int = 0
     wrote_at: int = 0
     closed: bool = False
-    tracking: bool = False
-    bypass: int = 0
     database: int = 0
-
-    def use_bypass(self) -> None:
-        self.bypass = 0
 
     def take_patience(self, usual: float) -> float:
         return usual
@@ -84,19 +77,11 @@ class Cluster:
         if not self.postpones:
             self.waiting.pop()()
 
-    def targets(self, keys: list[bytes], _level: int) -> list[int]:
-        return [key[0] - ord("a") for key in keys]
-
     def counts_by_scan(self, database: int) -> bool:
         return False
 
     def level_of_keys(self, keys: list[bytes]) -> int:
         return 2
-
-    def run_commands(
-        self, text: bytes, level: int, protocol: int, seconds: float, done: Callable[[bytes, int], Any]
-    ) -> None:
-        done(b":1\r\n", 1 << (text.split(b"\r\n")[4][0] - ord("a")))
 
     @property
     def servers(self) -> dict[int, object]:
@@ -158,13 +143,6 @@ def test_a_wait_counts_for_a_lost_leader_where_every_node_holds_every_key(
     cluster.holds_all_keys, cluster.living, cluster.answers = True, living, {("c", WAIT): [None]}
     run(scatter_of(cluster), b"wait", b"1", b"100", wrote_at=0b100)
     assert ([node for node, _, _ in cluster.calls], cluster.replies) == (asked, [b":1\r\n"])
-
-
-def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided(cluster: Cluster) -> None:
-    client = FakeClient(wrote_at=0b1000)
-    scatter_of(cluster)(cast(Client, client), [b"DEL", b"a1", b"c1", b"c2"])
-    assert cluster.replies == [b":2\r\n"]
-    assert client.wrote_at == 0b1101
 
 
 def tallied(cursor: int, number: int) -> bytes:
@@ -289,36 +267,6 @@ def test_a_scan_asks_each_node_before_it_gives_up(cluster: Cluster) -> None:
 def test_cursors_of_nobody_are_refused(cluster: Cluster, cursor: bytes, text: bytes) -> None:
     run(scatter_of(cluster), b"scan", cursor)
     assert cluster.replies[0].startswith(text)
-
-
-DONE, NOT, UNKNOWN = (
-    b"+OK\r\n",
-    b"-UNAVAILABLE nobody (required 2, alive 1)\r\n",
-    b"-WRITETIMEOUT late (received 1, required 2)\r\n",
-)
-
-
-@pytest.mark.parametrize(
-    ("replies", "writes", "reply"),
-    [
-        ([DONE, DONE], True, None),
-        ([NOT, NOT], True, NOT),
-        ([NOT, DONE], False, NOT),
-        ([DONE, UNKNOWN, NOT], True, UNKNOWN),
-        ([NOT, b""], False, NOT),
-    ],
-)
-def test_a_divided_command_fails_as_its_parts_do(replies: list[bytes], writes: bool, reply: bytes | None) -> None:
-    assert failure_of(replies, writes=writes) == reply
-
-
-@pytest.mark.parametrize("replies", [[DONE, NOT, DONE], [NOT, DONE, DONE], [DONE, b"", DONE]])
-def test_a_write_that_was_done_in_part_has_an_unknown_outcome(replies: list[bytes]) -> None:
-    failure = failure_of(replies, writes=True)
-    assert failure is not None
-    error, remedy = error_of(failure[1:].decode().strip())
-    assert isinstance(error, errors.WriteTimeout)
-    assert (error.received, error.required, error.outcome, remedy) == (2, 3, errors.Outcome.UNKNOWN, Remedy.NONE)
 
 
 def test_a_scan_gives_up_on_a_leader_that_keeps_refusing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,6 +20,7 @@ from everwrite.server.replication.protocol.request_kinds import FETCH
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.quorum.rpc import Outcome
 from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.fetches import Fetches
 from tests.support.stores import open_store
 
 NEAR = ["n1", "n2"]
@@ -41,12 +42,14 @@ class World:
         coordination: Any = SimpleNamespace(
             node="n0", coordinators_of=lambda key: ["n0", *NEAR], serves=lambda key: True
         )
-        nobody: Any = None
-        self.sessions = Sessions(
-            self.here, nobody, coordination, self.remote,
-            take_apart=nobody, timeout_seconds=SECONDS, arrivals=self.arrivals, watermarks=nobody,
-            regions=lambda: REGIONS, holders=self.holders,
+        fetches = Fetches(
+            self.here, coordination, self.remote, self.arrivals,
+            timeout_seconds=SECONDS, regions=lambda: REGIONS, holders=self.holders,
         )  # fmt: skip
+        self.sessions = Sessions(self.here, self.arrivals, fetches)
+
+    async def reach_for(self, positions: dict[int, int], keys: list[bytes]) -> None:
+        await self.sessions.reach(positions, keys, trio.current_time() + SECONDS)
 
     def holders(self, positions: Mapping[int, int]) -> list[str]:
         # What is here already needn't be known of others.
@@ -72,7 +75,7 @@ def run(play: Callable[[World, Database], Any]) -> None:
     async def main() -> None:
         world = World()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.sessions.run)
+            nursery.start_soon(world.sessions.fetches.run)
             await trio.testing.wait_all_tasks_blocked()
             await play(world, world.here)
             nursery.cancel_scope.cancel()
@@ -87,7 +90,7 @@ def test_who_is_known_to_have_it_is_asked_and_hardly_anybody_else() -> None:
         world.known, world.having = ["us/u2"], {"us/u2"}
         async with trio.open_nursery() as nursery:
             for _ in range(50):
-                nursery.start_soon(world.sessions.reach_for, positions, [b"k"])
+                nursery.start_soon(world.reach_for, positions, [b"k"])
         assert here.get(b"k") == b"v"
         assert world.asked == {"us/u2": 1, "n1": 1}
 
@@ -99,7 +102,7 @@ def test_all_others_are_asked_soon(holder: str) -> None:
     async def play(world: World, here: Database) -> None:
         world.having, world.silent = {holder}, {"n1", "eu/e1"}
         begun = trio.current_time()
-        await world.sessions.reach_for(world.write(b"k"), [b"k"])
+        await world.reach_for(world.write(b"k"), [b"k"])
         assert here.get(b"k") == b"v"
         assert trio.current_time() - begun < 0.2
         assert max(world.asked.values()) == 1
@@ -113,7 +116,7 @@ def test_what_nobody_has_is_asked_for_less_and_less_often() -> None:
 
         async def read() -> None:
             with pytest.raises(Behind):
-                await world.sessions.reach_for(positions, [b"k"])
+                await world.reach_for(positions, [b"k"])
 
         async with trio.open_nursery() as nursery:
             for _ in range(50):
@@ -132,7 +135,7 @@ def test_a_read_goes_on_when_the_log_brings_it_first() -> None:
     async def play(world: World, here: Database) -> None:
         positions = world.write(b"k")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(world.sessions.reach_for, positions, [b"k"])
+            nursery.start_soon(world.reach_for, positions, [b"k"])
             await trio.sleep(0.5)
             for batch in world.there.changes(here.applied):
                 here.apply(batch)
@@ -154,7 +157,7 @@ def test_what_cant_be_joined_is_fetched_from_somebody_else() -> None:
             return Outcome(msgspec.msgpack.encode([b"nonsense"])) if node == "eu/e1" else outcome
 
         world.remote.ask = lie
-        await world.sessions.reach_for(positions, [b"k"])
+        await world.reach_for(positions, [b"k"])
         assert here.get(b"k") == b"v"
 
     run(play)

@@ -74,7 +74,7 @@ def test_a_value_comes_back_as_it_was_put() -> None:
 
 def test_head_has_the_length_and_no_value() -> None:
     node = FakeNode()
-    node.sessions.data[b"a"] = b"12345"
+    node.intake.data[b"a"] = b"12345"
     status, headers, content = raw(node, "HEAD", "/v1/keys/a")
     assert (status, headers[b"content-length"], content) == (200, b"5", b"")
     assert raw(node, "HEAD", "/v1/keys/b")[0] == 404
@@ -87,7 +87,7 @@ def test_any_key_has_an_encoded_name(key: bytes, lower: bool) -> None:
     if lower:
         name = re.sub("%..", lambda match: match.group().lower(), name)
     assert call(node, "PUT", f"/v1/keys/{name}", b"v") == (204, None)
-    assert dict(node.sessions.data) == {key: b"v"}
+    assert dict(node.intake.data) == {key: b"v"}
 
 
 def test_a_key_may_look_like_a_route() -> None:
@@ -95,7 +95,7 @@ def test_a_key_may_look_like_a_route() -> None:
     for name, key in [("a%2Fwhy", b"a/why"), ("", b""), ("why", b"why"), ("%2e%2e", b".."), ("a+b", b"a+b")]:
         assert call(node, "PUT", f"/v1/keys/{name}", key) == (204, None)
         assert raw(node, "GET", f"/v1/keys/{name}")[2] == key
-        assert node.sessions.data[key] == key
+        assert node.intake.data[key] == key
 
 
 def test_missing_keys_are_not_found() -> None:
@@ -104,7 +104,7 @@ def test_missing_keys_are_not_found() -> None:
 
 def test_collections_are_refused_by_name() -> None:
     node = FakeNode()
-    node.sessions.data.set(b"a").add(b"member")
+    node.intake.data.set(b"a").add(b"member")
     status, answer = call(node, "GET", "/v1/keys/a")
     assert status == 409
     assert answer["error"]["code"] == "wrong_type"
@@ -114,17 +114,17 @@ def test_collections_are_refused_by_name() -> None:
 
 def test_delete_answers_the_same_whether_or_not_the_key_was_here() -> None:
     node = FakeNode()
-    node.sessions.data[b"a"] = b"1"
+    node.intake.data[b"a"] = b"1"
     assert call(node, "DELETE", "/v1/keys/a") == (204, None)
     assert call(node, "DELETE", "/v1/keys/a") == (204, None)
-    assert dict(node.sessions.data) == {}
+    assert dict(node.intake.data) == {}
 
 
 @pytest.mark.parametrize("ttl", ["1", "60", "0060", str(TTL_SECONDS_MAX)])
 def test_ttl_is_in_seconds(ttl: str) -> None:
     node = FakeNode()
     assert call(node, "PUT", f"/v1/keys/a?ttl={ttl}", b"v") == (204, None)
-    assert node.sessions.commands[0][0] == [b"SET", b"a", b"v", b"EX", b"%d" % int(ttl)]
+    assert node.intake.commands[0][0] == [b"SET", b"a", b"v", b"EX", b"%d" % int(ttl)]
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_a_wrong_ttl_writes_nothing(query: str) -> None:
     status, code, message = error(node, "PUT", f"/v1/keys/a?{query}", b"v")
     assert (status, code) == (400, "bad_request")
     assert "ttl" in message
-    assert node.sessions.commands == []
+    assert node.intake.commands == []
 
 
 @pytest.mark.parametrize(
@@ -148,23 +148,23 @@ def test_requests_become_commands_at_their_level(query: str, level: Level) -> No
     assert call(node, "PUT", target, b"v") == (204, None)
     assert raw(node, "GET", target)[2] == b"v"
     assert call(node, "DELETE", target) == (204, None)
-    assert node.sessions.commands == [([b"SET", b"a", b"v"], level), ([b"GET", b"a"], level), ([b"DEL", b"a"], level)]
+    assert node.intake.commands == [([b"SET", b"a", b"v"], level), ([b"GET", b"a"], level), ([b"DEL", b"a"], level)]
 
 
 def test_a_level_is_named_in_any_case_and_combines_with_a_ttl() -> None:
     node = FakeNode()
     assert call(node, "PUT", "/v1/keys/a?ttl=5&consistency=all", b"v") == (204, None)
-    assert node.sessions.commands == [([b"SET", b"a", b"v", b"EX", b"5"], Level.ALL)]
+    assert node.intake.commands == [([b"SET", b"a", b"v", b"EX", b"5"], Level.ALL)]
 
 
 @pytest.mark.parametrize("query", ["consistency=TWO", "consistency=", "consistency=ONE&consistency=ONE", "level=ONE"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
 def test_a_wrong_level_does_nothing(method: str, query: str) -> None:
     node = FakeNode()
-    node.sessions.data[b"a"] = b"old"
+    node.intake.data[b"a"] = b"old"
     assert error(node, method, f"/v1/keys/a?{query}", b"v" if method == "PUT" else None)[:2] == (400, "bad_request")
-    assert dict(node.sessions.data) == {b"a": b"old"}
-    assert node.sessions.commands == []
+    assert dict(node.intake.data) == {b"a": b"old"}
+    assert node.intake.commands == []
 
 
 NOT_APPLIED = {"outcome": "not applied"}
@@ -189,7 +189,7 @@ def test_error_replies_become_errors_of_http(method: str) -> None:
     node = FakeNode()
     node.coordination.refusals.clear()
     for reply, status, code, details in ERRORS:
-        node.sessions.replies = [b"-%s\r\n" % reply.encode()]
+        node.intake.replies = [b"-%s\r\n" % reply.encode()]
         answer = call(node, method, "/v1/keys/a", b"v" if method == "PUT" else None)
         assert answer == (status, {"error": {"code": code, "message": reply.partition(" ")[2], **details}})
     assert node.coordination.refusals == {code: 1 for _, _, code, _ in ERRORS[:4]}
@@ -198,10 +198,10 @@ def test_error_replies_become_errors_of_http(method: str) -> None:
 @pytest.mark.parametrize(("refusal", "then"), [(b"-WRONGTYPE x", b"+register"), (b"-SIBLINGS x", b"_")])
 def test_a_get_starts_over_when_the_key_changes_between_its_commands(refusal: bytes, then: bytes) -> None:
     node = FakeNode()
-    node.sessions.data[b"a"] = b"new"
-    node.sessions.replies = [refusal + b"\r\n", then + b"\r\n"]
+    node.intake.data[b"a"] = b"new"
+    node.intake.replies = [refusal + b"\r\n", then + b"\r\n"]
     assert raw(node, "GET", "/v1/keys/a")[::2] == (200, b"new")
-    node.sessions.replies = [refusal + b"\r\n", then + b"\r\n"] * 3
+    node.intake.replies = [refusal + b"\r\n", then + b"\r\n"] * 3
     assert error(node, "GET", "/v1/keys/a")[:2] == (504, "read_timeout")
 
 
@@ -246,7 +246,7 @@ def test_unknown_routes_and_methods_are_json_errors() -> None:
 
 def test_an_unexpected_failure_is_a_500_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     node = FakeNode()
-    node.sessions.execute = Mock(side_effect=ZeroDivisionError("on purpose"))  # type: ignore[method-assign]
+    node.intake.execute = Mock(side_effect=ZeroDivisionError("on purpose"))  # type: ignore[method-assign]
     status, code, message = error(node, "GET", "/v1/keys/a")
     assert (status, code) == (500, "internal_error")
     assert "purpose" not in message
@@ -277,11 +277,9 @@ def test_status_and_metrics() -> None:
 
 def test_why_names_regions_and_keeps_all_64_bits() -> None:
     node = FakeNode()
-    node.sessions.replies = [
-        encode(msgspec.msgpack.encode(node.store.why(key))) for key in (b"a/\xff", b"text", b"long")
-    ]
+    node.intake.replies = [encode(msgspec.msgpack.encode(node.store.why(key))) for key in (b"a/\xff", b"text", b"long")]
     status, why = call(node, "GET", "/v1/keys/a%2F%FF/why")
-    assert node.sessions.commands == [([b"EW.EXPLAIN", b"a/\xff"], Level.ONE)]
+    assert node.intake.commands == [([b"EW.EXPLAIN", b"a/\xff"], Level.ONE)]
     assert status == 200
     assert why["key"] == {"base64": "YS//"}
     assert why["value"] == {"base64": "/w=="}
@@ -320,7 +318,7 @@ class StoreNode(FakeNode):
 
     def __init__(self, store: everwrite.Database) -> None:
         super().__init__()
-        self.store = self.sessions.data = store  # type: ignore[assignment]
+        self.store = self.intake.data = store  # type: ignore[assignment]
 
 
 @pytest.fixture
@@ -362,7 +360,7 @@ def test_counters_read_as_decimal_text_and_collections_not_at_all(real: StoreNod
 
 def test_siblings_are_listed_with_a_context_that_a_put_resolves() -> None:
     node, other = FakeNode(), open_store(4)
-    data = node.sessions.data
+    data = node.intake.data
     for store, value in ((data, b"here"), (other, b"\xff")):
         store.set_policies({b"": "siblings"})
         store[b"k"] = value
@@ -442,17 +440,17 @@ def test_a_type_is_reinstated_by_a_command(real: StoreNode) -> None:
     assert error(real, "PUT", "/v1/keys/a?type=set", b"")[:2] == (409, "nothing_left")
     assert error(real, "PUT", "/v1/keys/a?type=max", b'[[{"text": "x"}, {"text": "y"}]]')[:2] == (400, "bad_request")
     assert call(real, "PUT", "/v1/keys/a?type=set", b'[[{"text": "member"}, {"text": ""}]]') == (204, None)
-    assert set(real.sessions.data.set(b"a")) == {b"member"}
+    assert set(real.intake.data.set(b"a")) == {b"member"}
     assert error(real, "PUT", "/v1/keys/a?type=set&replace=true", b"")[:2] == (409, "nothing_left")
-    assert set(real.sessions.data.set(b"a")) == {b"member"}
+    assert set(real.intake.data.set(b"a")) == {b"member"}
     assert call(real, "PUT", "/v1/keys/a?type=set&replace=true", b'[[{"text": "new"}, {"text": ""}]]') == (204, None)
-    assert set(real.sessions.data.set(b"a")) == {b"new"}
+    assert set(real.intake.data.set(b"a")) == {b"new"}
 
 
 def test_a_request_of_a_session_is_told_what_it_has_seen() -> None:
     node = FakeNode()
-    node.sessions.data[b"k"] = b"v"
-    node.sessions.data.set(b"set:s").add(b"member")
+    node.intake.data[b"k"] = b"v"
+    node.intake.data.set(b"set:s").add(b"member")
     begun = raw(node, "GET", "/v1/keys/k", token=b"")
     assert (begun[0], begun[2]) == (200, b"v")
     token = begun[1][b"x-everwrite-token"]
@@ -470,19 +468,19 @@ def test_a_request_of_a_session_is_told_what_it_has_seen() -> None:
 
 def test_tokens_are_merged_and_not_returned_with_an_error_of_the_server() -> None:
     node = FakeNode()
-    node.sessions.replies = [b"-BEHIND it lacks (origin 07, wanted 6, held 5)\r\n"]
+    node.intake.replies = [b"-BEHIND it lacks (origin 07, wanted 6, held 5)\r\n"]
     several = encode_token({7: 6}) + b"," + encode_token({7: 2})
     status, headers, content = raw(node, "PUT", "/v1/keys/k", b"v", token=several)
-    assert (status, node.sessions.options[0], b"x-everwrite-token" in headers) == (504, {7: 6}, False)
+    assert (status, node.intake.options[0], b"x-everwrite-token" in headers) == (504, {7: 6}, False)
     status, _, content = raw(node, "GET", "/v1/keys/k", token=b"nonsense")
     assert (status, json.loads(content)["error"]["code"]) == (400, "bad_token")
 
 
 def test_a_read_may_bound_how_old_it_is() -> None:
     node = FakeNode()
-    node.sessions.data[b"k"] = b"v"
+    node.intake.data[b"k"] = b"v"
     status, headers, content = raw(node, "GET", "/v1/keys/k?max_staleness=200ms")
     assert (status, headers[b"x-everwrite-age"], content) == (200, b"apac=41, eu-west=35", b"v")
-    assert node.sessions.options[1] == 200
+    assert node.intake.options[1] == 200
     for wrong in ("0", "soon", "3600001"):
         assert error(node, "GET", f"/v1/keys/k?max_staleness={wrong}")[:2] == (400, "bad_request")

@@ -77,7 +77,7 @@ def test_cluster_settings_are_stored_in_the_spelling_that_older_nodes_know() -> 
 def test_http_parameters() -> None:
     node = FakeNode()
     assert call(node, "PUT", "/v1/keys/a?ttl=5m&consistency=Local-Quorum", b"v") == (204, None)
-    assert node.sessions.commands[0][0] == [b"SET", b"a", b"v", b"EX", b"300"]
+    assert node.intake.commands[0][0] == [b"SET", b"a", b"v", b"EX", b"300"]
     assert raw(node, "GET", "/v1/keys/a?max_staleness=2s")[0] == 200
     assert call(node, "PUT", "/v1/keys/a?ttl=500ms", b"v")[0] == 400
 

@@ -1,0 +1,141 @@
+"""What a deferred command waits for at the node that runs it: its home, its session, a staleness bound, its level."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from everwrite.errors import EverwriteError, TokenError
+from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
+from everwrite.server.common.settings.consistency import Level
+from everwrite.server.common.settings.token_keys import tokens_of
+from everwrite.server.requests.deferred.messages import Answer, Command
+from everwrite.server.requests.quorum.error_replies import error_reply
+from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.quorum.rpc import no_answer, not_done, seconds_until
+from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
+
+if TYPE_CHECKING:
+    from everwrite.api.database import Database
+    from everwrite.server.requests.deferred.home_runs import HomeRuns, Trace
+    from everwrite.server.requests.deferred.home_writes import HomeWrites
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.quorum.coordinator import Coordination
+    from everwrite.server.requests.quorum.remote import Remote
+    from everwrite.server.requests.reactor.frontend import Frontend
+    from everwrite.server.requests.sessions.causal_sessions import Sessions
+    from everwrite.server.requests.sessions.watermarks import Watermarks
+
+__all__ = ["Stages"]
+
+
+@dataclass(slots=True, eq=False)
+class Stages:
+    """Runs a command on this node's reactor after its waits. It chooses no node of this region."""
+
+    store: Database
+    frontend: Frontend
+    coordination: Coordination
+    remote: Remote
+    homes: Homes
+    sessions: Sessions
+    watermarks: Watermarks
+    home_writes: HomeWrites
+    home_runs: HomeRuns
+
+    def __post_init__(self) -> None:
+        self.sessions.fetches.check_generation = self._check_generation
+
+    def home_of(self, words: Sequence[bytes]) -> str | None:
+        """The region that a command has to wait for, or go to, since it writes keys whose home that is."""
+        return self.homes.home_of_all(keys_of(words)) if is_write(words) else None
+
+    def bounded(self, command: Command, deadline: float) -> Command:
+        """A command for another node, which at SERIAL must not run it after this one has given up."""
+        if command.level is not Level.SERIAL or self.coordination.serial is None:
+            return command
+        return replace(command, until=self.coordination.serial.until(seconds_until(deadline)))
+
+    async def run(self, command: Command, deadline: float) -> Answer | None:
+        """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere."""
+        keys = keys_of(command.words)
+        if not all(self.frontend.executes(key, command.level.routed_as) for key in keys):
+            return None
+        try:
+            return await self._run(command, keys, deadline)
+        except EverwriteError as error:
+            return Answer(error_reply(error), {})
+
+    async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
+        words, writes, trace = command.words, is_write(command.words), None
+        if command.question:
+            trace = await self.home_runs.prepare([words], command.after, command.contexts, deadline)
+        if self.home_of(words) is not None:
+            return await self.home_writes.send(self.bounded(command, deadline), keys, deadline)
+        if writes and self.homes.refuses(keys):
+            raise not_done("the database has moved")
+        ages = await self._await_session(command, keys, deadline)
+        while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
+            if trace is None or not await self.home_runs.fetch(trace, deadline):
+                return None
+        if not reply:
+            raise no_answer(writes=writes)
+        # The session must not wait for what may never come of a failed command.
+        seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, keys)
+        answer = Answer(reply, seen, self.coordination.node, self.homes.beyond(command.question), ages)
+        if trace is None:
+            return answer
+        return replace(answer, transactions=self.home_runs.needed(answer.states, trace), undeclared=[*trace.written])
+
+    async def _await_session(self, command: Command, keys: list[bytes], deadline: float) -> dict[str, float]:
+        """Wait for its token, its context and its staleness bound. Returns the ages of the regions."""
+        words, writes, ages = command.words, is_write(command.words), {}
+        if command.positions:
+            await self.sessions.reach(command.positions, () if writes else keys, deadline)
+            if writes:
+                self.sessions.write_after(command.positions, keys, creates=has_flag(words, "denyoom"))
+        if has_flag(words, "resolves"):
+            with suppress(TokenError):  # the command reports it
+                await self.sessions.reach(tokens_of(self.store).decode(words[2]), keys, deadline)
+        if command.within_ms:
+            ages = await self.watermarks.reach(command.within_ms / 1000, seconds_until(deadline))
+        if (command.positions or command.within_ms) and not writes:
+            await self._check_generation(keys, seconds_until(deadline))
+        return ages
+
+    async def _check_generation(self, keys: list[bytes], seconds: float) -> None:
+        """Refuse a read whose awaited writes may be in a newer generation of its database."""
+        if keys and self.homes.table.has_database_home(keys[0]):
+            if self.homes.table.is_outdated():  # the log that has just arrived may hold the move
+                self.homes.refresh()
+            await self.homes.check_generation(keys[0], seconds)
+
+    async def _run_at_level(
+        self, command: Command, keys: list[bytes], trace: Trace | None, deadline: float
+    ) -> bytes | None:
+        words, protocol, user, seconds = command.words, command.protocol, command.user, seconds_until(deadline)
+        across, serial = self.coordination.across, self.coordination.serial
+        if command.level is Level.SERIAL and serial is not None:
+            return await serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
+        text, flags = request_in(command.database, words, user)
+
+        async def run(level: Level, seconds: float) -> bytes | None:
+            return await self.remote.run_here(text, level, protocol, seconds, flags=flags, user=user, trace=trace)
+
+        if not command.level.of_regions or across is None:
+            return await run(command.level.within_region, seconds)
+        return await across.run(keys, seconds, run, writes=is_write(words), overwrites=_overwrites(words))
+
+
+def _overwrites(words: Sequence[bytes]) -> dict[bytes, bytes] | None:
+    """The values of a write whose effect and reply do not depend on its keys' state; None for any other command."""
+    if not has_flag(words, "overwrites"):
+        return None
+    positions = key_positions(words)
+    options = {word.lower() for word in words[positions[-1] + 2 :]}
+    reads = options & {b"nx", b"xx", b"ifeq", b"ifne", b"ifdeq", b"ifdne", b"get", b"keepttl"}
+    return None if reads else {words[at]: words[at + 1] for at in positions if at + 1 < len(words)}

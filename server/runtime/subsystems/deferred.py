@@ -1,0 +1,42 @@
+"""Assembly of the path of deferred commands, which draws on most other subsystems."""
+
+from __future__ import annotations
+
+from everwrite.server.replication.protocol.peer import called
+from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
+from everwrite.server.requests.deferred.home_runs import HomeRuns
+from everwrite.server.requests.deferred.home_writes import HomeWrites
+from everwrite.server.requests.deferred.intake import Intake
+from everwrite.server.requests.deferred.stages import Stages
+from everwrite.server.requests.sessions.causal_sessions import Sessions
+from everwrite.server.requests.sessions.fetches import Fetches
+from everwrite.server.runtime.subsystems.core import Core
+from everwrite.server.runtime.subsystems.messaging import Messaging
+from everwrite.server.runtime.subsystems.multi_node import MultiNode
+from everwrite.server.runtime.subsystems.redis_server import RedisServer
+from everwrite.server.runtime.subsystems.regions import Regions
+from everwrite.server.runtime.subsystems.routing import Routing
+
+__all__ = ["assemble_intake"]
+
+
+def assemble_intake(
+    core: Core, redis: RedisServer, messaging: Messaging, routing: Routing, multi_node: MultiNode, regions: Regions
+) -> Intake:
+    """Build the service for requests with a session token, a home region or a cross-region consistency level."""
+    store, peers, seconds = core.store, core.replicator.peers, core.config.request_timeout_ms / 1000
+    frontend, coordination, remote, homes = redis.frontend, routing.coordination, routing.remote, regions.homes
+
+    def direct() -> dict[str, list[str]]:
+        linked = core.reachable(HOME_PIPELINE)
+        return {region: nodes for region, nodes in linked.items() if not messaging.transport.is_tunnelled(region)}
+
+    fetches = Fetches(
+        store, coordination, remote, messaging.arrivals, regions=core.reachable, timeout_seconds=seconds,
+        holders=lambda positions: [called(core.config.region, peer) for peer in peers.holding(positions)],
+    )  # fmt: skip
+    sessions = Sessions(store, messaging.arrivals, fetches, core.membership.rings, peers.ahead)
+    runs = HomeRuns(store, frontend, remote, homes, sessions, coordination.name_of)
+    writes = HomeWrites(runs, coordination, direct)
+    stages = Stages(store, frontend, coordination, remote, homes, sessions, multi_node.watermarks, writes, runs)
+    return Intake(stages, seconds)

@@ -1,0 +1,97 @@
+"""Writes that are forwarded to another region while the log of the client's region is hours behind."""
+
+from __future__ import annotations
+
+import random
+import re
+import urllib.request
+from collections.abc import Iterator
+
+import pytest
+import redis
+
+from tests.cluster.processes import HOST, Node, Region, http_get
+from tests.support import eventually
+
+pytestmark = pytest.mark.slow
+
+OPTIONS = ("--bucket=orders:=@home", "--durability=os", "--request-timeout-ms=10000")
+COPY = "redis.call('INCR', KEYS[1]) return redis.call('GET', redis.call('GET', ARGV[1]) or '')"
+
+
+@pytest.fixture(scope="module")
+def away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    folder = tmp_path_factory.mktemp("backlog")
+    home = Region(folder, 1, *OPTIONS, name="home")
+    region = Region(folder, 1, *OPTIONS, "--link-bytes-per-second=5000", name="away", beside=[home])
+    try:
+        for each in (home, region):
+            each.nodes[0].launch()
+        for each in (home, region):
+            each.nodes[0].wait_ready()
+        with region.nodes[0].client() as client, home.nodes[0].client() as there:
+            for one in (client, there):
+                eventually(lambda one=one: one.set("linked", 1) and one.wait(1, 100))
+            for number in range(200):
+                client.set(f"ballast:{number}", random.Random(number).randbytes(100_000))
+            yield region.nodes[0]
+            assert not there.exists("ballast:199")
+    finally:
+        home.end()
+        region.end()
+
+
+@pytest.fixture
+def client(away: Node) -> Iterator[redis.Redis]:
+    with away.client() as client:
+        yield client
+
+
+@pytest.mark.parametrize("how", ["alone", "pipeline", "transaction"])
+def test_a_script_sees_undeclared_keys_and_takes_effect_once(client: redis.Redis, how: str) -> None:
+    pipeline, names = client.pipeline(transaction=how == "transaction"), ["a"] if how == "alone" else ["a", "b"]
+    for name in names:
+        client.set(f"pointer:{how}:{name}", f"cart:{name}")
+        client.set(f"cart:{name}", how + name)
+        pipeline.eval(COPY, 1, f"orders:{how}", f"pointer:{how}:{name}")
+    assert pipeline.execute() == [(how + name).encode() for name in names]
+    assert int(client.get(f"orders:{how}")) == len(names)
+
+
+def test_sort_sees_the_keys_of_its_patterns(client: redis.Redis) -> None:
+    client.rpush("orders:list", 1, 2, 3)
+    for number in (1, 2, 3):
+        client.set(f"weight:{number}", -number)
+    assert client.sort("orders:list", by="weight:*", store="orders:sorted") == 3
+    assert client.lrange("orders:sorted", 0, -1) == [b"3", b"2", b"1"]
+
+
+def test_a_script_that_lists_keys_needs_the_whole_log(client: redis.Redis) -> None:
+    client.execute_command("EW.DEADLINE", 1500)
+    with pytest.raises(redis.ResponseError, match=r"^(UNAVAILABLE earlier writes|WRITETIMEOUT)"):
+        client.eval("redis.call('INCR', KEYS[1]) return redis.call('DBSIZE')", 1, "orders:listing")
+    assert client.incr("orders:listing") == 1
+
+
+def test_a_pipeline_of_a_drained_region_sees_its_writes_and_stays_one_batch(away: Node, client: redis.Redis) -> None:
+    def round_trips() -> float:
+        (count,) = re.findall(rb'home_round_trips_total\{.*"home".*\} (\S+)', http_get(away.http_port, "/metrics")[1])
+        return float(count)
+
+    pipeline = client.pipeline(transaction=False)
+    for number in range(50):
+        client.set(f"count:{number}", number)
+        pipeline.incr(f"count:{number}")
+    url, body = f"http://{HOST}:{away.http_port}/v1/regions/drain", b'{"region": "away", "to": "home"}'
+    urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()
+    eventually(
+        lambda: (
+            client.set("orders:probe", 1)
+            and (sent := round_trips())
+            and client.set("probe", 1)
+            and round_trips() > sent
+        )
+    )
+    before = round_trips()
+    assert pipeline.execute() == list(range(1, 51))
+    assert round_trips() == before + 1
