@@ -37,11 +37,7 @@ class Command:
     start: float
     end: float = math.inf
     run: Run | None = None
-    other_keys: tuple[bytes, ...] = ()  # of a transaction, in the replica set of `key`
-
-    @property
-    def keys(self) -> tuple[bytes, ...]:
-        return self.key, *self.other_keys
+    error: str = ""
 
     @property
     def writes(self) -> bool:
@@ -60,7 +56,6 @@ class Run:
     found: Any = None
     seen: Mapping[int, int] = field(default_factory=dict)
     wrote: Dot | None = None
-    own: int = 0  # the newest write of this node to the key
     replied_at: float = math.inf  # the number of the first run that began after the reply
 
     def __str__(self) -> str:
@@ -114,13 +109,17 @@ class LeaseJudge:
 
     def begin(self, node: LeaseNode, command: Command, *, leased: bool) -> Run:
         """A node is about to run a command."""
-        partition = partition_of(command.key, BITS)
-        self.runs.append(Run(len(self.runs), command, partition, node.store.origin, leased))
+        partition, seen = (
+            partition_of(command.key, BITS),
+            merge(node.store.context(command.key), self._history.collected),
+        )
+        if any(run.command is command and run.wrote for run in self.runs):
+            self._world.count("reruns")
+        self.runs.append(Run(len(self.runs), command, partition, node.store.origin, leased, seen=seen))
         return self.runs[-1]
 
-    def ran(self, run: Run, seen: Mapping[int, int], timestamp: int) -> None:
-        """It found the key with the context `seen`, and wrote at `timestamp` unless that is 0."""
-        run.seen = merge(seen, self._history.collected)
+    def ran(self, run: Run, timestamp: int) -> None:
+        """It wrote at `timestamp`, unless that is 0."""
         run.wrote = Dot(timestamp, run.origin) if timestamp else None
         self._world.tell(f"{run} finds {run.found!r}, writes {run.wrote}")
 
@@ -131,13 +130,14 @@ class LeaseJudge:
 
     def answered(self, command: Command, run: Run) -> None:
         """The client gets the reply."""
+        assert run.command is command, f"command {command.number} got the reply of {run}"
         command.end, command.run = self._world.now, run
         self._world.count("answered")
 
     def failed(self, command: Command, why: str) -> None:
         """The client gets an error."""
         self._world.tell(f"command {command.number} {command.words} on {command.key!r}: {why}")
-        self._world.count(why)
+        command.error = why
 
     # The verdict.
 
@@ -150,6 +150,8 @@ class LeaseJudge:
             self._world.count("void writes", void)
             if void and run.replied_at < math.inf:
                 found.append(f"the acknowledged {run} is void")
+            if run.wrote is not None and not void and "nothing was done" in run.command.error:
+                found.append(f"{run} has written, but its client got {run.command.error}")
             if not void or run.replied_at < math.inf:
                 by_key[run.command.key].append(run)
         for key, runs in by_key.items():

@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from everwrite.crdt.digest import partition_of
 from everwrite.server.common.placement.plan import Change
-from everwrite.server.replication.protocol.effects import Effect, LeadersChanged, RingChanged
+from everwrite.server.replication.protocol.effects import Effect, LeadersChanged
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
-from tests.simulation.lease_clerk import LeaseClerk, roles
+from everwrite.server.requests.quorum.leadership import _roles
+from tests.reference.vocabulary import Request, Verb
 from tests.simulation.lease_judge import Command, LeaseJudge, Run, is_void
 from tests.simulation.node import Node
+from tests.simulation.request_path import probe
 from tests.simulation.scenario import MakeDisk, Plan
-from tests.simulation.sharded import BITS, SHARD_SETTINGS, Holder, ShardNode, ShardPlan, ShardScenario, shown
+from tests.simulation.sharded import BITS, SHARD_SETTINGS, Holder, ShardNode, ShardPlan, ShardScenario
 from tests.support.replication import RingMemory
 
 if TYPE_CHECKING:
@@ -67,9 +69,7 @@ class LeaseNode(ShardNode):
     """A node whose process may pause between any two steps."""
 
     settings = LEASE_SETTINGS
-    clerk_type = LeaseClerk
     scenario: LeaseScenario
-    clerk: LeaseClerk  # type: ignore[assignment]
 
     def __init__(self, scenario: LeaseScenario, disk: Disk) -> None:
         super().__init__(scenario, disk)
@@ -93,36 +93,66 @@ class LeaseNode(ShardNode):
         """The ranges of void writes that this node knows."""
         return self.replicator.tenures.ledger.void() if self.replicator.tenures is not None else []
 
-    def set_ordering(self, ordering: bool) -> None:
-        if self.replicator.tenures is not None:
-            self.replicator.tenures.writes.set_ordering(ordering)
-
     def ring_setup(self) -> RingSetup:
         return replace(super().ring_setup(), features=self.features if self.upgraded else None)
 
     def begin(self) -> None:
-        self.clerk, self.draining = self.clerk_type(self), False
+        super().begin()
+        self.draining = False
         self.scenario.judge.leaders_changed(self, LeadersChanged())
         self.replicator.leases.willing = lambda: self.willing and not self.draining
 
-    def _tell(self, life: int, effect: Effect) -> None:
-        if not self.lives(life):
-            return
-        if self.missed is not None:
-            self.missed.append(partial(self._tell, life, effect))
-            return
-        self.enter()
+    def told(self, effect: Effect) -> None:
+        super().told(effect)
         if isinstance(effect, LeadersChanged):
-            if roles(effect) != roles(self.clerk.leaders):
+            if _roles(effect) != _roles(self.leaders):
                 self.world.tell(f"{self}: {effect}")
             self.scenario.judge.leaders_changed(self, effect)
             self.scenario.judge.void.update(self.void())
-        elif isinstance(effect, RingChanged):
-            self.world.tell(f"{self}: ring {effect.ring.epoch}, {shown(effect.ring)}, filled {sorted(effect.filled)}")
-            self.lossy &= not self.has_all()
-        self.clerk.tell(effect)
 
-    def perform(self, effects: list[Effect], *, asking: bool = False) -> None:
+    def submit(self, command: Command) -> None:
+        """A command of a client of this node."""
+        self.path.send(self.commands_for(command), self.settings.request_timeout, partial(self._finish, command))
+
+    def commands_for(self, command: Command) -> list[list[bytes]]:
+        return [probe(command.key, command.number, writes=command.writes)]
+
+    def run_of(self, reply: Any) -> Run:
+        """The run whose reply a client has got."""
+        return self.scenario.judge.runs[reply]
+
+    def _finish(self, command: Command, reply: Any) -> None:
+        if isinstance(reply, Exception):
+            self.scenario.judge.failed(command, str(reply))
+        else:
+            self.scenario.judge.answered(command, self.run_of(reply))
+
+    def probed(self, number: int) -> int:
+        run = self.begin_run(number)
+        try:
+            run.found = self.replica.execute(Request(Verb.GET, run.command.key))
+            if (request := _write_of(run.command, run.found)) is not None:
+                self.replica.execute(request)
+        finally:
+            self.end_run(run, self.store.last_timestamp)
+        return run.number
+
+    def begin_run(self, number: int) -> Run:
+        """The reactor has checked the lease, and read the clock for the command of this number."""
+        judge, self._issued = self.scenario.judge, self.store.last_timestamp
+        return judge.begin(self, judge.commands[number], leased=self.leaders.leased)
+
+    def end_run(self, run: Run, timestamp: int) -> None:
+        """The process may pause now. To other nodes that is the same as a pause right after the lease check."""
+        self.scenario.judge.ran(run, timestamp if timestamp > self._issued else 0)
+        self.maybe_pause(self.path.run)
+
+    def released(self, reply: int) -> None:
+        run = self.scenario.judge.runs[reply]
+        self.world.count("recovered replies", run.replied_at == math.inf and run.origin != self.store.origin)
+        self.scenario.replied(self, run)
+
+    def perform(self, effects: list[Effect]) -> None:
         if self.missed is not None:
             self.missed.append(partial(self.perform, effects))
         else:
@@ -172,7 +202,7 @@ class LeaseNode(ShardNode):
         self._stop_when_drained(self.world.now + self.settings.request_timeout, then)
 
     def _stop_when_drained(self, by: float, then: Callable[[], object]) -> None:
-        if self.world.now < by and (self.clerk.leaders.tenure or not self.clerk.idle):
+        if self.world.now < by and (self.leaders.tenure or not self.path.idle):
             self.later(0.1, partial(self._stop_when_drained, by, then))
         else:
             self.later(0.05, partial(self._stop, then))
@@ -260,7 +290,7 @@ class LeaseScenario(ShardScenario):
         if not node.up or node.draining:
             return None
         command = self.make_command(key, words)
-        node.step(partial(node.clerk.invoke, command), first=self.random.random() < 0.5)
+        node.step(partial(node.submit, command), first=self.random.random() < 0.5)
         return command
 
     def make_command(self, key: bytes, words: tuple[bytes, ...]) -> Command:
@@ -283,8 +313,8 @@ class LeaseScenario(ShardScenario):
     def leader_of(self, key: bytes) -> LeaseNode | None:
         """The node that may run commands on a key now."""
         bit = 1 << partition_of(key, BITS)
-        leading = (node for node in self.nodes if node.up and node.clerk.leaders.leading & bit)
-        return next((node for node in leading if node.steady < node.clerk.leaders.until), None)
+        leading = (node for node in self.nodes if node.up and node.leaders.leading & bit)
+        return next((node for node in leading if node.steady < node.leaders.until), None)
 
     def is_connected(self, node: LeaseNode) -> bool:
         """Whether a node runs, and it and all others take each other for alive."""
@@ -408,8 +438,8 @@ class LeaseScenario(ShardScenario):
         """Also, every partition has a leader that has caught up. That takes stopping the nodes that were removed."""
         serving = 0
         for node in self.up():
-            serving |= node.clerk.leaders.leading & ~node.clerk.leaders.catching_up
-            if node.draining or node.trap or not node.awake or not node.clerk.idle:
+            serving |= node.leaders.leading & ~node.leaders.catching_up
+            if node.draining or node.trap or not node.awake or not node.path.idle:
                 node.trap = 0.0
                 return False
         # A proposal that is still being retried may add one of the nodes that would be stopped.
@@ -422,7 +452,7 @@ class LeaseScenario(ShardScenario):
         return serving.bit_count() == 1 << BITS
 
     def differences(self) -> str:
-        return f"{super().differences()}; { ({str(node): node.clerk.leaders for node in self.up()}) }"
+        return f"{super().differences()}; { ({str(node): node.leaders for node in self.up()}) }"
 
     def read_all(self) -> list[bytes]:
         """Read every key once more. Returns those that could not be read."""
@@ -444,6 +474,18 @@ class LeaseScenario(ShardScenario):
         assert not unread, f"{unread} cannot be read though all faults are over"
         self.settle()
         super().check()
+
+
+def _write_of(command: Command, found: object) -> Request | None:
+    """The write that a command makes when it finds this value."""
+    match command.words:
+        case [b"INCR"]:
+            return Request(Verb.INCREMENT, command.key, amount=1)
+        case [b"SET", value, b"NX"] if found is None:
+            return Request(Verb.SET, command.key, values=(value,))
+        case [b"GETDEL"] if found is not None:
+            return Request(Verb.DELETE, command.key)
+    return None
 
 
 FAULTS: Final[tuple[Callable[[LeaseScenario], None], ...]] = (

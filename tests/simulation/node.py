@@ -13,7 +13,6 @@ from everwrite.server.common.placement.region_paths import MESH
 from everwrite.server.replication.protocol.clock_watch import ClockWatch
 from everwrite.server.replication.protocol.effects import (
     Acknowledged,
-    Answered,
     Close,
     Dial,
     Effect,
@@ -26,7 +25,6 @@ from everwrite.server.replication.protocol.effects import (
     RegionChanged,
     Resolve,
     Resume,
-    RingChanged,
     Save,
     SendFrame,
     SetTimer,
@@ -256,14 +254,19 @@ class Node:
         """Run one operation and check the answer."""
         now = self.enter()
         try:
-            reply = self.replica.execute(request)
+            reply = self.apply(request)
         except StorageError as error:
             self.fail(error)
             raise
+        self.perform(self.replicator.local_write(now))
+        return reply
+
+    def apply(self, request: Request) -> Reply:
+        """The part of `execute` that runs on the store."""
+        reply = self.replica.execute(request)
         if self.world.tells:
             self.world.tell(f"{self.name} {request} -> {reply!r} at {self.store.last_timestamp}")
         self.world.count("operations")
-        self.perform(self.replicator.local_write(now))
         return reply
 
     def wait(self, count: int) -> None:
@@ -343,13 +346,8 @@ class Node:
                 self._check_wait(token, regions)
             case Resume(number):
                 self.world.after(0.0, self._resume, self.life, number)
-            case Answered(token, received):
-                # What it leads to has frames of its own, which come after these.
-                self.world.after(0.0, self._answered, self.life, token, received)
             case RegionChanged():
                 self.region_changed(effect)
-            case RingChanged():
-                self.ring_changed(effect)
             case ForwardReceived() | ForwardAnswered() | ForwardLost():
                 self.forwarding(effect)
             case Log(level, event, message):
@@ -361,21 +359,11 @@ class Node:
                     raise error
                 self.fail(error)
 
-    def answered(self, token: int, received: int) -> None:
-        """A question is over."""
-
     def region_changed(self, changed: RegionChanged) -> None:
         """What this node knows of its region has changed."""
 
-    def ring_changed(self, changed: RingChanged) -> None:
-        """The ring, or what is filled here, is another."""
-
     def forwarding(self, effect: ForwardReceived | ForwardAnswered | ForwardLost) -> None:
         """Requests that another node carries out, or has this one carry out."""
-
-    def _answered(self, life: int, token: int, received: int) -> None:
-        if self._lives(life):
-            self.answered(token, received)
 
     def _send(self, number: int, data: bytes, urgent: bool) -> None:
         """Send at once, or leave it waiting for a moment, as when a peer reads slowly."""

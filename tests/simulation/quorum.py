@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 from everwrite.errors import StorageError
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, RingNode, initial_ring, quorum_of
-from everwrite.server.replication.protocol.effects import RegionChanged
+from everwrite.server.replication.protocol.effects import Effect, RegionChanged
 from everwrite.server.replication.protocol.membership import RingSetup
 from everwrite.server.replication.protocol.settings import ReplicationSettings
 from tests.reference.vocabulary import Dot, Request, Verb
 from tests.simulation.node import SETTINGS, Node
+from tests.simulation.request_path import ServingNode, probe
 from tests.simulation.scenario import FAULTS, HEAVY_BYTES, HEAVY_KEY, KEYS, Plan, Scenario
 
 if TYPE_CHECKING:
@@ -34,23 +35,61 @@ class Operation:
 
     request: Request
     owed: frozenset[Dot]
-    timeout: float
+    wrote: Dot | None = None
 
 
-class RegionNode(Node):
-    """A node that does for its clients what a server's tick does."""
+class QuorumNode(ServingNode):
+    """A node of a region without leaders, whose clients run the oracle's requests."""
 
     settings: ReplicationSettings = REGION_SETTINGS
 
-    def __init__(self, scenario: QuorumScenario, disk: Disk) -> None:
+    def __init__(self, scenario: Any, disk: Disk) -> None:
         super().__init__(scenario.world, scenario.network, scenario.history, disk, REGION)
         self.scenario = scenario
-        self.view: RegionChanged
-        self.asking: dict[int, Operation] = {}
-        # Writes that wait for acknowledgements: timestamp and key of each.
-        self.held: dict[int, bytes] = {}
         # Whether it has lost, or may have lost, something that it hasn't got back yet.
         self.lossy = True
+
+    def crash(self) -> None:
+        """Without `always`, the end of the log may go."""
+        self.lossy = self.lossy or self.store.durability != "always"
+        super().crash()
+
+    def invoke(self, request: Request, timeout: float) -> None:
+        """A client's request at LOCAL_QUORUM."""
+        operations = self.scenario.operations
+        operations.append(Operation(request, frozenset(self.scenario.acknowledged.get(request.key, ()))))
+        self.path.send([probe(request.key, len(operations) - 1, writes=request.verb is not Verb.GET)], timeout, bool)
+
+    def probed(self, number: int) -> int:
+        operation, issued = self.scenario.operations[number], self.store.last_timestamp
+        request = operation.request
+        missed = operation.owed - self.replica.seen_dots(request.key)
+        assert not missed, f"{self} {request}: doesn't see {missed}, acknowledged before it was invoked"
+        assert operation.wrote is None, f"{self} {request}: it has written {operation.wrote} already"
+        self.world.count("reads that owed something", bool(operation.owed))
+        self.apply(request)
+        if self.store.last_timestamp > issued:
+            operation.wrote = Dot(self.store.last_timestamp, self.store.origin)
+        return number
+
+    def released(self, reply: int) -> None:
+        """A quorum has the write: from now on everybody must see it."""
+        scenario, world = self.scenario, self.world
+        key, dot = scenario.operations[reply].request.key, scenario.operations[reply].wrote
+        if dot is None or dot in scenario.acknowledged.setdefault(key, set()):
+            return
+        scenario.acknowledged[key].add(dot)
+        world.count("acknowledged")
+        world.tell(f"{self} acknowledges {dot} of {key!r}")
+        # Now is the time to look for it elsewhere; and to take away who has it.
+        if world.random.random() < 0.5:
+            world.after(0.0, scenario.look, world.random.choice([n for n in scenario.nodes if n is not self]), key)
+        if (holders := scenario.ambushes.pop(self, None)) is not None:
+            world.after(0.0, scenario.spring, self, holders, key)
+
+
+class RegionNode(QuorumNode):
+    """A node that holds every key."""
 
     def ring_setup(self) -> RingSetup:
         """Of fewer partitions than a server's: with all of them everywhere their number is nothing but work."""
@@ -63,15 +102,9 @@ class RegionNode(Node):
         """How many other replicas make a quorum with this one."""
         return quorum_of(len(self.peers) + 1) - 1
 
-    def begin(self) -> None:
-        self.asking, self.held = {}, {}
-        names = (self.name, *(peer.name for peer in self.peers))
-        self.view = RegionChanged(names, (True, *(False,) * len(self.peers)), (0,) * len(names), recovering=True)
-
-    def crash(self) -> None:
-        """Without `always`, the end of the log may go."""
-        self.lossy = self.lossy or self.store.durability != "always"
-        super().crash()
+    @property
+    def view(self) -> RegionChanged:
+        return self.path.routing.coordination.region
 
     def replace_disk(self, disk: Disk) -> None:
         """Begin as a new store, with nothing."""
@@ -81,69 +114,10 @@ class RegionNode(Node):
         self.durable = {}
         self.lossy = True
 
-    def invoke(self, request: Request, timeout: float) -> None:
-        """A client's request at LOCAL_QUORUM."""
-        if self.view.recovering:
-            self.world.count("loading")
-            return
-        if self.view.living <= self.others_needed:
-            self.world.count("unavailable")
-            return
-        owed = frozenset(self.scenario.acknowledged.get(request.key, ()))
-        now = self.enter()
-        question = self.store.question([request.key])
-        token, effects = self.replicator.ask(now, question, self.others_needed, now + timeout)
-        self.asking[token] = Operation(request, owed, timeout)
-        self.perform(effects)
-
-    def answered(self, token: int, received: int) -> None:
-        operation = self.asking.pop(token)
-        if received < self.others_needed:
-            self.world.count("read timeouts")
-            return
-        request = operation.request
-        seen = self.replica.seen_dots(request.key)
-        missed = operation.owed - seen
-        assert not missed, f"{self.name} {request}: doesn't see {missed}, acknowledged before it was invoked"
-        self.world.count("reads that owed something", bool(operation.owed))
-        issued = self.store.last_timestamp
-        try:
-            self.execute(request)
-        except StorageError:
-            return  # the outcome is unknown, and the node is down
-        timestamp = self.store.last_timestamp
-        if timestamp == issued:
-            return
-        self.held[timestamp] = request.key
-        self.acknowledge()
-        self.world.after(operation.timeout, self.give_up, self.life, timestamp)
-
-    def acknowledge(self) -> None:
-        """Tell clients of writes that a quorum holds by now."""
-        held = self.view.held(self.others_needed + 1)
-        for timestamp in [timestamp for timestamp in self.held if timestamp <= held]:
-            key = self.held.pop(timestamp)
-            self.scenario.acknowledged.setdefault(key, set()).add(Dot(timestamp, self.store.origin))
-            self.world.count("acknowledged")
-            self.world.tell(f"{self.name} acknowledges {timestamp} of {key!r}")
-            # Now is the time to look for it elsewhere; and to take away who has it.
-            if self.world.random.random() < 0.5:
-                self.world.after(0.0, self.scenario.look, self.world.random.choice(self.peers), key)
-            holders = self.scenario.ambushes.pop(self, None)
-            if holders is not None:
-                self.world.after(0.0, self.scenario.spring, self, holders, key)
-
-    def give_up(self, life: int, timestamp: int) -> None:
-        """Its outcome is unknown."""
-        if self.life == life and self.held.pop(timestamp, None) is not None:
-            self.world.count("write timeouts")
-
-    def region_changed(self, changed: RegionChanged) -> None:
-        self.view = changed
-        self.world.tell(f"{self.name}: {changed}")
-        if not changed.recovering:
-            self.lossy = False
-        self.acknowledge()
+    def told(self, effect: Effect) -> None:
+        if isinstance(effect, RegionChanged):
+            self.world.tell(f"{self}: {effect}")
+            self.lossy &= effect.recovering
 
 
 class RegionScenario(Scenario, ABC):
@@ -185,6 +159,7 @@ class QuorumScenario(RegionScenario):
         self.ambushes: dict[RegionNode, list[RegionNode]] = {}
         skewed = self.random.random() < 0.5
         self.acknowledged: dict[bytes, set[Dot]] = {}
+        self.operations: list[Operation] = []
         return Plan(
             nodes,
             (self.durability,) * nodes,

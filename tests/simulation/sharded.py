@@ -16,13 +16,7 @@ from everwrite.errors import StorageError
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import PARTITIONS_MIN, Phase, Ring, RingNode, initial_ring, quorum_of
 from everwrite.server.replication.protocol.effects import (
-    Acknowledged,
-    Answered,
     Effect,
-    ForwardAnswered,
-    ForwardLost,
-    ForwardReceived,
-    LeadersChanged,
     RegionChanged,
     RingChanged,
 )
@@ -32,9 +26,8 @@ from tests.reference.oracle import Effect as Seen
 from tests.reference.oracle import view
 from tests.reference.replica import Observer
 from tests.reference.vocabulary import Dot, Request, Verb
-from tests.simulation.clerk import Clerk, Operation
 from tests.simulation.node import PORT, Node
-from tests.simulation.quorum import REGION, REGION_SETTINGS, RegionScenario
+from tests.simulation.quorum import REGION, REGION_SETTINGS, Operation, QuorumNode, RegionScenario
 from tests.simulation.scenario import FAULTS, HEAVY_BYTES, HEAVY_KEY, Plan
 from tests.support.replication import RingMemory
 
@@ -75,18 +68,14 @@ class Holder(Observer):
         return self.history.covered(key, merge(self.store.context(key), self.history.collected))
 
 
-class ShardNode(Node):
+class ShardNode(QuorumNode):
     """A node of the ring, or one that waits to be added."""
 
     settings: ReplicationSettings = SHARD_SETTINGS
 
     def __init__(self, scenario: ShardScenario, disk: Disk) -> None:
-        super().__init__(scenario.world, scenario.network, scenario.history, disk, REGION)
-        self.scenario = scenario
-        self.clerk: Clerk
+        super().__init__(scenario, disk)
         self.ring_memory, self.votes = RingMemory(), RingMemory()
-        # Whether it has lost, or may have lost, something that it hasn't got back yet.
-        self.lossy = True
         self.gone_for_good = False
         self.horizon: dict[int, int] = {}  # what `history` knows to be collected here
         # Not set up yet: nobody knows of it.
@@ -117,73 +106,34 @@ class ShardNode(Node):
         initial = self.scenario.first_ring if self.member else None
         return RingSetup(initial, PARTITIONS_MIN, self.ring_memory, self.votes, self.store.database)
 
-    def begin(self) -> None:
-        """Before anything is replicated."""
-        self.clerk = Clerk(self)
-        if not self.member:
-            self.clerk.coordination.without_ring(PARTITIONS_MIN)
-
-    def crash(self) -> None:
-        """Without `always`, the end of the log may go."""
-        self.lossy = self.lossy or self.store.durability != "always"
-        super().crash()
+    def serves(self, key: bytes) -> bool:
+        """Whether it runs commands at ONE on a key."""
+        return self.path.routing.coordination.serves(key)
 
     def lives(self, life: int) -> bool:
         """Whether the process of that number runs."""
         return self._lives(life)
 
-    def perform(self, effects: list[Effect], *, asking: bool = False) -> None:
-        """As a server does: frames first; then, in order, what the clients' side is told."""
+    def perform(self, effects: list[Effect]) -> None:
         if self.up and (horizon := self.store.horizon) != self.horizon:
             self.horizon = horizon
             self.history.collected = merge(self.history.collected, horizon)
-        told = [effect for effect in effects if isinstance(effect, TOLD)]
-        super().perform([effect for effect in effects if not isinstance(effect, TOLD)] if told else effects)
-        life = self.life
-        for effect in told:
-            if isinstance(effect, Answered) and asking:
-                # Who asks doesn't have its token yet.
-                self.world.after(0.0, self._tell, life, effect)
-            else:
-                self._tell(life, effect)
+        super().perform(effects)
 
-    def _tell(self, life: int, effect: Effect) -> None:
-        if not self._lives(life):
-            return
-        self.enter()
+    def told(self, effect: Effect) -> None:
         match effect:
-            case Answered():
-                self.clerk.coordination.answered(effect)
-            case Acknowledged():
-                self.clerk.coordination.members.acknowledged(effect)
-                self.clerk.acknowledge()
             case RegionChanged():
                 self.world.tell(f"{self}: {effect}")
-                self.clerk.coordination.region_changed(effect)
-                self.clerk.acknowledge()
             case RingChanged(ring, filled):
                 self.world.tell(f"{self}: ring {ring.epoch}, {shown(ring)}, filled {sorted(filled)}")
-                self.clerk.coordination.ring_changed(effect)
-                self.clerk.acknowledge()
-                if self.has_all():
-                    self.lossy = False
-            case ForwardReceived() | ForwardAnswered() | ForwardLost():
-                self.clerk.forwarding(effect)
+                self.lossy &= not self.has_all()
+                if ring.epoch != self.path.frontend.quorums.epoch and not self.path.idle:
+                    self.world.count("asked anew", self.path.frontend.statistics()["clients_asking"])
 
     def has_all(self) -> bool:
         """Whether it has filled what it is to hold, and holds nothing that it isn't to."""
         figures = self.replicator.filling.status()
         return bool(figures["filled"] == figures["held"] and not figures["leaving"] and not figures["purging"])
-
-    def invoke(self, request: Request, timeout: float) -> None:
-        """A client's request at LOCAL_QUORUM."""
-        self.enter()
-        self.clerk.route(self.scenario.operation(request, timeout))
-
-
-TOLD = (
-    Acknowledged, Answered, RegionChanged, RingChanged, LeadersChanged, ForwardReceived, ForwardAnswered, ForwardLost,
-)  # fmt: skip
 
 
 def shown(ring: Ring) -> str:
@@ -262,13 +212,6 @@ class ShardScenario(RegionScenario):
 
     # Clients.
 
-    def operation(self, request: Request, timeout: float) -> Operation:
-        """A request that is invoked now."""
-        owed = frozenset(self.acknowledged.get(request.key, ()))
-        operation = Operation(request, owed, self.world.now + timeout, len(self.operations))
-        self.operations.append(operation)
-        return operation
-
     def make_request(self, node: ShardNode, key: bytes) -> Request:
         """A random one, which mostly fits what the key holds at a node that has it."""
         able = [each for each in self.up() if each.store.kept_context(key)]
@@ -299,23 +242,11 @@ class ShardScenario(RegionScenario):
 
     def write_at_one(self, node: ShardNode, request: Request) -> None:
         """Without asking, and without a promise; only where the key is answered for."""
-        if node.clerk.quorums.serves(request.key):
+        if node.serves(request.key):
             try:
                 node.execute(request)
             except StorageError:
                 return
-
-    def acknowledge(self, node: ShardNode, key: bytes, timestamp: int) -> None:
-        """A quorum has a write of this node: from now on everybody must see it."""
-        self.acknowledged.setdefault(key, set()).add(Dot(timestamp, node.store.origin))
-        self.world.count("acknowledged")
-        self.world.tell(f"{node} acknowledges {timestamp} of {key!r}")
-        # Now is the time to look for it elsewhere; and to take away who has it.
-        if self.random.random() < 0.5:
-            self.world.after(0.0, self.look, self.random.choice(self.nodes), key)
-        holders = self.ambushes.pop(node, None)
-        if holders is not None:
-            self.world.after(0.0, self.spring, node, holders, key)
 
     def look(self, node: ShardNode, key: bytes) -> None:
         """A client reads the key."""
@@ -400,7 +331,7 @@ class ShardScenario(RegionScenario):
         key = self.random.choice(moving or KEYS)
         replicas = {name for each in ring.write_sets(partition_of(key, BITS)) for name in each}
         there = [node for node in self.up() if node.identity.node in replicas]
-        able = [node for node in there if node.clerk.quorums.serves(key)]
+        able = [node for node in there if node.serves(key)]
         if not able:
             return
         writer = self.random.choice(able)

@@ -61,7 +61,7 @@ def test_a_stuck_leader_is_replaced_after_the_limit(seed: int) -> None:
     region.wait(BUSY_TIMEOUT)
     assert region.judge.leader_changes == []
     region.wait(1.5)
-    assert any(node.clerk.leaders.leading for node in region.nodes if node is not leader)
+    assert any(node.leaders.leading for node in region.nodes if node is not leader)
     assert region.incr(follower) == 1
 
 

@@ -13,9 +13,10 @@ import pytest
 from everwrite.server.common.placement.plan import Change
 from everwrite.server.common.placement.ring import PARTITIONS_MIN
 from everwrite.server.replication.leadership.machine import Leases
+from everwrite.server.replication.protocol.effects import Acknowledged, LeadersChanged, RegionChanged
 from tests.reference.vocabulary import covers
-from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_region import KEY, Region
+from tests.simulation.request_path import RequestPath
 from tests.simulation.runner import run_seeds
 from tests.support.sampling import seed_range, seeds
 
@@ -88,7 +89,7 @@ def test_a_successor_has_the_sealed_log_before_it_serves(behind: int, seed: int)
     assert region.incr(leader) == 1
     (write,), failed_at = region.scenario.acknowledged[KEY], region.world.now
     leader.pause(5.0)
-    while not (serving := [node for node in region.nodes if node is not leader and node.clerk.leaders.leading]):
+    while not (serving := [node for node in region.nodes if node is not leader and node.leaders.leading]):
         assert region.world.now - failed_at <= 1.5
         region.wait(0.001)
     assert covers(serving[0].store.applied, write)
@@ -188,7 +189,7 @@ def test_leaders_are_spread_over_a_sharded_region_also_after_a_crash() -> None:
     region = Region(5)
 
     def shares() -> list[int]:
-        return [node.clerk.leaders.leading.bit_count() for node in region.nodes]
+        return [node.leaders.leading.bit_count() for node in region.nodes]
 
     before = shares()
     assert sum(before) == PARTITIONS_MIN
@@ -269,18 +270,30 @@ def _granting(**fields: Any) -> Callable[..., Any]:
     return lambda *arguments: msgspec.structs.replace(_grant(*arguments), **fields)
 
 
-def _true(*_: object) -> bool:
-    return True
+def _misinformed(changes: dict[type, Callable[[Any], dict[str, Any]]]) -> dict[str, Callable[..., Any]]:
+    """The reactor gets effects with these fields changed; the judge still gets the true ones."""
+
+    def subscribe(path: RequestPath, kind: type, take: Callable[[Any], object]) -> None:
+        change = changes.get(kind)
+        path.subscribers[kind] = take if change is None else lambda it: take(msgspec.structs.replace(it, **change(it)))
+
+    return {"subscribe": subscribe}
+
+
+NEVER = 1 << 63
+CAUGHT_UP = _misinformed({LeadersChanged: lambda _: {"catching_up": 0}})
+ENDLESS_LEASE = _misinformed({LeadersChanged: lambda _: {"until": 1e6, "ceiling": NEVER}})
+ALL_ACKNOWLEDGED = _misinformed(
+    {Acknowledged: lambda _: {"timestamp": NEVER}, RegionChanged: lambda it: {"acked": (NEVER,) * len(it.acked)}}
+)
 
 
 NOT_LINEARIZABLE = "is not linearizable"
 # The class, the methods that are replaced, the ambush that shows the bug, and the finding.
 BUGS: dict[str, tuple[type, dict[str, Callable[..., Any]], str, str]] = {
-    "no catch-up at takeover": (LeaseClerk, {"must_ask": lambda *_: False}, "crash", NOT_LINEARIZABLE),
-    "a read after lease expiry": (
-        LeaseClerk, {"lease_is_valid": _true, "is_below_ceiling": _true}, "pause", NOT_LINEARIZABLE,
-    ),
-    "a reply before the quorum": (LeaseClerk, {"is_durable": _true}, "isolate", NOT_LINEARIZABLE),
+    "no catch-up at takeover": (RequestPath, CAUGHT_UP, "crash", NOT_LINEARIZABLE),
+    "a read after lease expiry": (RequestPath, ENDLESS_LEASE, "pause", NOT_LINEARIZABLE),
+    "a reply before the quorum": (RequestPath, ALL_ACKNOWLEDGED, "isolate", NOT_LINEARIZABLE),
     "no probation": (Leases, {"_grant": _granting(probation=False)}, "amnesia", "two valid leases"),
     "no timestamp floor": (Leases, {"_grant": _granting(floor=0, forgotten=0)}, "isolate", "has a lower timestamp"),
 }  # fmt: skip

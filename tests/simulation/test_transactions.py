@@ -15,8 +15,8 @@ from everwrite.server.replication.leadership.outcomes import Verdict
 from everwrite.server.replication.leadership.tenures import Tenures
 from everwrite.server.replication.protocol.membership import Link
 from everwrite.server.replication.protocol.sender import Sender
+from everwrite.server.requests.quorum import reply_recovery
 from tests.reference.vocabulary import Request, Verb, covers
-from tests.simulation import lease_recovery
 from tests.simulation.disks import EngineDisk
 from tests.simulation.lease_region import KEY, WARM_SECONDS, Region
 from tests.simulation.leases import LeaseNode, LeasePlan
@@ -284,7 +284,7 @@ def _shipping_everything(tenures: Tenures, link: Link) -> None:
 BUGS: dict[str, tuple[object, str, Callable[..., Any], str]] = {
     "no seal": (Ledger, "void", lambda _: [], "is not serializable"),
     "shipping before commit": (Tenures, "greeted", _shipping_everything, "the second region has shown the void"),
-    "a rerun without a verdict": (lease_recovery, "judge", lambda *_: Verdict({}, True), "repeated write"),
+    "a rerun without a verdict": (reply_recovery, "judge", lambda *_: Verdict({}, True), "repeated write"),
 }
 
 

@@ -24,11 +24,11 @@ from everwrite.server.replication.leadership.replica_sets import ReplicaSets
 from everwrite.server.replication.protocol.effects import Effect
 from everwrite.server.requests.reactor.frontend import Frontend
 from tests.reference.vocabulary import Dot, Request, Verb
-from tests.simulation.lease_clerk import LeaseClerk
 from tests.simulation.lease_judge import Command, Run
 from tests.simulation.leases import LeaseNode, LeasePlan, LeaseScenario
 from tests.simulation.node import Node
 from tests.simulation.relayed import FarNode
+from tests.simulation.request_path import probe
 from tests.simulation.scenario import MakeDisk, Plan
 from tests.simulation.sharded import BITS, ShardNode
 from tests.simulation.transaction_judge import TransactionJudge
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from tests.simulation.disks import Disk
 
 READ: Final = (b"GET",)
+END: Final = -1  # the number of the probe that ends a transaction
 # (nodes, replication factor)
 SHAPES: Final = ((3, 3), (5, 3), (5, 5))
 TAKEOVER_STEPS: Final = ("elected", "proposed", "chosen")
@@ -69,26 +70,9 @@ def run_pipeline(node: Node, pipeline: Sequence[Sequence[object]]) -> list[Any]:
     return replies
 
 
-class TransactionClerk(LeaseClerk):
-    """Runs each command's transaction."""
-
-    judge: TransactionJudge
-
-    def _execute(self, run: Run) -> None:
-        assert run.leased, f"{run} has no leader"
-        request = self.judge.requests[run.command]
-        run.found = request.results(run_pipeline(self.node, request.pipeline))
-
-    def _written(self, key: bytes, after: int) -> int:
-        """Each command of a transaction has its own timestamp."""
-        timestamp: int = self.node.store.kept_context(key).get(self.node.store.origin, 0)
-        return timestamp if timestamp > after else 0
-
-
 class TransactionNode(LeaseNode):
     """A node that may die at a chosen step of a takeover."""
 
-    clerk_type = TransactionClerk
     scenario: TransactionScenario
 
     def first_peers(self) -> list[Any]:
@@ -98,7 +82,27 @@ class TransactionNode(LeaseNode):
         super().begin()
         self._reached = dict.fromkeys(TAKEOVER_STEPS, 0)
 
-    def perform(self, effects: list[Effect], *, asking: bool = False) -> None:
+    def commands_for(self, command: Command) -> list[list[bytes]]:
+        """Its commands or script in one transaction, between two probes."""
+        pipeline = self.scenario.judge.requests[command].pipeline
+        queued = [[str(word).encode() for word in each] for each in pipeline if each[0] not in ("MULTI", "EXEC")]
+        first, last = (probe(command.key, number, writes=False) for number in (command.number, END))
+        return [[b"MULTI"], first, *queued, last, [b"EXEC"]]
+
+    def probed(self, number: int) -> int:
+        run = self.scenario.judge.runs[-1] if number == END else self.begin_run(number)
+        assert run.leased, f"{run} has no leader"
+        if number == END:
+            # Each command of a transaction has its own timestamp.
+            self.end_run(run, self.store.kept_context(run.command.key).get(self.store.origin, 0))
+        return run.number
+
+    def run_of(self, reply: Any) -> Run:
+        run, results = super().run_of(reply[-1]), plain(reply[1:-1])
+        run.found = results[0] if self.scenario.judge.requests[run.command].pipeline[-1][0] == "EVAL" else results
+        return run
+
+    def perform(self, effects: list[Effect]) -> None:
         sealing, doomed, before = self.tenures.sealing, self.scenario.doomed, self._reached
         masks = self.replicator.leases.shown.tenure, sealing.proposed, sealing.chosen
         self._reached = dict(zip(TAKEOVER_STEPS, masks, strict=True))
@@ -154,7 +158,7 @@ class TransactionScenario(LeaseScenario):
         plan = self.plan
         self.plan = replace(plan, operations=0, faults=0, changes=0, ambushes=0)
         super().begin()
-        self._wait_for(lambda: all(node.clerk.leaders.tenures for node in self.members))
+        self._wait_for(lambda: all(node.leaders.tenures for node in self.members))
         for name in self.random.sample(sorted(WORKLOADS), 2):
             self.world.count(f"workload {name}")
             self._set_up(WORKLOADS[name](name), one_partition=plan.changes > 0)
@@ -174,7 +178,7 @@ class TransactionScenario(LeaseScenario):
         workload.journal, *workload.keys = (_key_in(home, name) for name in names)
         journal = workload.journal.encode()
         self.workloads[journal] = workload
-        self._wait_for(lambda: any(not home & ~node.clerk.leaders.leading for node in self.members))
+        self._wait_for(lambda: any(not home & ~node.leaders.leading for node in self.members))
         command = self.send(journal, self.leader_of(journal), (b"SETUP",))
         self._wait_for(lambda: command is not None and command.run is not None)
 
@@ -206,14 +210,13 @@ class TransactionScenario(LeaseScenario):
                 request = next(operation)
         name = request.transaction.name
         command = self.judge.invoked(key, READ if name is None else (b"EXEC", name.encode()))
-        command.other_keys = tuple(each.encode() for each in workload.keys)
         self.judge.requests[command] = request
         return command
 
     def add_at_one(self, node: LeaseNode) -> None:
         """Increment a counter at ONE. The write must survive any rollback, though not the loss of the machine."""
         key = b"one-%d" % self.random.randrange(4)
-        if self._ending or not node.awake or not node.clerk.coordinates(key):
+        if self._ending or not node.awake or not node.serves(key):
             return
         with suppress(StorageError):
             node.execute(Request(Verb.INCREMENT, key, amount=1))

@@ -13,7 +13,7 @@ from tests.support.replication import Network, Node, RingMemory
 
 
 def leased(region: Region) -> list[bool]:
-    return [node.clerk.leaders.leased for node in region.nodes if node.up]
+    return [node.leaders.leased for node in region.nodes if node.up]
 
 
 def restart(region: Region, node: LeaseNode, *, upgraded: bool) -> None:
