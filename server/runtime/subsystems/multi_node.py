@@ -26,7 +26,7 @@ __all__ = ["MultiNode"]
 
 
 class MultiNode:
-    """Runs multi-key commands, key listings, flushes and WAIT across the region."""
+    """Runs key listings, flushes and WAIT across the region."""
 
     def __init__(self, core: Core, redis: RedisServer, messaging: Messaging, routing: Routing) -> None:
         config, store, membership, arrivals = core.config, core.store, core.membership, messaging.arrivals
