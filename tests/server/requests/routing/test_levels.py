@@ -18,6 +18,7 @@ import everwrite
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.replica.read_repair import question
 from everwrite.server.common.settings.consistency import Level
+from everwrite.server.requests.connections.connection import get_monotonic_ns, set_monotonic_ns
 from tests.support import eventually
 from tests.support.leveled import HELD, Leveled, silent
 from tests.support.sampling import examples
@@ -317,9 +318,13 @@ def test_writes_that_are_not_acknowledged_have_an_unknown_outcome(region: Region
             request("EW.DEADLINE", 1000) + request("SET", "a", value) + request("GET", "a") + request("DEL", "none")
             + request("INCR", "n")
         )  # fmt: skip
-        region.tick(lambda: region.asked)
-        region.answer()
-        region.tick(lambda: region.count("clients_held"))
+        set_monotonic_ns(get_monotonic_ns())  # a round that ran out of time would hold only a part of the replies
+        try:
+            region.tick(lambda: region.asked)
+            region.answer()
+            region.tick(lambda: region.count("clients_held"))
+        finally:
+            set_monotonic_ns(0)
 
         def expired() -> bool:
             region.host.frontend.expire()
