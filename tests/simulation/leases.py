@@ -38,8 +38,9 @@ KEY_SECONDS: Final = 3.0
 # Longer than a lease, but for the first.
 PAUSES: Final = (0.5, 1.3, 1.8, 3.0)
 RATE_SPREAD: Final = 0.035
-# What happens to an ambushed leader. "amnesia": it is isolated, and its grantors restart.
-STRIKES: Final = ("crash", "pause", "isolate", "isolate", "amnesia", "loss")
+# What happens to an ambushed leader. "amnesia": it is isolated, and its grantors restart. "mute": it still hears its
+# peers, so it goes on writing until its lease ends.
+STRIKES: Final = ("crash", "pause", "isolate", "isolate", "mute", "amnesia", "loss")
 
 
 @dataclass(frozen=True, slots=True)
@@ -412,6 +413,10 @@ class LeaseScenario(ShardScenario):
             leader.pause(seconds)
         elif what == "crash":
             self.crash_one(leader, seconds)
+        elif what == "mute":
+            for peer in leader.peers:
+                self.network.cut_one_way(leader, peer)
+                self.world.after(seconds, self.network.heal, leader, peer)
         elif what == "loss" and self.plan.factor > 2 and any(node.idle for node in self.nodes):
             self.end_for_good(leader)
         else:

@@ -17,7 +17,7 @@ from everwrite.server.replication.protocol.effects import Acknowledged, LeadersC
 from tests.reference.vocabulary import covers
 from tests.simulation.lease_region import KEY, Region
 from tests.simulation.request_path import RequestPath
-from tests.simulation.runner import run_seeds
+from tests.simulation.runner import run_seed, run_seeds
 from tests.support.sampling import seed_range, seeds
 
 
@@ -25,6 +25,15 @@ from tests.support.sampling import seed_range, seeds
 def test_histories_are_linearizable(seed: int) -> None:
     counts = run_seeds("leases", "engine", [seed])
     assert counts["linearizable keys"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("mode", ["leases", "transactions"])
+def test_a_seed_replays_through_the_request_path(mode: str) -> None:
+    first, second = [], []
+    for transcript in (first, second):
+        run_seed(mode, "engine", 2, transcript.append)
+    assert first == second
 
 
 @pytest.mark.soak
@@ -295,7 +304,7 @@ BUGS: dict[str, tuple[type, dict[str, Callable[..., Any]], str, str]] = {
     "a read after lease expiry": (RequestPath, ENDLESS_LEASE, "pause", NOT_LINEARIZABLE),
     "a reply before the quorum": (RequestPath, ALL_ACKNOWLEDGED, "isolate", NOT_LINEARIZABLE),
     "no probation": (Leases, {"_grant": _granting(probation=False)}, "amnesia", "two valid leases"),
-    "no timestamp floor": (Leases, {"_grant": _granting(floor=0, forgotten=0)}, "isolate", "has a lower timestamp"),
+    "no timestamp floor": (Leases, {"_grant": _granting(floor=0, forgotten=0)}, "mute", "has a lower timestamp"),
 }  # fmt: skip
 
 
