@@ -6,7 +6,7 @@ connection without contexts carries stored keys: those of database 0, or those t
 
 from libc.stdint cimport int64_t
 
-from everwrite.crdt.databases cimport database_of, is_database_id
+from everwrite.crdt.databases cimport REGION_TAG_MASK, database_number, database_of, is_database_id
 from everwrite.crdt.key_map cimport KeyTable, may_have_prefix
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
@@ -38,7 +38,10 @@ cdef inline int call_database(const Connection* c, const Command* command, const
     """The database of the command that the connection's parser holds."""
     if key_database(c) != ALREADY_STORED or command == NULL:
         return c.database
-    return database_of_keys(command, &c.parser, table)
+    cdef int found = database_of_keys(command, &c.parser, table)
+    if c.database and not found & REGION_TAG_MASK and database_number(found) == database_number(c.database):
+        return c.database   # the `view` of `Frontend.serve_forward`
+    return found
 
 
 cdef const char* rewrite_keys(

@@ -25,7 +25,7 @@ from everwrite.server.commands.handlers.command_table import has_flag, is_write,
 from everwrite.server.commands.resp.resp import RespParser
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
-from everwrite.server.requests.deferred.messages import Batch, Done
+from everwrite.server.requests.deferred.messages import Batch, Command, Done
 from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.remote import Remote, request_of
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, no_answer, not_done, seconds_until
@@ -57,13 +57,18 @@ class Trace:
 
     after: Mapping[int, int]
     is_home: Callable[[bytes], bool]
+    is_foreign: Callable[[bytes], object] = lambda _key: False  # only the client's region may write it
+    crossed: bool = False  # a command has tried to
     fetched: set[bytes | None] = field(default_factory=set)
     lacking: set[bytes | None] = field(default_factory=set)
     written: set[bytes] = field(default_factory=set)
 
     def __call__(self, key: bytes | None, writes: bool) -> bool:
-        """Note the use of a key (None: of all keys). Returns whether this node's state of it is recent enough."""
+        """Note the use of a key (None: of all keys). Returns whether the run can stand."""
         if writes and key is not None:
+            if self.is_foreign(key):
+                self.crossed = True
+                return False
             self.written.add(key)
         if self.after and key not in self.fetched and (key is None or not self.is_home(key)):
             self.lacking.add(key)
@@ -85,12 +90,14 @@ class HomeRuns:
     async def prepare(
         self,
         commands: list[list[bytes]],
-        after: Mapping[int, int],
+        request: Command | Batch,
         contexts: Mapping[bytes, Mapping[int, int]],
         deadline: float,
     ) -> Trace:
-        """Get the declared keys, up to their `contexts` or else to `after`. Raises `Unavailable`."""
-        trace = Trace(await self._await_log(after), self.homes.is_home)
+        """Get the declared keys, up to their `contexts` or else to `request.after`. Raises `Unavailable`."""
+        trace = Trace(await self._await_log(request.after), self.homes.is_home)
+        if request.view and not request.writes_view:
+            trace.is_foreign = self.frontend.key_map.instance_of
         keys = keys_in(commands) if contexts or trace.after else []
         if stale := [key for key in keys if key in contexts and lack_of(self._context([key]), contexts[key])]:
             await self._reach(merge({}, *(contexts[key] for key in stale)), stale, deadline)
@@ -114,6 +121,7 @@ class HomeRuns:
         """Get the keys that a run has lacked. Returns whether there were any. Raises `Unavailable`."""
         lacking, trace.lacking = trace.lacking, set()
         if lacking:
+            trace.crossed = False  # the next run may take another branch
             keys = [key for key in lacking if key is not None]
             await self._reach(trace.after, () if None in lacking else keys, deadline)
             trace.fetched |= lacking
@@ -184,11 +192,11 @@ class HomeRuns:
             return self.homes.home_of_all(keys := keys_of(words)) is None and not self.homes.refuses(keys)
 
         with suppress(Unavailable):
-            trace = await self.prepare(run.commands, run.after, {}, start_by)
+            trace = await self.prepare(run.commands, run, {}, start_by)
             while not self.frontend.is_draining and (commands := [*takewhile(may_run, run.commands[len(replies) :])]):
                 text, seconds = b"".join(map(request_of, commands)), seconds_until(deadline)
                 data, refused = await self.remote.run_pipeline(
-                    text, run.level, run.protocol, seconds, user=run.user, trace=trace
+                    text, run.level, run.protocol, seconds, user=run.user, trace=trace, view=run.view
                 )
                 found = split_replies(data)
                 replies += found if refused else found + _unknown(commands[len(found) :])

@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.crdt.tokens import positions_in
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of
@@ -61,12 +62,11 @@ class HomeWrites:
             reply = await self._remote.run_here(read, Level.LOCAL_QUORUM, 2, seconds_until(deadline))
             if not reply or reply.startswith(b"-"):
                 raise not_done("the keys without a home could not be read in this region")
-        nodes = [self._coordination.node] if self._follows_log(words) else []
+        nodes = [self._coordination.node] if self._follows_log(words, command.view) else []
         after = merge(command.after, await homes.log_positions(nodes, seconds_until(deadline)))
         contexts = {key: positions_in(homes.question([key])) for key in shared}
-        payload = msgspec.msgpack.encode(
-            replace(command, question=homes.question(keys), contexts=contexts, after=after)
-        )
+        sent = replace(command, question=homes.question(keys), contexts=contexts, after=after)
+        payload = msgspec.msgpack.encode(replace(sent, writes_view=self._writes_view(command)))
         data = await homes.write(keys, SESSION, payload, level, seconds_until(deadline))
         answer = msgspec.msgpack.decode(data, type=Answer)
         # The call may have overtaken the replication of a script that was just loaded here.
@@ -104,10 +104,10 @@ class HomeWrites:
             return b""
         began, peeked = trio.current_time(), frontend.pipelined.peek(client, COMMANDS_MAX - 1, BYTES_MAX)
         commands = [first.words, *takewhile(joins, (words for words, _ in peeked))]
-        if len(commands) == 1 or (after := await self._log_positions(commands, level, deadline)) is None:
+        if len(commands) == 1 or (after := await self._log_positions(commands, first, deadline)) is None:
             return b""
         homes.round_trips[home] += 1
-        batch = Batch(commands, level, first.protocol, first.user, after=after)
+        batch = Batch(commands, level, first.protocol, first.user, False, after, first.view, self._writes_view(first))
         done = await self._runs.send(batch, self._remote.choice.in_order(began, nodes, key), deadline)
         writes = {at: words for at, words in enumerate(commands[: len(done.replies)]) if is_write(words)}
         homes.writes[home] += len(writes)
@@ -122,15 +122,25 @@ class HomeWrites:
             frontend.pipelined.consume(client, len(done.replies) - 1, peeked[len(done.replies) - 2][1])
         return b"".join(done.replies)
 
-    def _follows_log(self, words: list[bytes]) -> bool:
+    def _writes_view(self, command: Command) -> bool:
+        keys, homes = keys_of(command.words), self._homes
+        if command.writes_view or any(map(self._frontend.key_map.instance_of, keys)):
+            return True
+        return homes.home_of(database_prefix(command.view)) == homes.home_of_all(keys)
+
+    def _follows_log(self, words: list[bytes], view: int) -> bool:
         """Whether a command may use this region's writes to keys that it does not declare."""
-        return bool(undeclaring(words)) and (
-            self._homes.is_drained() or not all(map(self._homes.table.has_database_home, keys_of(words)))
+        if not undeclaring(words):
+            return False
+        return (
+            bool(view) or self._homes.is_drained() or not all(map(self._homes.table.has_database_home, keys_of(words)))
         )
 
-    async def _log_positions(self, commands: list[list[bytes]], level: Level, deadline: float) -> dict[int, int] | None:
-        following = commands if self._homes.is_drained() else filter(self._follows_log, commands)
-        leaders = map(self._coordination.name_of, {*self._frontend.targets(keys_in(following), level)})
+    async def _log_positions(
+        self, commands: list[list[bytes]], first: Command, deadline: float
+    ) -> dict[int, int] | None:
+        following = commands if self._homes.is_drained() else [c for c in commands if self._follows_log(c, first.view)]
+        leaders = map(self._coordination.name_of, {*self._frontend.targets(keys_in(following), first.level)})
         try:
             return await self._homes.log_positions([*leaders], seconds_until(deadline) * STARTING_PART)
         except Unavailable:

@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import is_regional_id
 from everwrite.errors import EverwriteError, Unavailable
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, key_positions, keys_of, row_of
 from everwrite.server.commands.resp.resp import Error, encode
@@ -127,15 +128,15 @@ class Intake:
         level = Level(level or client.across or client.level or self._frontend.level_of_keys(keys))
         if level is Level.ONE and client.tracking and not is_write(args):
             level = Level.LOCAL_QUORUM  # invalidations come from the leader
-        database = 0 if key_positions(args) else client.database
+        view, row = self._frontend.key_map.view(client.database), row_of(args)
+        # A script without keys still uses the client's regional keys.
+        database = 0 if key_positions(args) else view if row is not None and row.keys else client.database
         command = Command(
-            args, level, client.protocol, client.positions, within_ms, relay=True, user=client.user, database=database
-        )
-        if (
-            command.positions is None
-            and not (within_ms or self._waits(args, level))
-            and (split := self._split(command))
-        ):
+            args, level, client.protocol, client.positions, within_ms,
+            relay=True, user=client.user, database=database, view=view if is_regional_id(view) else 0,
+        )  # fmt: skip
+        waits = command.positions is not None or within_ms or self._waits(args, level)
+        if not waits and (split := self._split(command)):
             self._scatter(client, split, level, deadline)
         else:
             # A command that another node has passed on must not queue behind those that may be waiting for it.

@@ -25,6 +25,8 @@ class Command(msgspec.Struct, array_like=True, frozen=True):
     # What the home must see: the causal contexts of declared keys, and log positions for the undeclared ones.
     contexts: dict[bytes, dict[int, int]] = {}
     after: dict[int, int] = {}
+    view: int = 0  # the client's `KeyMap.view` if its database has regional keys, for the undeclared ones
+    writes_view: bool = False  # the home also writes these regional keys, as after a drain
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -49,6 +51,8 @@ class Batch(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=
     user: bytes
     is_run: bool = False
     after: dict[int, int] = {}  # as in `Command`, but also for declared keys
+    view: int = 0
+    writes_view: bool = False
 
 
 class Done(msgspec.Struct, array_like=True):

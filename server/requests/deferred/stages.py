@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from everwrite.server.requests.sessions.watermarks import Watermarks
 
 __all__ = ["Stages"]
+
+CROSSES_REGIONS: Final = b"-CROSSSLOT a script at its home region cannot write a regional key; nothing was done\r\n"
 
 
 @dataclass(slots=True, eq=False)
@@ -73,13 +75,15 @@ class Stages:
     async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
         words, writes, trace = command.words, is_write(command.words), None
         if command.question:
-            trace = await self.home_runs.prepare([words], command.after, command.contexts, deadline)
+            trace = await self.home_runs.prepare([words], command, command.contexts, deadline)
         if self.home_of(words) is not None:
             return await self.home_writes.send(self.bounded(command, deadline), keys, deadline)
         if writes and self.homes.refuses(keys):
             raise not_done("the database has moved")
         ages = await self._await_session(command, keys, deadline)
         while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
+            if trace is not None and trace.crossed and not trace.lacking:
+                return Answer(CROSSES_REGIONS, {})
             if trace is None or not await self.home_runs.fetch(trace, deadline):
                 return None
         if not reply:
@@ -122,9 +126,10 @@ class Stages:
         if command.level is Level.SERIAL and serial is not None:
             return await serial.operate(words, seconds, protocol, until=command.until or TIMESTAMP_MAX)
         text, flags = request_in(command.database, words, user)
+        options = {"flags": flags, "user": user, "trace": trace, "view": command.view if key_positions(words) else 0}
 
         async def run(level: Level, seconds: float) -> bytes | None:
-            return await self.remote.run_here(text, level, protocol, seconds, flags=flags, user=user, trace=trace)
+            return await self.remote.run_here(text, level, protocol, seconds, **options)
 
         if not command.level.of_regions or across is None:
             return await run(command.level.within_region, seconds)

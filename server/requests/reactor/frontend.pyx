@@ -11,6 +11,7 @@ from cpython.ref cimport PyObject
 from libc.errno cimport errno
 from libc.stdint cimport int64_t, uint64_t
 
+from everwrite.crdt.databases cimport is_database_id
 from everwrite.crdt.key_map cimport KeyMap
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport cursors_find
@@ -679,7 +680,7 @@ cdef class Frontend:
 
     def serve_forward(self, uint64_t token, int level, int protocol, int64_t timeout_ns, bytes text not None, *,
                       bint roams=False, bint bypass=False, int flags=0, bytes user not None=b"", bint expires=False,
-                      uint64_t request_id=0, uint64_t tenure=0, trace=None):
+                      uint64_t request_id=0, uint64_t tenure=0, trace=None, int view=0):
         """Run commands as a client's, at this level, each waiting at most `timeout_ns`; 0: the default of either.
 
         `on_served(token, replies, more, refused, wrote_at)` is called once or several times, not before this returns;
@@ -693,7 +694,7 @@ cdef class Frontend:
         `request_id`, replies are recorded, and commands are refused in tenures that began after `tenure`.
 
         `trace(key, writes)` is told of each undeclared key that a command uses; None stands for all keys. If it returns
-        False, the command is rolled back and refused.
+        False, the command is rolled back and refused. `view` is the `KeyMap.view` that maps such keys.
         """
         if flags & FLAG_BLOCKING:
             self.blocking.serve(token, level, flags, text)
@@ -702,6 +703,7 @@ cdef class Frontend:
             return False
         if self.executor.reply_log is not None:
             self.connections.first.request_id, self.connections.first.tenure = request_id, tenure
+        self.connections.first.database = view if is_database_id(view) else 0
         if trace is not None:
             self.connections.client_of(self.connections.first).trace = trace
             self.connections.first.traced = True

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
+from tests.cluster.failover.test_homes import configure
 from tests.cluster.processes import HOST, Node, Region, http_get
 from tests.support import eventually
 
@@ -32,6 +33,9 @@ def away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         with region.nodes[0].client() as client, home.nodes[0].client() as there:
             for one in (client, there):
                 eventually(lambda one=one: one.set("linked", 1) and one.wait(1, 100))
+            assert configure(region.nodes[0], {"buckets.jobs:.scope": "regional"}) == ""
+            # Until both regions have the setting, the key is the same.
+            eventually(lambda: there.set("jobs:0", 1) and there.wait(1, 100) and not client.exists("jobs:0"))
             for number in range(200):
                 client.set(f"ballast:{number}", random.Random(number).randbytes(100_000))
             yield region.nodes[0]
@@ -66,6 +70,17 @@ def test_sort_sees_the_keys_of_its_patterns(client: redis.Redis) -> None:
     assert client.lrange("orders:sorted", 0, -1) == [b"3", b"2", b"1"]
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+def test_a_script_reads_its_clients_regional_keys_and_cannot_write_them(client: redis.Redis, depth: int) -> None:
+    client.set("jobs:0", 7)
+    for command, expected in (("GET", "b'7'"), ("INCR", "cannot write a regional key")):
+        pipeline = client.pipeline(transaction=False)
+        for _ in range(depth):
+            pipeline.eval("return redis.call(ARGV[1], 'jobs:0')", 1, "orders:regional", command)
+        assert [expected in str(reply) for reply in pipeline.execute(raise_on_error=False)] == [True] * depth
+    assert client.get("jobs:0") == b"7"
+
+
 def test_a_script_that_lists_keys_needs_the_whole_log(client: redis.Redis) -> None:
     client.execute_command("EW.DEADLINE", 1500)
     with pytest.raises(redis.ResponseError, match=r"^(UNAVAILABLE earlier writes|WRITETIMEOUT)"):
@@ -95,3 +110,7 @@ def test_a_pipeline_of_a_drained_region_sees_its_writes_and_stays_one_batch(away
     before = round_trips()
     assert pipeline.execute() == list(range(1, 51))
     assert round_trips() == before + 1
+    client.set("jobs:1", 1)
+    assert client.eval("return redis.call('INCR', 'jobs:1')", 0) == 2
+    assert client.eval("return redis.call('INCR', 'jobs:1')", 1, "global") == 3
+    assert client.get("jobs:1") == b"3"

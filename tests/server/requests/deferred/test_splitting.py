@@ -64,6 +64,7 @@ def test_the_row_says_how_to_split(command: bytes, parts: list[bytes], replies: 
 async def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided() -> None:
     stages = MagicMock(home_of=lambda _: None, homes=SimpleNamespace(home_of=lambda _: None, carriers={}))
     stages.frontend.targets = lambda keys, _: [key[0] - ord("a") for key in keys]
+    stages.frontend.key_map.view = int
     stages.remote.run_commands = lambda text, *more: more[-1](b":1\r\n", 1 if b"a1" in text else 4)
     client = MagicMock(id=7, wrote_at=0b1000, across=0, level=2, positions=None, take_patience=float)
     Intake(stages, 1.0)(client, [b"DEL", b"a1", b"c1", b"c2"])
