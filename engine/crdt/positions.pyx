@@ -22,6 +22,9 @@ cdef enum:
     GROUP_SIZE = 17
     LAST_BYTE = 0x80
     NESTED_BYTES_MIN = 38      # two levels
+    # Stores that take turns in one gap nest their ranges. Beside a position this long they share them instead, at the
+    # price that runs of single inserts can interleave.
+    SHARED_BYTES_MIN = 1024
     # The 8 bytes of a slot are its number, and a byte that predicts the next insert. As stored they ascend on both
     # sides, so the first is neither 0 nor 0xff.
     SLOT_NUMBER_BITS = 56
@@ -128,6 +131,7 @@ cdef struct Gap:
     Slice left
     Slice right
     size_t common              # bytes that both begin with
+    bint shared                # the ranges and items of all stores count as own
     Segment before             # the neighbours' own segments
     Segment behind
     uint64_t origin
@@ -227,7 +231,7 @@ cdef bint _in_own_range(const Gap* gap, bint forward, Place* place) noexcept nog
     cdef size_t at
     segment.end = 0
     while segment_next(name, segment.end, &segment) > 0:
-        if segment.origin != gap.origin or segment.index >> SLOT_NUMBER_BITS == 0:
+        if not (gap.shared or segment.origin == gap.origin) or segment.index >> SLOT_NUMBER_BITS == 0:
             continue
         at = segment.end - 8
         low, high = <uint64_t>0x01 << 48, <uint64_t>0xFF << 48
@@ -240,6 +244,16 @@ cdef bint _in_own_range(const Gap* gap, bint forward, Place* place) noexcept nog
             _end_with_slot(place, _choose_slot(low, high, name.data[at + 7], forward), gap)
             return True
     return False
+
+
+cdef bint _in_shared_range(const Gap* gap, Place* place) noexcept nogil:
+    cdef bint forward = gap.before.timestamp >= gap.behind.timestamp
+    return (
+        _in_own_range(gap, forward, place)
+        or _in_own_range(gap, not forward, place)
+        or _below_own(gap, slice_of(gap.left.data, gap.before.end), False, place)
+        or _below_own(gap, slice_of(gap.right.data, gap.behind.end), True, place)
+    )
 
 
 cdef bint _beside_left(const Gap* gap, Place* place) noexcept nogil:
@@ -301,6 +315,9 @@ cdef int place_between(Slice left, Slice right, uint64_t origin, uint64_t timest
         mine_right = gap.behind.origin == origin
     while gap.common < left.size and gap.common < right.size and left.data[gap.common] == right.data[gap.common]:
         gap.common += 1
+    gap.shared = left.size and right.size and max(left.size, right.size) >= SHARED_BYTES_MIN
+    if gap.shared and _in_shared_range(&gap, place):
+        return Status.OK
     if mine_left and mine_right and gap.behind.timestamp > gap.before.timestamp:
         # The newer of two own neighbours is the one of the run that is being written.
         if _beside_right(&gap, place):
@@ -407,7 +424,7 @@ def renumbering(bytes path not None, bytes left not None, items_under):
 
 
 cdef dict _renumbered(bytes prefix, bytes left, list names):
-    """Items count from the ends towards the place, so stores that do this concurrently agree on the older items."""
+    """Items count from the ends, so stores that have only inserted at the place agree on their common items."""
     cdef Segment own
     cdef bytes name
     moves = {}

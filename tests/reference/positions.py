@@ -84,11 +84,11 @@ def with_slot(segment: Segment, stored: int) -> Segment:
     return replace(segment, index=stored_slot(replace(segment, index=stored)))
 
 
-def free_slot(path: Path, other: Path, origin: int, side: bytes) -> Path | None:
-    """A slot on that side of `path`, and short of the `other` neighbour, in the outermost range of `origin`."""
+def free_slot(path: Path, other: Path, origin: int | None, side: bytes) -> Path | None:
+    """A slot on that side of `path`, short of the `other` neighbour, in the outermost range of `origin` (None: any)."""
     forward = side == RIGHT
     for depth, segment in enumerate(path):
-        if segment.origin != origin or segment.index < 2**56:
+        if origin not in (None, segment.origin) or segment.index < 2**56:
             continue
         near, last = divmod(stored_slot(segment), 256)
         shared = encode(other).startswith(encode(path[: depth + 1])[:-9])
@@ -103,6 +103,12 @@ def free_slot(path: Path, other: Path, origin: int, side: bytes) -> Path | None:
     return None
 
 
+def below(path: Path, side: bytes, origin: int, timestamp: int) -> tuple[Path, bytes, None]:
+    """A new group or range below an item."""
+    opened = with_slot(Segment(side, timestamp, origin), 2**63 + 128 * (side == RIGHT))
+    return (path, side, None) if len(path) < 2 else ((*path, opened), RIGHT, None)
+
+
 def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) -> tuple[Path, bytes, Segment | None]:
     """The item above the new ones, on which side of it, and in whose group they lie (None: a new one)."""
     before, behind = decode(left) if left else (), decode(right) if right else ()
@@ -111,6 +117,12 @@ def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) 
         name = encode((*parent, Segment(side, opened, origin, since or 0)))
         return (left is None or left < name) and (right is None or name < right)
 
+    if left and right and max(len(left), len(right)) >= 1024:
+        sides = [(before, behind, RIGHT), (behind, before, LEFT)]
+        for path, other, side in sorted(sides, key=lambda each: -each[0][-1].timestamp):
+            if slot := free_slot(path, other, None, side):
+                return slot, RIGHT, None
+        return next(below(path, side, origin, timestamp) for path, _, side in sides if fits(path, side))
     own = [(path, path is before) for path in (before, behind) if path and path[-1].origin == origin]
     # The newest of its own neighbours is the one of the run that it writes.
     for path, on_its_right in sorted(own, key=lambda each: -each[0][-1].timestamp):
@@ -124,8 +136,7 @@ def place(left: bytes | None, right: bytes | None, origin: int, timestamp: int) 
         ):
             return path[:-1], side, last
         if fits(path, side):
-            opened = with_slot(Segment(side, timestamp, origin), 2**63 + 128 * on_its_right)
-            return (path, side, None) if len(path) < 2 else ((*path, opened), RIGHT, None)
+            return below(path, side, origin, timestamp)
     found = []
     for path, name, side, open_end in ((before, left, RIGHT, right is None), (behind, right, LEFT, left is None)):
         if name is not None:

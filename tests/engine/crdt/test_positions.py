@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everwrite.crdt.positions import between, is_position
+from tests.reference import positions as twin
 from tests.support.sampling import examples, sized
 
 
@@ -211,6 +212,20 @@ def test_moves_keep_positions_short(pattern: str, stores: int) -> None:
         del names[source]
         total += len(random.choice(crowd).insert(target)[0])
     assert total / moves < 100 * stores
+
+
+@pytest.mark.parametrize("stores", [2, 3])
+def test_stores_that_take_turns_in_one_gap_share_a_range(stores: int) -> None:
+    random, names, clock = Random(1), [], [1000]
+    crowd = [Writer(origin << 16, names, clock) for origin in range(1, stores + 1)]
+    crowd[0].insert(0, 10)
+    for move in range(sized(5000, 1_000_000)):
+        source, at = MOVES["ends to the middle"](random, move)
+        del names[source]
+        writer = random.choice(crowd)
+        made = writer.insert(at)
+        assert len(made[0]) < 1300
+        assert move > 300 or made == twin.between(names[at - 1], names[at + 1], writer.origin, clock[0], 1)
 
 
 def test_unpredictable_splits_of_one_gap_cost_about_a_byte_each() -> None:
