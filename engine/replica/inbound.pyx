@@ -323,7 +323,7 @@ cdef class Receiver:
             kept, baseless = self.staging.kept_context(key, change.dot.origin), False
             if guarded != DUPLICATE:
                 register = registers.get(key, _live_write(&self.keys.head))
-                baseless = is_edit(&change) and (bool(kept) or key in restated or register != edit_base(&change))
+                baseless = is_edit(&change) and (key in used or key in restated or register != edit_base(&change))
                 registers[key] = _write_after(&change, &self.keys.head, register)
             if (baseless or guarded == Status.ERR_GUARD) and not self._reaches(&change, reached.get(key, {}), baseless):
                 if self._reaches(&change, merge(reached.get(key, {}), kept), baseless):
@@ -386,6 +386,9 @@ cdef class Receiver:
                 body = bytes_slice(group)
             used = set()
             needs = self._group_needs(body, set(), used)
+            if used and not needs:
+                # These states are joined first, and may replace the base of an edit that seemed to fit.
+                needs = self._group_needs(body, set(), used)
             if needs:
                 return needs[0]
             kept = [states[key][0] for key in states if key in used]

@@ -21,6 +21,7 @@ cdef class Receiver:
     cdef readonly object settings, wanted, arriving, delay_ms, level
 
     cdef uint64_t _acked_relays, _committing_sequence, _committing_relays, _pending, _superseded
+    cdef uint64_t _states, _state_bytes     # that pulls have brought since the last look at the backlog
     cdef bint _committing, _progressed, _divides, _followed
     cdef dict _told
     cdef object _store, _horizon, _held, _held_bytes, _paused, _need, _asked, _newest, _behind

@@ -28,6 +28,7 @@ from everwrite.server.replication.protocol.protocol import Local, State, check_c
 __all__ = ["REFUSALS", "Receiver", "wanted_part"]
 
 PULLS_MAX = 64
+BACKLOG_STATE_BYTES = 8 << 20
 # From the beginning of one portion of what ends a resync to the next: they take one to a few milliseconds.
 SETTLE_INTERVAL = 0.005
 # Why a store doesn't take a batch that is well-formed. Of a relayed one that is no fault of who has passed it on.
@@ -368,7 +369,10 @@ cdef class Receiver:
         # Not within a region: the answer for a later batch may wait for a commit that needs this one acknowledged.
         if self._held and not (self._asked or self.takes_prerequisites):
             chosen = {need[:2] for need in wanted}
-            wanted += [need for need in self._store.needs_ahead(self._backlog(data)) if need[:2] not in chosen]
+            ahead = [need for need in self._store.needs_ahead(self._backlog(data)) if need[:2] not in chosen]
+            # The store can only guess the sizes of states, so the last ones limit their number too.
+            wanted += ahead[: max(PULLS_MAX, int(self._states * min(8, BACKLOG_STATE_BYTES / (self._state_bytes + 1))))]
+            self._states = self._state_bytes = 0
         self.pulls += len(wanted)
         return self._wait(wanted)
 
@@ -403,9 +407,11 @@ cdef class Receiver:
                 f"{shown_key(asked.namespace_key)} was asked for",
                 cause="illegal_message",
             )
+        self._state_bytes += len(message.state)
         if not self._store.supply_state(Prerequisite(*asked) if self.takes_prerequisites else asked, message.state):
             return self._wait([])  # a part of a large state: the others follow
         self._asked.popleft()
+        self._states += 1
         if asked != self._need:
             return self._wait([])  # not needed any more, or not yet: another link or an earlier state has brought it
         batch = self._paused

@@ -1,8 +1,11 @@
 """What concurrent string, bitmap, HyperLogLog and hash-field commands in two regions merge to."""
 
+from contextlib import closing
+
 import pytest
 
 from everwrite.bindings import discarded
+from everwrite.crdt.need import Need
 from tests.support import eventually
 from tests.support.regions import regions
 from tests.support.stores import exchange
@@ -81,3 +84,19 @@ def test_new_encodings_wait_until_every_node_can_decode_them(tmp_path):
             assert b"upgraded" in region(*command.split())
         assert region.run("httl h fields 1 f / hpersist h fields 1 f") == [[-1], [-1]]
         assert region.store.digest() == digest
+
+
+def test_a_pulled_state_is_not_joined_with_transactions_that_fit(tmp_path):
+    with regions(tmp_path, 2) as (us, eu):
+        us("set", "log", bytes(2000))
+        exchange(us.store, eu.store)
+        for _ in range(3):
+            us.run("multi / incr n / append log x / append log y / exec")
+        eu.store.supply_state(
+            Need(b"\x02log", us.store.origin, us.store.last_timestamp), us.store.key_state(b"\x02log")
+        )
+        us.store.commit()
+        with closing(us.store.open_stream(eu.store.applied, {us.store.store_id})) as stream:
+            for done in (1, 2, 3):
+                assert eu.store.apply_batch(stream.next_batch(1)) is None
+                assert eu.run("strlen log / get n") == [2000 + 2 * done, b"%d" % done]
