@@ -294,7 +294,7 @@ class Node:
             self.web.sharing, self.web.lost_writes, self.web.pinning, self.locator, self.eviction,
             self.core.healer, self.web.scrubber, self.web.repairs,
         )  # fmt: skip
-        return [part.run for part in parts if part is not None]
+        return [part.run for part in (*parts, regions.presets) if part is not None]
 
     async def _run_upkeep(self) -> None:
         """Watch the clock and the store's background work, remove expired keys, and forget abandoned waits."""

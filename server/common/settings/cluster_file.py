@@ -21,7 +21,7 @@ __all__ = ["Cluster", "Member", "parse_cluster", "with_nodes"]
 
 DATA_DIRECTORY: Final = Path("/var/lib/everwrite")
 # All nodes must agree on these.
-CLUSTER_WIDE: Final = ("partitions", "replication_factor", "placement", "pinned_buckets", "pinned_databases")
+CLUSTER_WIDE: Final = ("partitions", "replication_factor", "placement", "pinned_buckets", "pinned_databases", "presets")
 NODES_PER_HOST_MAX: Final = 21
 # Between the ports of two nodes of one host.
 PORT_STEP: Final = 10

@@ -37,6 +37,7 @@ from everwrite.server.common.settings.node_config import (
     Tls,
     cluster_port,
 )
+from everwrite.server.common.settings.presets.catalog import select
 from everwrite.server.common.settings.pubsub_settings import normalize_keyspace_events
 from everwrite.server.common.util.addresses import (
     ANY_HOST,
@@ -380,7 +381,15 @@ def _convert_text(setting: Setting, text: str, origin: str, problems: list[str])
         parts = [part.strip() for part in text.split(",")]
         numbers = [int(part) if part.isdecimal() and len(part) < 10 else part for part in parts]
         return _convert(setting.path, numbers, origin, problems)
-    if setting.path in ("roles", "http_hosts", "resolvers", "pinned_buckets", "etcd.endpoints", "kafka.regions"):
+    if setting.path in (
+        "roles",
+        "http_hosts",
+        "resolvers",
+        "presets",
+        "pinned_buckets",
+        "etcd.endpoints",
+        "kafka.regions",
+    ):
         return _convert(setting.path, [part.strip() for part in text.split(",")], origin, problems)
     if setting.path in (
         "dns.regions",
@@ -522,6 +531,10 @@ def _contradictions(config: NodeConfig, origins: Mapping[str, str], *, password:
             "is set because a firewall or proxy protects the node"
         )
         yield "host", text
+    try:
+        select(config.presets)
+    except ConfigError as error:
+        yield "presets", str(error)
     ports: dict[int, str] = {}
     for path in (
         "redis_port",

@@ -541,6 +541,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             "and else hash tags. A new node adopts the rule of the cluster that it joins."
         ),
     ] = "auto"
+    presets: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(
+            description="Presets to apply to the cluster, each once. Give all nodes the same.",
+            extra={"allowed": "a list of names from `everwrite preset list`, each as NAME or NAME=PREFIX"},
+        ),
+    ] = ()
     pinned_buckets: Annotated[
         tuple[str, ...],
         msgspec.Meta(

@@ -7,6 +7,7 @@ from functools import partial
 
 from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
 from everwrite.server.common.settings.instance_settings import instance_in
+from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
 from everwrite.server.control.database_moves.home_sealer import HomeSealer
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
@@ -113,6 +114,16 @@ class Regions:
         routing.serial.has_home = self.homes.has_own
         neighbours = coordination.living_neighbours
         self.configuration = self.control.configuration(config, partial(core.reachable, CONFIG), neighbours, remote)
+        self.presets = PresetAgent(
+            config.presets if "data" in config.roles else (),
+            store,
+            self.configuration,
+            self.homes,
+            place=(config.region, config.node),
+            regions=partial(members, None),
+            neighbours=neighbours,
+            written=transport.local_write,
+        )
         self.databases, self.standby, self.home_sealer = self._instances(core, redis, messaging, routing, members)
 
     def _instances(

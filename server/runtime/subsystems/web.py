@@ -78,6 +78,7 @@ class Web:
         self.scrubber = Scrubber(config, store, core.healer, lambda: conflicts.journal.database)
         self.ring, self.repairs = routing.ring, ManualRepair(messaging.transport, core.healer, self.scrubber)
         self.regions, self.homes, self.configuration = regions.control, regions.homes, regions.configuration
+        self.presets = regions.presets
         self.standby = regions.standby
         self.policies, self.journal = conflicts.policies, conflicts.journal
         self.feed, self.health, self.intake, self.lab = events.feed, failover.health, intake, lab

@@ -82,6 +82,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     peers: list[str] = []
     vitals: Vitals | None = None
     configuration_problem: str = ""
+    preset_problem: str = ""
     unsafe_sharing: list[str] = []
     takeovers: list[str] = []
     lost_writes: list[str] = []

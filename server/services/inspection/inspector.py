@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from everwrite.server.common.settings.node_config import NodeConfig
     from everwrite.server.common.settings.policies import Policies
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.control.config_sync.preset_agent import PresetAgent
     from everwrite.server.control.database_moves.service import Standby
     from everwrite.server.control.region_health.health_agent import HealthAgent
     from everwrite.server.control.rings.ring_host import LocalRegions, LocalRing
@@ -91,6 +92,8 @@ class InspectedNode(Protocol):
     def monitor(self) -> Monitor: ...
     @property
     def configuration(self) -> ConfigAgent: ...
+    @property
+    def presets(self) -> PresetAgent: ...
     @property
     def standby(self) -> Standby: ...
     @property
@@ -334,6 +337,7 @@ class Inspector:
             peers=self._peers(),
             vitals=node.monitor.vitals(),
             configuration_problem=node.configuration.problem(),
+            preset_problem=node.presets.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
             takeovers=node.standby.problems(),
             lost_writes=node.lost_writes.problems(),

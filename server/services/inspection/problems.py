@@ -75,6 +75,9 @@ def _availability(status: Any) -> Iterator[str]:
 def _configuration(status: Any) -> Iterator[str]:
     if problem := next(filter(None, (node.get("configuration_problem") for node in status["nodes"])), None):
         yield f"the configuration cannot be changed: {problem}"
+    # Only the node that applies them knows the cause.
+    if problem := max((node.get("preset_problem") or "" for node in status["nodes"]), key=len, default=""):
+        yield problem
 
 
 def _reported(field: str) -> Callable[[Any], Iterator[str]]:

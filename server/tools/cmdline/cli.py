@@ -34,6 +34,7 @@ from everwrite.server.tools.cmdline.home import home
 from everwrite.server.tools.cmdline.kafka_sink import kafka_sink
 from everwrite.server.tools.cmdline.lane import lane
 from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.preset import preset
 from everwrite.server.tools.cmdline.region import region
 from everwrite.server.tools.cmdline.repair import repair
 from everwrite.server.tools.cmdline.repair_clock import repair_clock
@@ -157,6 +158,7 @@ cli.add_command(cluster_status)
 cli.add_command(tail)
 cli.add_command(kafka_sink)
 cli.add_command(user)
+cli.add_command(preset)
 
 
 @cli.command()

@@ -16,7 +16,7 @@ from everwrite.server.tools.cmdline.haproxy import haproxy
 from everwrite.server.tools.cmdline.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option, shown_time
 
-__all__ = ["config"]
+__all__ = ["config", "settings_by_path"]
 
 LOOK_SECONDS = 0.5
 
@@ -50,7 +50,7 @@ def get(paths: tuple[str, ...], address: str, output: str) -> None:
     if output == "json" and not paths:
         click.echo(json.dumps(found, indent=2))
         return
-    settings = _flat(found["settings"])
+    settings = settings_by_path(found["settings"])
     chosen = {
         path: value
         for path, value in settings.items()
@@ -122,7 +122,7 @@ def _preview_rollback(address: str, version: int, expect: int | None, output: st
         raise ConfigError(f"version {version} is not retained: see `everwrite config history`")
     if expect not in (None, max(kept)):
         raise ConfigError(f"the current version is {max(kept)}, not {expect}")
-    before, after = (_flat(kept[each] | {"rings": {}}) for each in (max(kept), version))
+    before, after = (settings_by_path(kept[each] | {"rings": {}}) for each in (max(kept), version))
     after = with_instances_of(after, before)
     _tell_differences(before, after if with_nodes else with_rings_of(after, before), output)
     if output != "json":
@@ -168,7 +168,7 @@ def diff(versions: tuple[int, ...], address: str, output: str) -> None:
 def _tell_differences(before: Any, after: Any, output: str) -> None:
     from everwrite.server.common.settings.global_settings import differences
 
-    found = differences(_flat(before), _flat(after))
+    found = differences(settings_by_path(before), settings_by_path(after))
     if output == "json":
         click.echo(json.dumps([{"path": path, "before": old, "after": new} for path, old, new in found], indent=2))
         return
@@ -226,12 +226,12 @@ def _change(address: str, body: dict[str, Any], expect: int | None, output: str)
 # ---- what is shown ----
 
 
-def _flat(tables: Any) -> dict[str, Any]:
+def settings_by_path(tables: Any) -> dict[str, Any]:
     """Settings by path, also such as this release doesn't know."""
     found: dict[str, Any] = {}
     for name, item in tables.items():
         if isinstance(item, dict):
-            found |= {f"{name}.{path}": value for path, value in _flat(item).items()}
+            found |= {f"{name}.{path}": value for path, value in settings_by_path(item).items()}
         else:
             found[name] = item
     return found
@@ -266,7 +266,7 @@ def _tell_version(each: Mapping[str, Any], before: Mapping[str, Any] | None) -> 
     echo_line(f"version {each['version']}{made}")
     # Of the oldest one that is kept nobody knows what it has changed.
     known = before["settings"] if before is not None else {}
-    for line in _lines(differences(_flat(known), _flat(each["settings"]))):
+    for line in _lines(differences(settings_by_path(known), settings_by_path(each["settings"]))):
         echo_line(f"  {line}")
 
 

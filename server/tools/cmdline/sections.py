@@ -9,7 +9,7 @@ import click
 __all__ = ["SECTIONS", "SectionedGroup"]
 
 SECTIONS: Final = {
-    "Run": "lab serve cluster certs version",
+    "Run": "lab serve cluster preset certs version",
     "Monitor": "status health tail",
     "Operate": "config user ring region database home repair",
     "Move and protect data": "import export backup backups restore kafka-sink",

@@ -26,13 +26,48 @@ if TYPE_CHECKING:
     from everwrite.server.tools.transfer.connection import Endpoint
     from everwrite.server.tools.transfer.report import Report
 
-__all__ = ["export", "import_"]
+__all__ = ["export", "import_", "reporting", "source_of", "source_options"]
 
 SOURCE_PASSWORD_VARIABLE: Final = "EVERWRITE_SOURCE_PASSWORD"
 _SOURCE_HINT: Final = f"give the source's password in --source-password-file or {SOURCE_PASSWORD_VARIABLE}"
 _FILE: Final[dict[str, Any]] = {"type": click.Path(path_type=Path), "metavar": "FILE"}
 # The newest RDB version that each server loads.
 _FORMATS: Final = {"redis-6": 9, "redis-7.0": 10, "redis-7.2": 11, "redis-7.4": 12, "valkey-8": 11, "valkey-9": 80}
+
+_SOURCE_OPTIONS: Final = {
+    "password-file": (
+        f"File whose first line is the source's password.  [default: the password in ${SOURCE_PASSWORD_VARIABLE}]"
+    ),
+    "tls-ca": "Use TLS to the source, and trust this certificate authority.",
+    "tls-cert": "Use TLS to the source, and present this client certificate.",
+    "tls-key": "Private key of --source-tls-cert, unless that file contains it.",
+}
+
+
+def source_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that `source_of` takes."""
+    for name, text in reversed(_SOURCE_OPTIONS.items()):
+        command = click.option(f"--source-{name}", **_FILE, help=text)(command)
+    return command
+
+
+def source_of(
+    source: str,
+    source_password_file: Path | None,
+    source_tls_ca: Path | None,
+    source_tls_cert: Path | None,
+    source_tls_key: Path | None,
+) -> Endpoint | Path:
+    """The server or file that the argument SOURCE names. Raises ConfigError and UsageError."""
+    if "://" not in source:
+        if re.fullmatch(r".+:\d+", source) and not Path(source).exists():
+            raise click.UsageError("SOURCE is no file; write a server as redis://HOST:PORT")
+        return Path(source)
+    password = os.fsencode(os.environ.get(SOURCE_PASSWORD_VARIABLE, ""))
+    if source_password_file:
+        password = read_password_file(source_password_file)[0]
+    login = Login(None, None, source_tls_ca, source_tls_cert, source_tls_key)
+    return _endpoint(source, "SOURCE", 6379, login, lambda: ("default", password) if password else None, _SOURCE_HINT)
 
 
 @click.command("import")
@@ -47,13 +82,7 @@ _FORMATS: Final = {"redis-6": 9, "redis-7.0": 10, "redis-7.2": 11, "redis-7.4": 
 @click.option("--scan", is_flag=True, help="Read the source with SCAN instead of PSYNC, so that it does not fork.")
 @click.option("--flush", is_flag=True, help="Delete all keys of the target, once the source is read. Never resumes.")
 @click.option("--dry-run", is_flag=True, help="Check the rights, read the source and count its keys; write nothing.")
-@click.option(
-    "--source-password-file", **_FILE,
-    help=f"File whose first line is the source's password.  [default: the password in ${SOURCE_PASSWORD_VARIABLE}]",
-)  # fmt: skip
-@click.option("--source-tls-ca", **_FILE, help="Use TLS to the source, and trust this certificate authority.")
-@click.option("--source-tls-cert", **_FILE, help="Use TLS to the source, and present this client certificate.")
-@click.option("--source-tls-key", **_FILE, help="Private key of --source-tls-cert, unless that file contains it.")
+@source_options
 @login_options
 @output_option
 def import_(
@@ -81,26 +110,15 @@ def import_(
         raise click.UsageError("--verify-only writes nothing, so it excludes --follow, --flush and --dry-run")
     if not is_url and (flags["follow"] or flags["scan"]):
         raise click.UsageError("--follow and --scan need a redis:// URL as SOURCE")
-    if not is_url and re.fullmatch(r".+:\d+", source) and not Path(source).exists():
-        raise click.UsageError("SOURCE is no file; write a server as redis://HOST:PORT")
-
-    def source_password() -> bytes:
-        if source_password_file:
-            return read_password_file(source_password_file)[0]
-        return os.fsencode(os.environ.get(SOURCE_PASSWORD_VARIABLE, ""))
-
+    at = source_of(source, source_password_file, source_tls_ca, source_tls_cert, source_tls_key)
     to = _node(target, "--to")
     stop = threading.Event()
     options = Options(stop=stop, on_following=lambda: stop_on_signal(stop), **flags)
-    with _progress(output) as report:
-        if is_url:
-            login, password = Login(None, None, source_tls_ca, source_tls_cert, source_tls_key), source_password()
-            credentials = ("default", password) if password else None
-            import_server(
-                _endpoint(source, "SOURCE", 6379, login, lambda: credentials, _SOURCE_HINT), to, options, report
-            )
+    with reporting(output) as report:
+        if isinstance(at, Path):
+            import_file(at, to, options, report)
         else:
-            import_file(Path(source), to, options, report)
+            import_server(at, to, options, report)
     if options.dry_run:
         line = "would resume from the checkpoint" if report.resumed else f"would import {_contents(report)}"
         line += f", after deleting {plural(report.would_delete, 'key')}" * options.flush
@@ -149,7 +167,7 @@ def export(path: Path, source: str, server: str | None, force: bool, output: str
 
     if path.exists() and not force:
         raise ConfigError(f"{path} exists: add --force to replace it")
-    with _progress(output) as report:
+    with reporting(output) as report:
         version = export_file(_node(source, "--from"), path, _FORMATS.get(server or ""), report)
     oldest = next(name for name, newest in _FORMATS.items() if newest >= version)
     line = f"exported {_contents(report)} to {path}"
@@ -175,7 +193,7 @@ def _endpoint(
         raise ConfigError(f"{option}: {error}") from None
     address, *others = parsed.regions[parsed.home]
     if others or parsed.options or parsed.database:
-        raise ConfigError(f"{option}: name one server, without a database or options: all databases are copied")
+        raise ConfigError(f"{option}: name one server, without a database or options: all databases are read")
 
     def merged() -> tuple[str, bytes] | None:
         given = credentials()
@@ -205,7 +223,7 @@ def _status_line(state: dict[str, Any]) -> str:
 
 
 @contextmanager
-def _progress(output: str) -> Iterator[Report]:
+def reporting(output: str) -> Iterator[Report]:
     """A report whose messages and state appear on standard error. SIGTERM interrupts as Ctrl-C does."""
     from everwrite.server.tools.transfer.report import Report
 

@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 URLS = os.environ["REDIS_URLS"].split()
 HANG_SECONDS = 60
@@ -13,6 +14,13 @@ def wait_for(condition):
     while not condition():
         assert time.monotonic() < deadline, "timed out"
         time.sleep(0.02)
+
+
+def network(action):
+    """Have the test `cut` the last region off, or `heal` the links and wait until the regions have converged."""
+    request = Path(os.environ["REQUESTS"], action)
+    request.touch()
+    wait_for(lambda: not request.exists())
 
 
 def square_until_stopped(client, enqueue, result_of):

@@ -1,0 +1,1 @@
+"""Presets: the settings that make a library correct in several regions, one TOML file each."""

@@ -1,0 +1,108 @@
+"""Reads the presets, and works out which of their settings a cluster lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from everwrite.errors import ConfigError
+from everwrite.server.common.settings.global_settings import Settings, Value, taken
+
+__all__ = ["Plan", "Preset", "Rule", "catalog", "plan", "select"]
+
+
+class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Bucket `settings` for each of the `prefixes`, and whether they need a `home` region."""
+
+    prefixes: tuple[str, ...]
+    why: str
+    settings: dict[str, str] = {}
+    home: bool = False
+
+
+class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of a preset's file. A user's own prefixes replace those of the first rule, unless it is `additive`.
+
+    `signatures` are regular expressions for whole keys and channels that identify the library; a group `prefix`
+    captures a user's own prefix. `other_keys` match the rest of its keys.
+    """
+
+    library: str
+    rules: tuple[Rule, ...]
+    additive: bool = False
+    notes: tuple[str, ...] = ()
+    signatures: tuple[str, ...] = ()
+    other_keys: tuple[str, ...] = ()
+
+    @property
+    def prefixes(self) -> tuple[str, ...]:
+        """The prefixes of all rules."""
+        return tuple(prefix for rule in self.rules for prefix in rule.prefixes)
+
+
+class Plan(NamedTuple):
+    """The settings to add, the prefixes that need a home, and existing settings that differ from a preset's."""
+
+    changes: dict[str, Value]
+    homes: list[str]
+    kept: dict[str, Value]
+
+
+@cache
+def catalog() -> Mapping[str, Preset]:
+    """All presets by name."""
+    files = sorted(Path(__file__).parent.glob("*.toml"), key=lambda file: file.stem)
+    return {file.stem: msgspec.toml.decode(file.read_bytes(), type=Preset) for file in files}
+
+
+def select(arguments: Iterable[str]) -> dict[str, Preset]:
+    """The presets for arguments such as `celery` and `celery=emails`. Raises ConfigError."""
+    selected: dict[str, list[str]] = {}
+    for argument in arguments:
+        name, sign, prefix = argument.partition("=")
+        name = name.strip().lower().replace("_", "-")
+        if name not in catalog():
+            raise ConfigError(f"there is no preset {name[:100]!r}: there are {', '.join(catalog())}")
+        if sign and (not prefix or "," in prefix):
+            raise ConfigError(f"{argument[:100]!r}: give one prefix at a time, as in {name}=first {name}=second")
+        prefixes = selected.setdefault(name, [])
+        if catalog()[name].additive or not prefix:
+            prefixes += catalog()[name].rules[0].prefixes
+        if prefix:
+            taken(f"buckets.{prefix}.scope", "global")
+            prefixes.append(prefix)
+    return {name: _with_prefixes(catalog()[name], prefixes) for name, prefixes in selected.items()}
+
+
+def _with_prefixes(preset: Preset, prefixes: list[str]) -> Preset:
+    first, *others = preset.rules
+    return replace(preset, rules=(replace(first, prefixes=tuple(dict.fromkeys(prefixes))), *others))
+
+
+def plan(presets: Iterable[Preset], settings: Settings, homed: Collection[str], keeper: str = "") -> Plan:
+    """What a cluster with these `settings` and `homed` prefixes lacks. No existing setting is overwritten.
+
+    `keeper` is the region that keeps the keys of prefixes that become regional; without one they must have none.
+    """
+    found = Plan({}, [], {})
+    rules = [(prefix, rule) for preset in presets for rule in preset.rules for prefix in rule.prefixes]
+    # Shorter prefixes come first, since their settings cover the longer ones.
+    for prefix, rule in sorted(rules, key=lambda each: each[0]):
+        if rule.home and not prefix.startswith((*homed, *found.homes)):
+            found.homes.append(prefix)
+        for name, value in rule.settings.items():
+            paths = [f"buckets.{prefix[:end]}.{name}" for end in range(len(prefix), 0, -1)]
+            current = {**settings, **found.changes}
+            if effective := next((path for path in paths if path in current), None):
+                if current[effective] != value:
+                    found.kept[effective] = current[effective]
+                continue
+            found.changes[paths[0]] = taken(paths[0], value)
+            if keeper and (name, value) == ("scope", "regional"):
+                found.changes[f"buckets.{prefix}.keeper"] = keeper
+    return found

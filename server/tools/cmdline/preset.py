@@ -1,0 +1,164 @@
+"""`everwrite preset`: set up a cluster for the libraries that an application uses."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from everwrite.errors import ConfigError, ServerError
+from everwrite.server.tools.cmdline.config import settings_by_path
+from everwrite.server.tools.cmdline.node_api import call_node, node_option
+from everwrite.server.tools.cmdline.options import DRY_RUN_NOTE, echo_line, output_option
+from everwrite.server.tools.cmdline.transfer import reporting, source_of, source_options
+
+if TYPE_CHECKING:
+    from everwrite.server.common.settings.presets.catalog import Preset
+
+__all__ = ["preset"]
+
+PREFIXES_SHOWN: Final = 30
+
+
+@click.group()
+def preset() -> None:
+    """Apply the settings that a library needs in several regions."""
+
+
+@preset.command("list")
+@output_option
+def show(output: str) -> None:
+    """Explain all presets."""
+    import msgspec
+
+    from everwrite.server.common.settings.presets.catalog import catalog
+
+    if output == "json":
+        click.echo(json.dumps(msgspec.to_builtins(catalog()), indent=2))
+    else:
+        _explain(catalog())
+
+
+@preset.command()
+@click.argument("names", nargs=-1, required=True, metavar="NAME[=PREFIX]...")
+@click.option("--keeper", metavar="REGION", help="The region that keeps existing keys that become regional.")
+@click.option("--home", metavar="REGION", help="The home of keys that need one.  [default: the node's region]")
+@click.option(
+    "--failover",
+    type=click.Choice(["manual", "automatic"]),
+    help="Of that home.  [default: automatic from three regions]",
+)
+@click.option("--dry-run", is_flag=True, help="Only explain the presets, and show what would change.")
+@node_option
+@output_option
+def apply(
+    names: tuple[str, ...],
+    keeper: str | None,
+    home: str | None,
+    failover: str | None,
+    dry_run: bool,
+    address: str,
+    output: str,
+) -> None:
+    """Add the settings of presets to a running cluster.
+
+    NAME=PREFIX names a library's custom prefix, or a Celery queue. Existing settings and homes stay, so the command
+    can be repeated.
+    """
+    from everwrite.server.common.settings.global_settings import check
+    from everwrite.server.common.settings.presets.catalog import plan, select
+
+    presets = select(names)
+    config, health = call_node(address, "GET", "/v1/config"), call_node(address, "GET", "/v1/health")
+    regions = [each["region"] for each in health["regions"]]
+    if unknown := {keeper, home} - {None, *regions}:
+        raise ConfigError(f"there is no region {unknown.pop()!r}: there are {', '.join(sorted(regions))}")
+    home, failover = home or health["region"], failover or ("automatic" if len(regions) >= 3 else "manual")
+    homed = [each["prefix"] for each in call_node(address, "GET", "/v1/homes") if each["region"]]
+    keeper = keeper or (regions[0] if len(regions) == 1 else "")
+    settings = settings_by_path(config["settings"])
+    changes, homeless, kept = plan(presets.values(), settings, homed, keeper)
+    check(settings | changes, settings, regions=regions, resolvers=())
+    moves = [{"prefix": prefix, "region": home, "failover": failover} for prefix in homeless]
+
+    def tell(line: str) -> None:
+        if output != "json":
+            echo_line(line)
+
+    if output != "json":
+        _explain(presets)
+    if changes and not dry_run:
+        _change(address, changes, config["version"])
+    for path, value in changes.items():
+        tell(f"+ {path}={value}")
+    for move in moves:
+        if not dry_run:
+            call_node(address, "POST", "/v1/homes", json.dumps(move).encode())
+        tell(f"+ the home of {move['prefix']} is {home}, with {failover} failover")
+    for path, value in kept.items():
+        tell(f"LEFT OUT: {path} stays {value}; remove that setting to use the preset's")
+    if dry_run and not keeper and "regional" in changes.values():
+        tell("not checked: if keys with these regional prefixes exist, --keeper is needed")
+    if dry_run or not (changes or moves):
+        tell(DRY_RUN_NOTE if dry_run else "nothing to change")
+    if output == "json":
+        click.echo(json.dumps({"changes": changes, "homes": moves, "kept": kept, "dry_run": dry_run}, indent=2))
+
+
+@preset.command()
+@click.argument("source")
+@click.option("--sample", type=click.IntRange(1), default=200_000, show_default=True, help="Keys per database.")
+@source_options
+@output_option
+def suggest(source: str, sample: int, output: str, **files: Path | None) -> None:
+    """Name the presets that fit the keys of a Redis server or file.
+
+    SOURCE is as for `everwrite import`. A server is only read, with SCAN, PUBSUB and SMEMBERS.
+    """
+    from everwrite.server.common.settings.presets import suggestions
+    from everwrite.server.tools.transfer.sampling import sample_file, sample_server
+
+    at = source_of(source, **files)
+    with reporting(output) as report:
+        names = sample_file(at, sample, report) if isinstance(at, Path) else sample_server(at, sample, report)
+    found = suggestions.suggest(names)
+    if output == "json":
+        click.echo(json.dumps({**found._asdict(), "warnings": report.warnings}, indent=2))
+        return
+    _list("presets that fit, by keys and channels", found.presets, "")
+    _list("unknown prefixes", found.unknown, "*")
+    _list("WARNING: the presets would also apply to these; rename them if that is wrong", found.captured, "*")
+    echo_line(f"run: everwrite preset apply {shlex.join(found.arguments)}" if found.arguments else "no preset fits")
+
+
+def _change(address: str, changes: Mapping[str, object], version: int) -> None:
+    try:
+        call_node(address, "POST", "/v1/config", json.dumps({"changes": changes, "expect": version}).encode())
+    except ServerError as error:
+        if ".keeper=" in str(error):
+            raise ConfigError(f"{error}. For a preset, add --keeper REGION") from None
+        raise
+
+
+def _explain(presets: Mapping[str, Preset]) -> None:
+    for name, each in presets.items():
+        echo_line(f"{name}: {each.library}")
+        for rule in each.rules:
+            effects = [f"{setting}={value}" for setting, value in rule.settings.items()] + ["a home region"] * rule.home
+            echo_line(f"  {' '.join(f'{prefix}*' for prefix in rule.prefixes)}: {', '.join(effects)}")
+            echo_line(f"    {rule.why}")
+        for note in each.notes:
+            echo_line(f"  note: {note}")
+
+
+def _list(title: str, counts: Mapping[str, int], suffix: str) -> None:
+    if counts:
+        echo_line(f"{title}:")
+    for name, count in list(counts.items())[:PREFIXES_SHOWN]:
+        echo_line(f"{count:>10,}  {name}{suffix}")
+    if len(counts) > PREFIXES_SHOWN:
+        echo_line(f"  and {len(counts) - PREFIXES_SHOWN:,} more: see --output json")

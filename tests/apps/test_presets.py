@@ -1,0 +1,131 @@
+"""Each preset with its unchanged library, in database 0 of three regions, through a partition."""
+
+import json
+import shutil
+from contextlib import ExitStack
+
+import pytest
+
+from tests.apps.running import HANG_SECONDS, PROGRAMS, installed, programs_of, python_with, run, running
+from tests.apps.test_regional import PING
+from tests.cluster.processes import HOST, REGIONS, everwrite, http_get, program, running_lab
+from tests.support import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.soak]
+
+# What the test programs record about their jobs.
+RECORDS = ("runs", "workers", "produced", "stop")
+
+
+class Site:
+    def __init__(self, lab, folder):
+        self.lab, self.folder, self.clients = lab, folder, lab.clients()
+        self.urls = [f"redis://{HOST}:{lab.port(region)}/0" for region in REGIONS]
+
+    def tool(self, *arguments):
+        return everwrite(*arguments, f"--node={HOST}:{self.lab.port(REGIONS[0], 'http')}", cwd=self.folder).stdout
+
+    def apply(self, *names):
+        self.tool("preset", "apply", *names)
+        ports = [self.lab.port(region, "http") for region in REGIONS]
+        eventually(lambda: len({json.loads(http_get(port, "/v1/config")[1])["version"] for port in ports}) == 1)
+        # Nodes grant no lease to a home in their first seconds.
+        eventually(lambda: all(each["written_here"] for each in json.loads(http_get(ports[0], "/v1/homes")[1])))
+
+    def cut(self):
+        for region in REGIONS[:-1]:
+            self.lab.control("cut", region, REGIONS[-1])
+
+    def heal(self):
+        self.lab.heal()
+        for each in self.clients:
+            each.incr("barrier")
+            eventually(lambda each=each: each.execute_command("WAIT", 2, 1000) == 2)
+
+    def play(self, *command):
+        """Run a scenario, and serve its calls of `network`."""
+        with running(command, *self.urls, variables={"REQUESTS": str(self.folder)}) as process:
+
+            def has_ended():
+                for action in (self.cut, self.heal):
+                    if (request := self.folder / action.__name__).exists():
+                        action()
+                        request.unlink()
+                return process.poll() is not None
+
+            eventually(has_ended, seconds=HANG_SECONDS)
+            assert process.returncode == 0
+
+    def assert_recognised(self, *names):
+        found = json.loads(everwrite("preset", "suggest", self.urls[0], "--output=json", cwd=self.folder).stdout)
+        assert found["arguments"] == [*names]
+        assert found["unknown"].keys() <= {*RECORDS, "barrier"}
+
+
+@pytest.fixture
+def site(tmp_path):
+    with running_lab(tmp_path) as lab:
+        yield Site(lab, tmp_path)
+        status = json.loads(http_get(lab.port(REGIONS[0], "http"), "/v1/cluster")[1])
+        assert [race for node in status["nodes"] for race in node["unsafe_sharing"]] == []
+
+
+@pytest.mark.parametrize("library", ["celery", "bullmq", "rq", "sidekiq"])
+def test_every_job_runs_once_in_its_region(site, library):
+    producer, (worker, _) = programs_of(library, site.folder)
+    site.apply(library, *(f"{library}={name}" for name in RECORDS))
+    with ExitStack() as stack:
+        for url in site.urls:
+            stack.enter_context(running(worker, url))
+        producers = [stack.enter_context(running(producer, url)) for url in site.urls]
+        for step in (site.cut, site.heal, lambda: [each.set("stop", 1) for each in site.clients]):
+            goals = [(each, each.hlen("runs") + 10) for each in site.clients]
+            eventually(lambda goals=goals: all(each.hlen("runs") >= at for each, at in goals), seconds=HANG_SECONDS)
+            step()
+        assert [each.wait(HANG_SECONDS) for each in producers] == [0] * 3
+        for url, each in zip(site.urls, site.clients, strict=True):
+            assert each.hgetall("runs") == {b"%d" % number: b"1" for number in range(int(each.get("produced")))}
+            assert each.smembers("workers") == {url.encode()}
+        if library == "celery":
+            run([python_with(library), "-c", PING], site.urls[0])
+        site.assert_recognised(library)
+
+
+def test_one_scheduler_sends_periodic_tasks(site):
+    beat = [python_with("redbeat"), "-m", "celery", "-A", "redbeat_app", "beat", "-S", "redbeat.RedBeatScheduler"]
+    beat += ["--max-interval=2", "--loglevel=debug"]
+    site.apply("celery", "celery-redbeat")
+    log, first = site.folder / "beat.log", site.clients[0]
+    with ExitStack() as stack:
+        stack.enter_context(running(beat, site.urls[0]))
+        eventually(lambda: first.llen("celery"), seconds=HANG_SECONDS)
+        for url in site.urls[1:]:
+            stack.enter_context(running(beat, url, log=log))
+        eventually(lambda: log.read_text().count("Acquiring lock") == 2, seconds=HANG_SECONDS)
+        # Longer than the lock's TTL of 10 s, after which the isolated region would otherwise take it.
+        for step, ticks in ((site.cut, 30), (site.heal, 4)):
+            step()
+            goal = first.llen("celery") + ticks
+            eventually(lambda goal=goal: first.llen("celery") >= goal, seconds=HANG_SECONDS)
+        assert [each.llen("celery") for each in site.clients[1:]] == [0, 0]
+    site.assert_recognised("celery", "celery-redbeat")
+
+
+def test_django(site):
+    site.apply("django-cache", "django-sessions")
+    site.play(python_with("django"), "django_regions.py")
+    site.assert_recognised("django-cache", "django-sessions")
+
+
+@pytest.mark.parametrize("library", ["express-session", "socket.io"])
+def test_node_servers(site, library):
+    (site.folder / "node_modules").symlink_to(installed("node/node_modules"))
+    site.apply(library)
+    site.play(program("node", "nodejs"), shutil.copy(PROGRAMS / "web_regions.mjs", site.folder), library)
+
+
+@pytest.mark.parametrize("name", ["limits", "limits-strict"])
+def test_a_rate_limit_is_not_multiplied(site, name):
+    site.apply(name)
+    site.play(installed("limits/bin/python"), "rate_limits_regions.py", *name.split("-"))
+    site.assert_recognised("limits")
