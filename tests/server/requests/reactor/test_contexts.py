@@ -85,7 +85,7 @@ def test_a_forwarded_write_records_the_token_and_extends_it(leader: Leased, foll
 
 def test_a_session_that_has_to_wait_does_not_hold_up_its_batch(leader: Leased, follower: Leased) -> None:
     waiting = []
-    follower.host.session_host = lambda client, args: waiting.append(args)
+    follower.host.deferred = lambda client, args: waiting.append(args)
     with follower.host.connect() as ahead, follower.host.connect() as other:
         begin(follower, ahead, {7 << 16: 1 << 20})
         begin(follower, other, {})
@@ -109,7 +109,7 @@ def test_database_and_user_reach_the_node_that_runs_the_command(leader: Leased, 
     # A write to another region's keys is one that Python gets to see.
     leader.frontend.set_homes({b"far:": 2})
     at_home.home_of = lambda args: "eu"
-    leader.host.session_host = at_home
+    leader.host.deferred = at_home
     with follower.host.connect() as peer:
         follower.tick(lambda: follower.frontend.connected_clients)
         (client,) = follower.frontend.clients()
