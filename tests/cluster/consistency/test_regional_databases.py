@@ -136,13 +136,16 @@ def test_messages_and_notifications_stay_in_their_region(connect: Connect) -> No
         eventually(connected)
         eventually(lambda: west.config_get("notify-keyspace-events") != {"notify-keyspace-events": ""})
         assert east.publish("news", "local") == 1
-        assert east.pubsub_numsub("news") == [(b"news", 1)]
         east.set("lease", 1, px=200)
         events = [(b"__keyevent@1__:set", b"lease"), (b"__keyevent@1__:expired", b"lease")]
         assert receive(near, b"lease") + receive(near, b"lease") == [(b"news", b"local"), *events]
         eventually(lambda: stored_keys(west) == 0)
         shared.publish("news", "global")
         assert receive(far, b"global") == [(b"news", b"global")]
+        for subscriber in (near, far):
+            subscriber.subscribe("news")
+        eventually(lambda: shared.pubsub_numsub("news") == [(b"news", 2)])
+        assert east.pubsub_numsub("news") == [(b"news", 1)]
     east.config_set("notify-keyspace-events", "")
 
 
