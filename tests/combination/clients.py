@@ -9,13 +9,19 @@ import hiredis
 
 from tests.combination.connection import Connection, Failed, Refused, Rejected, checked
 from tests.combination.contents import as_map, differences, read_keys, string
-from tests.combination.ledger import Anything, Contended, GrowingSet, OneOf, Register, Sum
+from tests.combination.ledger import Anything, Contended, GrowingSet, OneOf, Register, Sum, WholeLogin
 from tests.combination.tables.commands import cases_of
 from tests.combination.tables.data import DAY_MS, GLOBAL_LEVELS, MOVE_DATABASE, NAMES, Place
 from tests.combination.worker import Worker
 
 CHANNEL = "committed"
 SCRIPT = "return redis.call(unpack(ARGV))"
+TOUCH_LOGIN = """
+    if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('HSET', KEYS[1], 'user', ARGV[1]) end
+    redis.call('HSET', KEYS[1], 'seen', ARGV[1])
+    redis.call('PEXPIRE', KEYS[1], ARGV[2])
+"""
+LOGINS = 20
 EXPIRE_SOON = "PEXPIRE A 200"
 UNWRAPPED = ("EW.ONCE", "EW.GROUP", "EW.CAS", "EW.SIBLINGS", "EW.RESOLVE", "DUMP")
 
@@ -69,7 +75,8 @@ class Writer(Client):
         self._cases = cycle(self.rng.sample(cases, len(cases)))
         actions = [self.run_case, self.write_register, self.run_case, self.write_shared]
         actions += [self.run_case, self.publish] * (lane.level != "SERIAL")
-        self._actions = cycle([self.fill_cache] if lane.is_cache else actions)
+        evicts_whole = lane.level not in ("ONE", "SERIAL") and run.plan.release == "current"
+        self._actions = cycle([self.fill_cache] + [self.touch_login] * evicts_whole if lane.is_cache else actions)
 
     def act(self):
         if self.rng.random() < 0.1:
@@ -223,6 +230,12 @@ class Writer(Client):
         self.run.load.published[key] = self.lane, self.place
         commands = [["MULTI"], ["SET", key, "x"], ["PUBLISH", CHANNEL, key], ["EXEC"]]
         self._write({(self.place, key): (None, string(b"x"))}, lambda: connection.pipeline(commands))
+
+    def touch_login(self):
+        """Update one of the hashes that all regions use, and may be evicting."""
+        key = self.lane.key(f"login.{self._index}.{self.rng.randrange(LOGINS)}")
+        self._expect(key, WholeLogin())
+        self.connection.call("EVAL", TOUCH_LOGIN, 1, key, self.region, DAY_MS)
 
     def fill_cache(self):
         connection, key, value = self.connection, self.lane.key(self._new_name()), self.rng.randbytes(8) * 500

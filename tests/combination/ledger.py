@@ -25,6 +25,16 @@ class Anything:
         return True
 
 
+class WholeLogin:
+    """A hash in a cache, which is created with the field `user` and updated only while it exists."""
+
+    def allows(self, value):
+        return value is None or b"user" in value.content
+
+    def __str__(self):
+        return "absent, or a hash with the field user"
+
+
 class _Updates:
     """The updates of a key on top of its `base` value. An update is in `unknown` from before it is sent."""
 
