@@ -11,7 +11,7 @@ from everwrite.crdt.state cimport (
 from everwrite.crdt.stream_format cimport STREAM_SUMMARY, stream_name_valid
 from everwrite.keys.collections cimport op_remove_elements
 from everwrite.keys.elements cimport JOINED_KINDS, kind_content
-from everwrite.keys.generic cimport op_delete, op_expire_at, op_persist
+from everwrite.keys.generic cimport op_clear, op_delete, op_expire_at, op_persist
 from everwrite.replica.rewriting cimport Content, content_free, content_init, op_add_content, op_copy, op_read_content
 from everwrite.replica.store cimport Store
 from everwrite.util.arguments cimport bytes_slice, check_bytes, slice_bytes
@@ -180,7 +180,7 @@ def _update_locked(Store store, bytes key, old, new):
     cdef Slice name = bytes_slice(key)
     cdef int kind = KIND_NUMBERS[new.kind]
     if old.kind != new.kind:
-        store._check(op_delete(store.keyspace, name))
+        store._check(op_clear(store.keyspace, name) if kind else op_delete(store.keyspace, name))
         old = NO_CONTENT
     added = new._replace(expiry_ms=None)
     if kind == KIND_BOUNDED and old.elements:

@@ -54,6 +54,8 @@ def set_policies(Store store not None, policies):
     with nogil:
         store.lock()
     store.keyspace.policies = buckets
+    if not store.keyspace.has_policies:
+        store.keyspace.policies_since = max(store.keyspace.clock.now_ms() - 1, 0) << 16
     store.keyspace.has_policies = True
     store.unlock()
 

@@ -283,6 +283,7 @@ cdef bint _head_needs_version_2(Slice stored) noexcept nogil:
         _rows_need_version_2(head.rows, head.size)
         or head.replacement.dot.timestamp != 0
         or head.deleted.timestamp != 0
+        or head.rank != 0
         or (head.collection_count and head.collections[head.collection_count - 1].kind >= KIND_STREAM)
     )
     head_free(&head)

@@ -33,11 +33,12 @@ cdef enum PartTag:
     PART_DECIMAL_COUNTER = 11  # a counter with a fraction; `part_next` reports it as PART_COUNTER
     PART_EDIT = 12             # writes the register: the value of the write `over`, with patches; only as first part
     PART_REPLACEMENT = 13      # the origin's updates of the key since `after` have replaced it
-    PART_BOUNDED_EXPIRY = 20   # `part_next` reports it as PART_EXPIRY, with IF_GREATER or IF_LESS as its flags
+    PART_BOUNDED_EXPIRY = 20   # `part_next` reports it as PART_EXPIRY, with a WriteCondition as its flags
 
 cdef enum RegisterFlag:
     REGISTER_TOMBSTONE = 1
     REGISTER_EXPIRED = 2       # the write named by `over` ended at its deadline: a tombstone with that very dot
+    REGISTER_FOLD = 4          # alone: a fold of bit writes; its rank follows the value, and is the part's `after`
 
 cdef enum ElementFlag:
     ELEMENT_WRITE = 1          # adds a dot (the change's own) with a value

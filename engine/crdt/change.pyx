@@ -6,11 +6,11 @@ from everwrite.crdt.clock cimport Dot, Vector
 from everwrite.crdt.json_format cimport json_name_valid, json_text_of
 from everwrite.crdt.positions cimport position_valid
 from everwrite.crdt.state cimport (
-    BITS_NAME, BITS_WORD, CREATION_NAME, DECIMAL_ROW, ELEMENT_KINDS, GIVEN_NAME, IF_FIRST, IF_GREATER, IF_LESS,
-    KINDS_WITH_ROWS, KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_SEQUENCE, KIND_SORTED_SET,
-    KIND_STREAM, MAX_KEY, MAX_VALUE, USED_NAME, ContextWalk, Element, Head, Row, context_next, context_walk,
-    element_decode, element_free, element_init, element_value_size, head_context, head_decode, head_find, head_free,
-    head_init, is_element_kind, row_live,
+    BITS_NAME, BITS_WORD, CREATION_NAME, DECIMAL_ROW, ELEMENT_KINDS, GIVEN_NAME, IF_FIRST, IF_GREATER, KINDS_WITH_ROWS,
+    KIND_BITS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_SEQUENCE, KIND_SORTED_SET, KIND_STREAM, MAX_KEY,
+    MAX_VALUE, USED_NAME, ContextWalk, Element, Head, Row, context_next, context_walk, element_decode, element_free,
+    element_init, element_value_size, head_context, head_decode, head_find, head_free, head_init, is_element_kind,
+    row_live,
 )
 from everwrite.crdt.stream_format cimport stream_name_valid
 from everwrite.util.coding cimport (
@@ -78,7 +78,8 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
         part.over.origin = get_u64(r)
         part.over.timestamp = get_u64(r)
         part.value = get_slice(r)
-        if part.flags > 3 or part.flags == RegisterFlag.REGISTER_EXPIRED or part.value.size > MAX_VALUE:
+        part.after = get_u64(r) if part.flags == RegisterFlag.REGISTER_FOLD else 0
+        if part.flags > 4 or part.flags == RegisterFlag.REGISTER_EXPIRED or part.value.size > MAX_VALUE:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_COUNTER:
         part.total = <int64_t>get_u64(r)
@@ -94,7 +95,7 @@ cdef int part_next(Reader* r, Part* part) noexcept nogil:
             part.tag, part.flags = PartTag.PART_EXPIRY, get_u8(r)
             part.over.origin = get_u64(r)
             part.over.timestamp = get_u64(r)
-            r.failed |= part.flags != IF_GREATER and part.flags != IF_LESS
+            r.failed |= not IF_GREATER <= part.flags <= IF_FIRST
         if part.deadline < 0:
             return Status.ERR_DECODE
     elif part.tag == PartTag.PART_DEADLINE_OVER:

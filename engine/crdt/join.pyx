@@ -107,26 +107,30 @@ cdef int _join_element_rows(
     return outcome
 
 
-cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot over) noexcept nogil:
+cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot over, uint64_t rank=0) noexcept nogil:
     """The newer dot wins. With the same dot, the tombstone does: the write ended at its deadline.
 
     `over` is the write that the incoming one replaced (0, 0: none): when that isn't what
     stands here, the two were concurrent, and the loser's dot is kept for the curious.
+    A fold competes with its `rank` first, and is no conflict.
     """
     cdef int order
     cdef int outcome
+    cdef uint64_t held = mine.rank or mine.dot.timestamp, given = rank or dot.timestamp
     if not mine.has_register:
         order = -1
     else:
         order = dot_compare(mine.dot, dot)
+        if order and held != given:
+            order = 1 if held > given else -1
     if order == 0:
         if tombstone and not mine.tombstone:
             mine.tombstone = True
-            mine.value.size = 0
+            mine.value.size = mine.rank = 0
             return Outcome.CHANGED
         return Outcome.UNCHANGED
     outcome = Outcome.CHANGED if order < 0 else Outcome.UNCHANGED
-    if mine.has_register and mine.dot.origin != dot.origin:
+    if mine.has_register and mine.dot.origin != dot.origin and not (mine.rank or rank):
         if order > 0:
             outcome |= Outcome.CONFLICT
             if not mine.has_lost or dot_compare(dot, mine.lost) > 0:
@@ -138,7 +142,7 @@ cdef int join_register(Head* mine, Dot dot, bint tombstone, Slice value, Dot ove
             mine.lost = mine.dot
     if order < 0:
         mine.has_register = True
-        mine.dot = dot
+        mine.dot, mine.rank = dot, rank
         mine.tombstone = tombstone
         mine.value = value
         if tombstone:
@@ -176,7 +180,7 @@ cdef int _join_registers(Head* mine, const Head* theirs) noexcept nogil:
     none.origin = 0
     none.timestamp = 0
     if mine.has_register and theirs.has_register and dot_compare(mine.dot, theirs.dot) == 0:
-        return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none)
+        return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank)
     if seen_there and (seen_here or not theirs.has_register):
         # Its tombstone stays: what is concurrent with it and older must not show here.
         if seen_here and dot_compare(theirs.dot, mine.dot) > 0:
@@ -184,13 +188,13 @@ cdef int _join_registers(Head* mine, const Head* theirs) noexcept nogil:
         elif mine.tombstone:
             return Outcome.UNCHANGED
         mine.tombstone = True
-        mine.value.size = 0
+        mine.value.size = mine.rank = 0
         return Outcome.CHANGED
     if not theirs.has_register or seen_here:
         return Outcome.UNCHANGED
     if seen_there:
         mine.has_register = False
-    return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none)
+    return join_register(mine, theirs.dot, theirs.tombstone, theirs.value, none, theirs.rank)
 
 
 cdef int _join_deadlines(Head* mine, const Head* theirs) noexcept nogil:

@@ -136,6 +136,7 @@ cdef struct Head:
     bint has_register
     bint tombstone
     Dot dot                 # the register's
+    uint64_t rank           # of a fold of bit writes: the timestamp with which it competes; 0: it is none
     Slice value             # borrowed from the bytes it was decoded from
     bint has_expiry
     Dot expiry_dot
@@ -207,6 +208,11 @@ cdef int head_kind(const Head* head) noexcept nogil              # a Kind; expir
 cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil
 cdef int64_t head_deadline(const Head* head) noexcept nogil      # the effective one; 0: none
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil           # the update that has set or cleared it
+
+
+cdef inline Dot head_write_dot(const Head* head) noexcept nogil:
+    """When the register counts as written: a fold repeats an earlier write."""
+    return Dot(0, head.rank) if head.rank else head.dot
 
 
 cdef inline bint head_is_cleared(const Head* head, int kind) noexcept nogil:

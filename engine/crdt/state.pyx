@@ -22,6 +22,7 @@ from everwrite.util.status cimport Status
 cdef enum HeadFlag:
     HAS_REGISTER = 1
     IS_TOMBSTONE = 2
+    IS_FOLD = 2            # without HAS_REGISTER: a live register with a rank
     HAS_EXPIRY = 4
     HAS_ROWS = 8           # else the context is exactly the register's dot
     HAS_COLLECTIONS = 16
@@ -384,6 +385,11 @@ cdef int head_decode(Head* head, Slice stored) noexcept nogil:
         head.has_register = True
         head.tombstone = (flags & HeadFlag.IS_TOMBSTONE) != 0
         head.dot = _get_dot(&r)
+    elif flags & HeadFlag.IS_FOLD:
+        head.has_register = True
+        head.dot = _get_dot(&r)
+        head.rank = get_u64(&r)
+        r.failed |= not 0 < head.rank <= head.dot.timestamp
     if flags & HeadFlag.HAS_EXPIRY:
         head.has_expiry = True
         head.expiry_dot = _get_dot(&r)
@@ -419,7 +425,7 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     cdef uint8_t flags = 0
     cdef int failed
     if head.has_register:
-        flags |= HeadFlag.HAS_REGISTER
+        flags |= HeadFlag.IS_FOLD if head.rank else HeadFlag.HAS_REGISTER
         if head.tombstone:
             flags |= HeadFlag.IS_TOMBSTONE
     if head.has_expiry:
@@ -446,6 +452,8 @@ cdef int head_encode(const Head* head, Buffer* into) noexcept nogil:
     failed = put_u8(into, flags)
     if head.has_register:
         failed |= _put_dot(into, head.dot)
+        if head.rank:
+            failed |= put_u64(into, head.rank)
     if head.has_expiry:
         failed |= _put_dot(into, head.expiry_dot)
         failed |= put_u64(into, <uint64_t>head.deadline)
@@ -501,13 +509,14 @@ cdef int head_kind(const Head* head) noexcept nogil:
 
 cdef int64_t head_deadline(const Head* head) noexcept nogil:
     # A register written after the deadline was set has cleared it.
-    if not head.has_expiry or (head.has_register and dot_compare(head.expiry_dot, head.dot) < 0):
+    if not head.has_expiry or (head.has_register and dot_compare(head.expiry_dot, head_write_dot(head)) < 0):
         return 0
     return head.deadline
 
 
 cdef Dot head_ttl_dot(const Head* head) noexcept nogil:
-    return head.expiry_dot if head.has_expiry and dot_compare(head.expiry_dot, head.dot) > 0 else head.dot
+    cdef Dot written = head_write_dot(head)
+    return head.expiry_dot if head.has_expiry and dot_compare(head.expiry_dot, written) > 0 else written
 
 
 cdef bint head_expired(const Head* head, int64_t now_ms) noexcept nogil:

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from everwrite.crdt.change cimport (
     CHANGE_FULL_STATE, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT,
-    PART_EXPIRY, PART_FLOORS, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, is_eviction, part_next,
+    PART_EXPIRY, PART_FLOORS, PART_REGISTER, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
@@ -415,7 +415,9 @@ cdef int _read_effects(const Change* change, Effects* does) except -1:
     cdef Part part
     memset(does, 0, sizeof(Effects))
     while check(part_next(&r, &part)) == 1:
-        if part.tag == PART_REGISTER and not part.flags & REGISTER_TOMBSTONE:
+        if part.tag == PART_REGISTER and part.flags == REGISTER_FOLD:
+            does.counts = True
+        elif part.tag == PART_REGISTER and not part.flags & REGISTER_TOMBSTONE:
             does.writes, does.value = True, part.value
         elif part.tag == PART_REGISTER or part.tag == PART_FLOORS:
             does.resets = True

@@ -27,3 +27,7 @@ cdef int64_t size_with_bits(Keyspace keys, Slice base) noexcept nogil  # of that
 cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const uint8_t* masks) noexcept nogil
 # The whole string, even if it has expired or another type hides it: 1, 0 if there is none, or an error.
 cdef int show_with_bits(Keyspace keys, Slice* value) noexcept nogil
+# Fold all bit writes, so that the register alone holds the value. The key stays loaded.
+cdef int op_fold_bits(Keyspace keys) noexcept nogil
+# Write a value that extends the string. Unstable bit writes stay, because this write may lose to one without them.
+cdef int op_extend_bits(Keyspace keys, Slice value) noexcept nogil

@@ -3,19 +3,19 @@
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy, memset
 
-from everwrite.crdt.change cimport ELEMENT_WRITE, Patch, put_expiry, put_floors, put_register
-from everwrite.crdt.clock cimport Vector, vector_covers
+from everwrite.crdt.change cimport ELEMENT_WRITE, REGISTER_FOLD, Patch, put_expiry, put_floors, put_register
+from everwrite.crdt.clock cimport Dot, Vector, vector_covers
 from everwrite.crdt.state cimport (
-    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_decode, element_free,
-    element_init, head_count, head_deadline, show,
+    BITS_NAME, BITS_WORD, KIND_BITS, KIND_MULTI, KIND_STRING, Element, Head, element_decode, element_free, element_init,
+    head_count, head_deadline, head_write_dot, rows_sum, show, wide_t,
 )
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element, put_removals, takes_updates
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.strings cimport load_string
 from everwrite.storage.walk cimport Walk, walk_free, walk_next
 from everwrite.util.coding cimport (
-    Buffer, Slice, buffer_reserve, buffer_slice, empty_slice, load_u32_big, load_u64, put_bytes, put_u8, slice_of,
-    store_u32_big, store_u64,
+    Buffer, Slice, buffer_reserve, buffer_slice, empty_slice, load_u32_big, load_u64, put_bytes, put_u64, put_u8,
+    slice_of, store_u32_big, store_u64,
 )
 from everwrite.util.hashing cimport hash64
 from everwrite.util.status cimport Status, fault_corrupt
@@ -25,6 +25,7 @@ cdef enum:
     FOLD_BYTES_PER_WRITE = 256      # a fold logs the whole string, and waits for enough writes to share that cost
     FOLD_REMOVALS_BYTES = 16 << 20
     FOLD_LOOK_PERIOD_MIN = 32
+    LOOKED_UP_BYTES_MAX = 32        # a longer range is walked
 
 
 # ---- reading ----
@@ -81,6 +82,23 @@ cdef uint64_t _word_end(Slice name, const Element* word) noexcept nogil:
     return end
 
 
+cdef int _apply_range(Keyspace keys, uint64_t offset, size_t size, uint8_t* into) noexcept nogil:
+    cdef uint8_t first[BITS_NAME]
+    cdef uint64_t start = offset
+    cdef Walk walk
+    cdef Slice name
+    store_u32_big(first, <uint32_t>(offset // BITS_WORD))
+    cdef int status = keys.walk_elements(KIND_BITS, &walk) or put_bytes(&walk.edge, first, BITS_NAME)
+    while status >= 0 and start < offset + size:
+        status = _next_word(keys, &walk, &name, &keys.element)
+        if status <= 0:
+            break
+        start = <uint64_t>load_u32_big(name.data) * BITS_WORD
+        _apply_word(&keys.element, start, offset, size, into)
+    walk_free(&walk, keys.lsm)
+    return min(status, 0)
+
+
 cdef int read_bits(Keyspace keys, Slice base, uint64_t offset, size_t size, uint8_t* into) noexcept nogil:
     cdef uint8_t name[BITS_NAME]
     cdef uint64_t index
@@ -88,6 +106,8 @@ cdef int read_bits(Keyspace keys, Slice base, uint64_t offset, size_t size, uint
     memset(into, 0, size)
     if offset < base.size:
         memcpy(into, base.data + offset, min(<uint64_t>size, base.size - offset))
+    if _needs_bits(keys) and size > LOOKED_UP_BYTES_MAX:
+        return _apply_range(keys, offset, size, into)
     if _needs_bits(keys):
         for index in range(offset // BITS_WORD, (offset + size + BITS_WORD - 1) // BITS_WORD):
             store_u32_big(name, <uint32_t>index)
@@ -194,7 +214,7 @@ cdef int op_write_bits(Keyspace keys, const Patch* patches, size_t count, const 
 # ---- folding ----
 
 
-cdef int64_t _stable_writes(Keyspace keys, bint removes) noexcept nogil:
+cdef int64_t _foldable_writes(Keyspace keys, bint removes, bint stable_only) noexcept nogil:
     """Count the writes that can be folded, and with `removes` put their removals into the delta.
 
     Every concurrent fold includes a stable write. One that follows an unstable write of its word stays, to hide that.
@@ -210,7 +230,7 @@ cdef int64_t _stable_writes(Keyspace keys, bint removes) noexcept nogil:
         status = _next_word(keys, &walk, &name, word)
         if status <= 0:
             break
-        i = 0
+        i = 0 if stable_only else word.size
         while i < word.size and vector_covers(horizon, word.dots[i].dot.origin, word.dots[i].dot.timestamp):
             i += 1
         word.size, total = i, total + <int64_t>i
@@ -223,27 +243,57 @@ cdef int64_t _stable_writes(Keyspace keys, bint removes) noexcept nogil:
 cdef int _fold_if_due(Keyspace keys) noexcept nogil:
     cdef uint64_t period = max(head_count(&keys.head, KIND_BITS) // 2, <uint64_t>FOLD_LOOK_PERIOD_MIN)
     cdef int64_t stable, size
+    cdef wide_t total
+    cdef Dot newest
     if not keys.absent and keys.evictions_win(keys.loaded_key()) and not takes_updates(keys):
         # The eviction of a plain string spares concurrent writes, so the first bits must come with the rest.
-        return _fold_bits(keys)
+        # It also ends the TTL.
+        return _fold_writes(keys, True, head_deadline(&keys.head))
     # Counting reads every word, so only a sample of the writes does it.
     if not _needs_bits(keys) or hash64(slice_of(&keys.local_changes, sizeof(uint64_t)), 0) % period:
         return Status.OK
-    stable, size = _stable_writes(keys, False), size_with_bits(keys, keys.head.value)
+    if rows_sum(keys.head.rows, keys.head.size, &total, &newest):
+        return Status.OK    # a fold that loses would still reset these increments
+    stable, size = _foldable_writes(keys, False, True), size_with_bits(keys, keys.head.value)
     if size < 0 or stable < max(size // FOLD_BYTES_PER_WRITE, <int64_t>FOLD_WRITES_MIN):
         return <int>min(stable, size, 0)
-    return _fold_bits(keys)
+    return _fold_writes(keys, True, 0)
 
 
-cdef int _fold_bits(Keyspace keys) noexcept nogil:
+cdef int op_fold_bits(Keyspace keys) noexcept nogil:
+    return _fold_writes(keys, False, 0)
+
+
+cdef int op_extend_bits(Keyspace keys, Slice value) noexcept nogil:
     cdef int64_t deadline = head_deadline(&keys.head)
-    cdef Slice value
-    cdef int status = delta_begin(keys) or <int>min(_stable_writes(keys, True), 0)
-    status = status or min(show_with_bits(keys, &value), 0) or put_register(&keys.delta, 0, keys.head.dot, value)
+    cdef int status = delta_begin(keys) or put_register(&keys.delta, 0, keys.head.dot, value)
     status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size)
     if deadline:
         status = status or put_expiry(&keys.delta, deadline)
-    status = status or delta_end(keys)
+    return status or <int>min(_foldable_writes(keys, True, True), 0) or delta_end(keys)
+
+
+cdef uint64_t _fold_rank(Keyspace keys) noexcept nogil:
+    """A timestamp that beats the register and any collected tombstone, but neither the TTL nor a write to come."""
+    cdef const Vector* horizon = keys.background()
+    cdef uint64_t rank = 1
+    cdef size_t i
+    for i in range(horizon.size):
+        rank = max(rank, horizon.dots[i].timestamp)
+    if head_deadline(&keys.head):
+        rank = min(rank, keys.head.expiry_dot.timestamp)
+    return max(rank, head_write_dot(&keys.head).timestamp)
+
+
+cdef int _fold_writes(Keyspace keys, bint stable_only, int64_t restated_ttl) noexcept nogil:
+    cdef Slice value
+    cdef int status = delta_begin(keys) or <int>min(_foldable_writes(keys, True, stable_only), 0)
+    status = status or min(show_with_bits(keys, &value), 0)
+    status = status or put_register(&keys.delta, REGISTER_FOLD, keys.head.dot, value)
+    status = status or put_u64(&keys.delta, _fold_rank(keys))
+    if restated_ttl:
+        status = status or put_expiry(&keys.delta, restated_ttl)
+    status = status or put_floors(&keys.delta, keys.head.rows, keys.head.size) or delta_end(keys)
     # The head's value is borrowed from the delta, which the caller is about to overwrite.
     keys.bitmap.size, value = 0, keys.loaded_key()
     status = status or put_bytes(&keys.bitmap, value.data, value.size)

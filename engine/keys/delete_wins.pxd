@@ -16,6 +16,8 @@ cdef inline bint is_defeated(const Head* head, const Change* change) noexcept no
     return 0 < change.basis < head.deleted.timestamp
 
 
+# Drop a stable delete from the loaded head, as a compaction may have done on other replicas.
+cdef void forget_stable_delete(Keyspace keys) noexcept nogil
 cdef bint stamps_writes(Keyspace keys) noexcept nogil
 # Stamp the local update `dot`, of which `keys.delta` holds only the header.
 cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil

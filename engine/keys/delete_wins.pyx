@@ -21,6 +21,12 @@ cdef inline bint _has_unstable_delete(Keyspace keys) noexcept nogil:
     return deleted.timestamp != 0 and not vector_covers(&keys.horizon, deleted.origin, deleted.timestamp)
 
 
+cdef void forget_stable_delete(Keyspace keys) noexcept nogil:
+    cdef Dot deleted = keys.head.deleted
+    if deleted.timestamp and vector_covers(keys.background(), deleted.origin, deleted.timestamp):
+        keys.head.deleted = Dot(0, 0)
+
+
 cdef bint stamps_writes(Keyspace keys) noexcept nogil:
     if keys.key.data[0] != SPACE_USER or keys.has_older_peers:
         return False
@@ -41,6 +47,12 @@ cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
     # Every member has reported after any stable update, so all older deletes have arrived, collected ones included.
     for i in range(keys.horizon.size):
         basis = max(basis, keys.horizon.dots[i].timestamp)
+    cdef const Row* own = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
+    if own != NULL:
+        basis = max(basis, own.basis)
+    elif keys.horizon.size == 0 and keys.head.size == 0:
+        # A new store creates the key. The deletes from before it was opened were not concurrent with that.
+        basis = max(basis, keys.policies_since)
     # A takeover could void an uncommitted delete, and keep an unordered update that spreads it.
     if not _has_unstable_delete(keys) or (
         not keys.clock.ordering and keys.uncommitted.has(keys.placement, deleted, buffer_slice(&keys.key))
@@ -55,7 +67,7 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
         if journals and not head.tombstone and keys.delete_wins(keys.loaded_key()):
             status = note_defeated_register(keys, head, winner)
         head.has_register = head.tombstone = False
-        head.dot, head.value.size = Dot(0, 0), 0
+        head.dot, head.rank, head.value.size = Dot(0, 0), 0, 0
     if head.has_expiry and head.expiry_dot.origin == row.origin:
         head.has_expiry, head.expiry_dot = False, Dot(0, 0)
     if head.replacement.dot.origin == row.origin:
@@ -67,7 +79,7 @@ cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint jo
 cdef int _raise_deleted(Keyspace keys, Head* head, Dot deleted, bint journals) noexcept nogil:
     cdef int status = Status.OK
     cdef size_t i
-    if dot_compare(deleted, head.deleted) <= 0:
+    if dot_compare(deleted, head.deleted) <= 0 or vector_covers(keys.background(), deleted.origin, deleted.timestamp):
         return Status.OK
     for i in range(head.size):
         if head.rows[i].basis and head.deleted.timestamp <= head.rows[i].basis < deleted.timestamp:

@@ -5,7 +5,8 @@ from libc.stdlib cimport free, malloc
 from libc.string cimport memcpy, memset
 
 from everwrite.crdt.change cimport Patch, put_edit, put_expiry
-from everwrite.crdt.state cimport MAX_VALUE, head_deadline
+from everwrite.crdt.state cimport KIND_BITS, MAX_VALUE, head_count, head_deadline
+from everwrite.keys.bit_writes cimport op_extend_bits, takes_bit_writes
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_resets
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.keys.strings cimport load_string, op_set
@@ -80,6 +81,10 @@ cdef int _write_whole(Keyspace keys, const Edit* edit, const Patch* patches, siz
     for i in range(count):
         if patches[i].bytes.size:
             memcpy(value + patches[i].offset, patches[i].bytes.data, patches[i].bytes.size)
-    status = op_set(keys, edit.key, slice_of(value, size), 0, edit.deadline_ms, NULL, NULL)
+    cdef bint extends = count == 1 and 0 < edit.value.size <= patches[0].offset
+    if extends and head_count(&keys.head, KIND_BITS) and takes_bit_writes(keys):
+        status = op_extend_bits(keys, slice_of(value, size))
+    else:
+        status = op_set(keys, edit.key, slice_of(value, size), 0, edit.deadline_ms, NULL, NULL)
     free(value)
     return status

@@ -14,6 +14,7 @@ from everwrite.crdt.state cimport (
     element_key, element_live, head_collection, head_encode, head_find, head_is_cleared, head_row, show_element,
 )
 from everwrite.crdt.visibility cimport live_elements_view
+from everwrite.keys.delete_wins cimport forget_stable_delete
 from everwrite.keys.freeing cimport defer_clear, finish_clear, reset_element
 from everwrite.keys.json_conflicts cimport mark_json_losers
 from everwrite.keys.json_view cimport json_content, put_json_written
@@ -32,6 +33,7 @@ from everwrite.util.status cimport Status, fault_corrupt, fault_key
 cdef int spell_out_context(Keyspace keys) noexcept nogil:
     cdef const Vector* behind = keys.background()
     cdef size_t i
+    forget_stable_delete(keys)
     for i in range(behind.size):
         if _cover(keys, behind.dots[i].origin, behind.dots[i].timestamp) < 0:
             return Status.ERR_MEMORY

@@ -13,6 +13,7 @@ from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_MAP, KIND_MULTI, KIND_STRING, MAX_KEY, Row, decimal_sum, head_count, head_deadline,
     row_amount, rows_find, show_element,
 )
+from everwrite.keys.bit_writes cimport op_fold_bits
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, put_element, put_element_total, put_floor_anew,
     put_removals,
@@ -124,11 +125,11 @@ cdef int op_increment_float(Keyspace keys, Slice key, long double amount, FloatT
         status = _add(shown, amount, result)
     if status < 0:
         return fault_key(status, key)
+    if not keys.absent and head_count(&keys.head, KIND_BITS):
+        return op_fold_bits(keys) or op_increment_float(keys, key, amount, result)
     if keys.head.has_register and not keys.head.tombstone:
         base = keys.head.value
-    if head_count(&keys.head, KIND_BITS) or not _next_total(
-        keys, shown, _text(result), base, keys.head.rows, keys.head.size, &total
-    ):
+    if not _next_total(keys, shown, _text(result), base, keys.head.rows, keys.head.size, &total):
         deadline = 0 if keys.absent else head_deadline(&keys.head)
         return min(op_set(keys, key, _text(result), 0, deadline, NULL, NULL), 0)
     status = delta_begin_total(keys, total.anew)

@@ -17,12 +17,14 @@ from everwrite.crdt.scores cimport score_of
 from everwrite.crdt.state cimport (
     CREATION_NAME, ELEMENT_KINDS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_SORTED_SET, SPACE_USER, Collection, Replacement,
     Row, Sum, element_add_dot, element_clear, element_key, head_collection, head_context, head_count, head_deadline,
-    head_decode, head_encode, head_kind, head_row, put_expiry_key, reset_row,
+    head_decode, head_encode, head_kind, head_row, head_write_dot, put_expiry_key, reset_row,
 )
 from everwrite.keys.conflicts cimport (
     RULE_REPLACE, Written, clear_kinds, kinds_alive, note_expired, note_kinds, note_register, note_standing, written_in,
 )
-from everwrite.keys.delete_wins cimport defeat_after, defeat_before_delta, defeat_before_state, is_defeated
+from everwrite.keys.delete_wins cimport (
+    defeat_after, defeat_before_delta, defeat_before_state, forget_stable_delete, is_defeated,
+)
 from everwrite.keys.elements cimport cover_elements, merge_element, spell_out_context, sweep_kinds
 from everwrite.keys.expired_tally cimport tally_head
 from everwrite.keys.freeing cimport defer_resets
@@ -49,6 +51,7 @@ cdef enum:
 
 
 cdef int check_guards(Keyspace keys, const Change* change) noexcept nogil:
+    forget_stable_delete(keys)
     cdef int status = _check_guards(keys, change)
     if status == Status.ERR_GUARD and keys.head.collection_count and keys.background() != &keys.horizon:
         # Only then: this reads all of the key's elements.
@@ -199,18 +202,19 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             continue
         if part.tag == PART_REGISTER:
             if part.flags & REGISTER_EXPIRED:
-                if not keys.head.has_register or dot_compare(keys.head.dot, part.over) <= 0:
+                if not keys.head.has_register or dot_compare(head_write_dot(&keys.head), part.over) <= 0:
                     status = join_register(&keys.head, part.over, True, part.value, part.over)
             else:
                 if keys.large.size and change.body.data == keys.delta.data:
                     part.value = keys.large
-                if not own and keys.claims is not None and not part.flags & REGISTER_TOMBSTONE:
+                if not own and keys.claims is not None and not part.flags:
                     check_nx_race(keys, change.dot, part.over)
                 stood = written_in(&keys.head)
                 came.dot, came.deleted, came.value = change.dot, part.flags & REGISTER_TOMBSTONE, part.value
-                status = join_register(&keys.head, came.dot, came.deleted, came.value, part.over)
-                # Only a fold of bit writes has elements first, and concurrent folds lose nothing.
-                if status & CONFLICT and not own and first_element:
+                status = join_register(
+                    &keys.head, came.dot, came.deleted, came.value, part.over, min(part.after, came.dot.timestamp)
+                )
+                if status & CONFLICT and not own:
                     status = _note_lost(keys, &stood, &came)
         elif part.tag == PART_COUNTER:
             row.origin = change.dot.origin
@@ -253,7 +257,7 @@ cdef int _merge_delta(Keyspace keys, const Change* change) noexcept nogil:
             # Only a point-in-time replay gets here without the base.
             if not lacks_base(keys, change) and dot_compare(change.dot, part.over) > 0:
                 status = _patch_register(keys, reader_of(part.value))
-                keys.head.dot = change.dot
+                keys.head.dot, keys.head.rank = change.dot, 0
         elif part.tag == PART_REPLACEMENT:
             status = _delta_replacement(keys, change, &part)
         if status < 0:

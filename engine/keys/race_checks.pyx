@@ -3,7 +3,7 @@
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport (
-    ELEMENT_TOTAL, ELEMENT_WRITE, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER, REGISTER_EXPIRED,
+    ELEMENT_TOTAL, ELEMENT_WRITE, PART_COUNTER, PART_EDIT, PART_ELEMENT, PART_REGISTER, REGISTER_EXPIRED, REGISTER_FOLD,
     REGISTER_TOMBSTONE, Change, Part, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport Dot
@@ -40,7 +40,7 @@ cdef inline bint _changes_value(const Part* part) noexcept nogil:
             return part.value.data[part.value.size - 1] not in b"{["    # a trace of an edit further down
         return part.kind != KIND_FIELD_TTL and (part.flags != 0 or part.dot_count != 0)
     if part.tag == PART_REGISTER:
-        return not part.flags & REGISTER_EXPIRED
+        return not part.flags & (REGISTER_EXPIRED | REGISTER_FOLD)
     return part.tag == PART_COUNTER or part.tag == PART_EDIT
 
 

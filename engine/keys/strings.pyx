@@ -7,6 +7,7 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint8_t, uint64_t
 
 from everwrite.crdt.change cimport PART_FLOORS, put_counter, put_expiry, put_register
 from everwrite.crdt.state cimport MAX_VALUE, Kind, Row, head_count, head_deadline, rows_find
+from everwrite.keys.bit_writes cimport op_fold_bits
 from everwrite.keys.claims cimport CLAIM_NX
 from everwrite.keys.deltas cimport (
     begins_anew, delta_begin, delta_begin_total, delta_end, kept_fraction, next_total, put_floor_anew,
@@ -144,7 +145,6 @@ cdef int _increment(Keyspace keys, Slice key, int64_t amount, int64_t* result) n
 
 cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* result) noexcept nogil:
     cdef const Row* row
-    cdef uint8_t number[24]
     cdef bint anew = False
     cdef Slice shown
     cdef int64_t current = 0
@@ -160,7 +160,7 @@ cdef int _increment_by_delta(Keyspace keys, Slice key, int64_t amount, int64_t* 
     status = sum_checked(current, amount, result)
     if status == Status.OK and kind and head_count(&keys.head, Kind.KIND_BITS):
         # Increments add to the register, which lacks the bit writes.
-        return min(set_register(keys, key, slice_of(number, write_decimal(number, result[0]))), 0)
+        status = op_fold_bits(keys)
     if status == Status.OK:
         row = rows_find(keys.head.rows, keys.head.size, keys.own_origin)
         anew = begins_anew(keys, row)

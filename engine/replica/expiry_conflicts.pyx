@@ -10,8 +10,9 @@ from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
 from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.state cimport (
-    IF_GREATER, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element, Head,
-    Row, element_decode, head_context, head_deadline, head_decode, head_kind, head_ttl_dot, row_live, rows_find,
+    IF_FIRST, IF_LESS, KIND_BOUNDED, KIND_FIELD_TTL, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, SPACE_USER, Element,
+    Head, Row, element_decode, head_context, head_deadline, head_decode, head_kind, head_ttl_dot, head_write_dot,
+    row_live, rows_find,
 )
 from everwrite.keys.delete_wins cimport is_defeated
 from everwrite.keys.elements cimport JOINED_KINDS
@@ -114,7 +115,7 @@ cdef class ExpiryConflicts:
     cdef int _merge_watching_deletes(self, const Change* change) noexcept nogil:
         """Merge a change; if it is a delete, updates that survive it must keep their TTL."""
         cdef const Head* head = &self.keys.head
-        cdef Dot register = head.dot
+        cdef Dot register = head_write_dot(head)
         cdef Dot ttl = head.expiry_dot
         cdef int64_t deadline = head_deadline(head)
         # A key may lack a TTL only because that has not arrived yet.
@@ -362,12 +363,12 @@ cdef Extension _new_extension(Keyspace keys):
 cdef bint _has_own_ttl(Keyspace keys) noexcept nogil:
     """Whether this store has made the loaded key's newest EXPIRE or PERSIST, and no SET has replaced it."""
     return is_own(keys, keys.head.expiry_dot.origin) and not (
-        keys.head.has_register and dot_compare(keys.head.expiry_dot, keys.head.dot) < 0
+        keys.head.has_register and dot_compare(keys.head.expiry_dot, head_write_dot(&keys.head)) < 0
     )
 
 
 cdef int _unmet_bound(Keyspace keys, const Change* change) noexcept nogil:
-    """The bound of an EXPIRE GT or LT that has not seen this store's TTL, and would have left it alone; else 0."""
+    """The bound of an EXPIRE GT, LT or NX that has not seen this store's TTL, and would have left it alone; else 0."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
     if change.parts.size == 0 or change.parts.data[0] != PART_BOUNDED_EXPIRY or part_next(&r, &part) != 1:
@@ -376,7 +377,10 @@ cdef int _unmet_bound(Keyspace keys, const Change* change) noexcept nogil:
     cdef int64_t held = head_deadline(&keys.head) or INT64_MAX, given = part.deadline or INT64_MAX
     if not is_own(keys, ttl.origin) or dot_compare(ttl, part.over) <= 0 or not head_kind(&keys.head):
         return 0
-    return part.flags if (given < held if part.flags == IF_GREATER else given > held) else 0
+    if held == INT64_MAX and (part.flags == IF_FIRST or (keys.head.tombstone and dot_compare(ttl, keys.head.dot) == 0)):
+        return 0    # NX applies, and what has survived a delete must still expire
+    # Of two NX either could have been first. The longer TTL is right also if a GT has followed.
+    return part.flags if (given > held if part.flags == IF_LESS else given < held) else 0
 
 
 cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
@@ -405,7 +409,7 @@ cdef bint _only_ends_fields(const Change* change) noexcept nogil:
 cdef bint _has_ended(const Head* head, Dot ttl) noexcept nogil:
     """Whether a state includes the end of the lifetime whose TTL the update `ttl` set, or a later SET or DEL."""
     cdef const Row* row = rows_find(head.rows, head.size, ttl.origin)
-    return (row != NULL and row.floor >= ttl.timestamp) or (head.has_register and dot_compare(head.dot, ttl) > 0)
+    return (row != NULL and row.floor >= ttl.timestamp) or dot_compare(head_write_dot(head), ttl) > 0
 
 
 cdef bint _load_theirs(Keyspace keys, const Change* change) noexcept nogil:

@@ -12,7 +12,7 @@ from everwrite.crdt.json_format cimport json_is_trace
 from everwrite.crdt.state cimport (
     DECIMAL_ROW, KIND_BITS, KIND_BOUNDED, KIND_JSON, KIND_MAP, KIND_MULTI, KIND_STRING, PLAIN_BYTES, PLAIN_REGISTER,
     SHOWN_BYTES, Element, Head, Row, element_counts, element_decode, element_live, head_count, head_deadline,
-    head_decode, head_kind, head_ttl_dot, rows_find, show,
+    head_decode, head_kind, head_ttl_dot, head_write_dot, rows_find, show,
 )
 from everwrite.keys.bit_writes cimport show_with_bits
 from everwrite.keys.deltas cimport delta_begin, delta_end, put_element
@@ -54,7 +54,7 @@ cdef class LostTtl(Repair):
     """Gives this store's updates that have survived a concurrent delete the TTL that they had before."""
 
     cdef int run(self, Keyspace keys) except -1:
-        if dot_compare(keys.head.dot, self.deleted) > 0:
+        if dot_compare(head_write_dot(&keys.head), self.deleted) > 0:
             return 0
         return _set_deadline(keys, self.deadline)
 
@@ -74,7 +74,7 @@ cdef class Extension(Repair):
     """Writes back the content and the TTL that replicas removed without knowing this store's extension."""
 
     cdef bint is_replaced(self, Keyspace keys) noexcept:
-        return keys.head.has_register and dot_compare(keys.head.dot, self.register) > 0
+        return keys.head.has_register and dot_compare(head_write_dot(&keys.head), self.register) > 0
 
     cdef int run(self, Keyspace keys) except -1:
         cdef int64_t deadline = head_deadline(&keys.head)

@@ -10,8 +10,8 @@ from everwrite.crdt.batch cimport (
     BATCH_CHANGES, BATCH_CLAIM, BATCH_SELECTED, BATCH_SELECTED_CLAIM, BATCH_STATES, Batch, Bounds, decode_batch,
 )
 from everwrite.crdt.change cimport (
-    PART_EDIT, PART_REGISTER, REGISTER_TOMBSTONE, Change, Part, change_parse, change_validate, dot_at, edit_base,
-    is_edit, is_part, is_state, part_builds_on, part_next,
+    PART_EDIT, PART_REGISTER, Change, Part, change_parse, change_validate, dot_at, edit_base, is_edit, is_part,
+    is_state, part_builds_on, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_dict, vector_free, vector_get, vector_init, vector_raise,
@@ -625,8 +625,8 @@ cdef object _write_after(const Change* change, const Head* stored, before):
     cdef Part part
     while part_next(&r, &part) == 1:
         if part.tag == PART_EDIT or part.tag == PART_REGISTER:
-            deletes = part.tag == PART_REGISTER and part.flags & REGISTER_TOMBSTONE
-            before = None if deletes or dot_compare(stored.dot, change.dot) > 0 else <object>change.dot
+            no_base = part.tag == PART_REGISTER and part.flags  # a tombstone, or a fold, which may lose
+            before = None if no_base or dot_compare(stored.dot, change.dot) > 0 else <object>change.dot
     return before
 
 

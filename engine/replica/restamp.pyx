@@ -239,6 +239,7 @@ cdef class Restamper:
         check(head_decode(head, stored))
         if head.has_register:
             self._dot(&head.dot)
+            head.rank = self._timestamp(0, head.rank)
             if system and not head.tombstone:
                 value = self._system_value(head.value.data[: head.value.size])
                 head.value = _slice(value)

@@ -10,7 +10,7 @@ from libc.string cimport memcmp
 
 from everwrite.crdt.change cimport Patch
 from everwrite.crdt.state cimport wide_t
-from everwrite.keys.bit_writes cimport op_write_bits, read_bits
+from everwrite.keys.bit_writes cimport op_write_bits, read_bits, size_with_bits
 from everwrite.keys.edits cimport Edit, op_edit_end
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.handlers.string_commands cimport begin_bit_edit, check_string_size, read_base
@@ -29,6 +29,7 @@ cdef enum BitfieldAction:
     BITFIELD_GET
     BITFIELD_SET
     BITFIELD_INCRBY
+    BITFIELD_FAILED         # a write that has overflowed
 
 cdef enum OverflowRule:
     OVERFLOW_WRAP
@@ -158,7 +159,7 @@ cdef int _copy_extents(Store store, Bitfields* fields, Slice value) noexcept nog
     return status
 
 
-cdef void _run_bitfield_op(Call* call, const BitfieldOp* op) noexcept nogil:
+cdef void _run_bitfield_op(Call* call, BitfieldOp* op) noexcept nogil:
     cdef int size = <int>(_end_byte(op) - (op.offset >> 3))
     cdef int shift = 8 * size - <int>(op.offset & 7) - op.width
     cdef wide_t mask = (<wide_t>1 << op.width) - 1
@@ -178,6 +179,7 @@ cdef void _run_bitfield_op(Call* call, const BitfieldOp* op) noexcept nogil:
         wanted = <uint64_t>op.operand   # as in Redis, a negative value counts as a large one
     stored = ((wanted - lowest) & mask) + lowest
     if stored != wanted and op.overflow == OVERFLOW_FAIL:
+        op.action = BITFIELD_FAILED
         reply_null(call.reply)
         return
     if stored != wanted and op.overflow == OVERFLOW_SAT:
@@ -205,15 +207,24 @@ cdef int _write_extents(Store store, const Edit* edit, Bitfields* fields) noexce
     return op_edit_end(store.keyspace, edit, fields.extents, count) if count else Status.OK
 
 
-cdef int _write_fields(Store store, Bitfields* fields) noexcept nogil:
+cdef int _write_fields(Store store, Slice base, Bitfields* fields) noexcept nogil:
     """Write every bit of the written fields, so that concurrent values of one field do not mix."""
     cdef BitfieldOp op
-    cdef int bit
+    cdef bint writes = False
+    cdef int64_t size
+    cdef int bit, end, count
     for op in fields.ops[: fields.count]:
-        if op.action != BITFIELD_GET:
-            for bit in range(<int>(op.offset & 7), <int>(op.offset & 7) + op.width):
-                fields.masks[op.copy - fields.copies + (bit >> 3)] |= 0x80 >> (bit & 7)
-    return op_write_bits(store.keyspace, fields.extents, fields.extent_count, fields.masks)
+        end, count = <int>(op.offset & 7) + op.width, 0 if op.action == BITFIELD_GET else op.width
+        if op.action == BITFIELD_FAILED:
+            # It still extends the string, for which its last bit suffices.
+            size = size_with_bits(store.keyspace, base)
+            if size < 0:
+                return <int>size
+            count = _end_byte(&op) > <uint64_t>size
+        for bit in range(end - count, end):
+            fields.masks[op.copy - fields.copies + (bit >> 3)] |= 0x80 >> (bit & 7)
+            writes = True
+    return op_write_bits(store.keyspace, fields.extents, fields.extent_count, fields.masks) if writes else Status.OK
 
 
 cdef void _run_bitfields(Store store, Call* call, Bitfields* fields, bint may_write) noexcept nogil:
@@ -233,7 +244,7 @@ cdef void _run_bitfields(Store store, Call* call, Bitfields* fields, bint may_wr
     for i in range(fields.count):
         _run_bitfield_op(call, &fields.ops[i])
     if status == Status.OK and fields.written_size and not call.reply.failed:
-        status = _write_fields(store, fields) if merges else _write_extents(store, &edit, fields)
+        status = _write_fields(store, edit.value, fields) if merges else _write_extents(store, &edit, fields)
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)

@@ -120,7 +120,8 @@ cdef void _expire_fields(Store store, Call* call, int64_t scale, bint relative) 
     cdef int64_t now = store.clock.now_ms()
     cdef int64_t deadline = 0, current = 0, removed = 0
     cdef int condition = _condition(call.args[3])
-    cdef int bound = IF_GREATER if condition == IF_LATER else IF_LESS if condition == IF_EARLIER else 0
+    # Of two concurrent NX the longer TTL wins, which is right also if a GT has followed.
+    cdef int bound = IF_GREATER if condition in (IF_LATER, IF_NONE) else IF_LESS if condition == IF_EARLIER else 0
     cdef size_t first = 5 if condition == ALWAYS else 6
     cdef size_t mark = call.reply.out.size
     cdef size_t i

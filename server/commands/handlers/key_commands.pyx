@@ -4,10 +4,12 @@ from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t, uint64_t
 from libc.stdio cimport snprintf
 from libc.string cimport strlen, strncasecmp
 
-from everwrite.crdt.state cimport IF_GREATER, IF_LESS, Kind
+from everwrite.crdt.state cimport IF_FIRST, IF_GREATER, IF_LESS, Kind
 from everwrite.keys.atomic cimport atomic_begin, atomic_end
 from everwrite.keys.collections cimport op_cardinality
-from everwrite.keys.generic cimport op_deadline, op_delete, op_delete_unseen, op_expire_at, op_persist, op_type
+from everwrite.keys.generic cimport (
+    op_clear, op_deadline, op_delete, op_delete_unseen, op_expire_at, op_persist, op_type,
+)
 from everwrite.keys.scans cimport Elements, elements_close, elements_next, elements_open
 from everwrite.keys.size_log cimport head_written_at
 from everwrite.keys.strings cimport op_get
@@ -92,9 +94,10 @@ cdef void run_del(Store store, Call* call) noexcept nogil:
     if groups:
         store.log.batch_begin()
     for i in range(1, call.count):
-        status = delete_key(store, call, call.args[i])
-        if status == 0 and not call.internal:
-            status = delete_unseen(store, call, call.args[i])
+        if call.internal:
+            status = op_clear(store.keyspace, call.args[i])     # the enclosing command replaces the key
+        else:
+            status = delete_key(store, call, call.args[i]) or delete_unseen(store, call, call.args[i])
         if status < 0:
             break
         removed += status
@@ -224,8 +227,12 @@ cdef void _expire(Store store, Call* call, const char* name, bint seconds, bint 
             reply_integer(call.reply, 0)
             return
     cdef int bound = IF_GREATER if flags & EXPIRE_GT else IF_LESS if flags & EXPIRE_LT else 0
+    if flags & EXPIRE_NX:
+        bound = IF_FIRST
     # The store takes positive times; whatever is before 1970 is past all the same.
     status = op_expire_at(store.keyspace, call.args[1], deadline if deadline > 0 else 1, bound)
+    if status == 0 and deadline <= store.clock.now_ms():
+        status = delete_unseen(store, call, call.args[1])
     reply_count(call.reply, status, status)
 
 

@@ -361,9 +361,10 @@ cdef void run_getdel(Store store, Call* call) noexcept nogil:
     cdef int status = op_get(store.keyspace, call.args[1], &value)
     # The value goes first: it lives until the next operation only.
     reply_value(call, status, value)
-    if status <= 0 or call.reply.failed:
+    # Under another policy, a value that has not arrived is left for the next GETDEL.
+    if status < 0 or call.reply.failed or not (status or store.keyspace.delete_wins(call.args[1])):
         return
-    status = op_delete(store.keyspace, call.args[1])
+    status = op_delete(store.keyspace, call.args[1]) or delete_unseen(store, call, call.args[1])
     if status < 0:
         call.reply.out.size = mark
         reply_status(call.reply, status)

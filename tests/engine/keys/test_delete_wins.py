@@ -208,3 +208,25 @@ def test_the_feed_does_not_revive_a_defeated_write(three, collects):
     mirror.apply(feed.poll(timeout=0), "")
     assert mirror.content() == {KEY: ("hash", {b"user": b"18"}, None)}
     mirror.close()
+
+
+@pytest.mark.parametrize("send", [stream_changes, send_state])
+def test_an_old_delete_spares_the_write_of_a_new_store(three, send):
+    east, west, _ = three
+    east[KEY] = b"old"
+    east.delete(KEY)
+    for store in three:
+        exchange(*three)
+        store.report()
+    exchange(*three)
+    for store in (east, west):
+        store.collect([1, 2, 3])
+    east.compact_all(keep_log=True)
+    with open_store(4, policies=POLICY, now_ms=east.now_ms() + 100) as new:
+        new[KEY] = b"first"
+        new[KEY] = b"second"
+        for store in three:
+            send(new, store)
+        assert len({store.digest() for store in three}) == 1
+        converge([new, *three], send_state)
+    assert [store.get(KEY) for store in three] == [b"second"] * 3

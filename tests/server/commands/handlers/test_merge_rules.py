@@ -3,6 +3,7 @@
 from itertools import permutations
 from random import Random
 
+import msgspec
 import pytest
 
 from everwrite.bindings import contents, discarded, siblings
@@ -44,9 +45,9 @@ def test_bit_writes_read_like_a_plain_string(three, single, seed):
     templates = f"""
         setbit k N 0|1 / setbit k N 0|1 / setrange k N TEXT / bitfield k set TYPE N N get TYPE N incrby TYPE N N
         bitfield k overflow fail incrby TYPE N 300 / getbit k N / bitfield_ro k get TYPE N / strlen k / get k / type k
-        getrange k N -1|-3|9 / bitcount k / bitpos k 0|1 / append k TEXT / incr k / incrbyfloat k 0.5 / set k TEXT get
+        getrange k N -1|-3|9|90 / bitcount k / bitpos k 0|1 / append k TEXT / incr k / incrbyfloat k 0.5
         del k / getdel k / copy k j replace / bitop xor j k j / mget k j / lcs k j len / sadd k m / dump k / dbsize
-        expireat k {FAR} / expiretime k / setrange k 0 7
+        expireat k {FAR} / expiretime k / setrange k 0 7 / set k TEXT get
     """
     pools = {"N": [0, 1, 6, 7, 8, 60, 63, 64, 130], "TEXT": ["", "12", "eleven bytes"], "TYPE": ["u1", "i7", "i64"]}
     for words in random_commands(seed, templates, pools, sized(500, 3000)):
@@ -193,3 +194,81 @@ def test_delete_wins_is_refused_beside_older_nodes(single):
     siblings.set_peers(single.store, other_regions=True, older_release=True)
     with pytest.raises(ConfigError, match="bucket login:: the policy delete-wins needs release"):
         single.host.policies.check_supported(wanted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["del k", "set k fresh", f"expireat k {FAR + 1}", "persist k"])
+def test_a_fold_undoes_no_concurrent_command(three, single, command):
+    east, west, _ = three
+    stores, toggles = [region.store for region in three], [("setbit", "k", 1, n % 2) for n in range(200)]
+    for region in (east, single):
+        region.pipeline([*(("setbit", "k", 64 + n, 1) for n in range(300)), ("expireat", "k", FAR)])
+    collect_garbage(*stores)
+    for region in (east, single):
+        region.run(command)
+    for region in (west.after(east), single):
+        region.pipeline(toggles)
+    assert west.store.why(b"k")["substates"]["register"] is not None
+    if command == "del k":
+        single("expireat", "k", FAR)  # updates that survive a delete keep the TTL
+    assert assert_join_laws(stores, b"k", shown) == shown(single.store)
+    converge(three)
+    assert [shown(store) for store in stores] == [shown(single.store)] * 3
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", seeds(100, 1))
+def test_folds_converge_with_other_writes_and_garbage_collection(three, seed):
+    templates = f"setrange k 0 1|2 / setrange k 0 3 / incr k / incr k / set k 5 / del k / expireat k {FAR} / append k 0"
+    draw = Random(seed)
+    for words in random_commands(seed, templates, {}, 60):
+        region, other = draw.sample(three, 2)
+        region(*words)
+        if draw.random() < 0.15:
+            join_state(region.store, other.store, b"k")
+        for _ in range(draw.randrange(4)):
+            sender, receiver = (each.store for each in draw.sample(three, 2))
+            sender.report()
+            stream_changes(sender, receiver)
+            receiver.collect([each.store.store_id for each in three])
+        if draw.random() < 0.1:
+            other.store.compact_all(keep_log=True)
+        if draw.random() < 0.15:
+            converge(three)
+            assert shown(three[0].store) == shown(three[1].store) == shown(three[2].store)
+
+
+def test_pairs_of_different_commands(three):
+    east, west, _ = three
+    long, short = (f"expireat k {at} nx / expireat k {at} gt" for at in (FAR + 9, FAR))
+    for setup, earlier, later, read, expected in [
+        ("set k 10 / setrange k 0 2", "incr k", "incrbyfloat k 0.5", "get k", b"21.5"),
+        ("set k v", long, short, "expiretime k", FAR + 9),
+        ("set k v", short, long, "expiretime k", FAR + 9),
+        ("ping", "del k", f"incr k / expireat k {FAR} nx", "expiretime k", FAR),
+        ("ping", "setbit k 1 1 / append k x", "setbit k 7 1 / append k y", "get k", b"Ay"),
+        ("set k z", "bitfield k set u8 0 65", "bitfield k overflow fail incrby u8 0 200", "get k", b"A"),
+        ("ping", "set k v", "expire k 0", "get k", None),
+        ("ping", "set k v", "getdel k", "get k", b"v"),
+        ("ping", "set w v", "getdel w", "get w", None),
+    ]:
+        for region in three:
+            region.store.set_policies({b"w": "delete-wins"})
+        east.run(f"set k v / del k / {setup}")
+        converge(three)
+        east.run(earlier)
+        west.after(east).run(later)
+        converge(three)
+        assert east.run(read) == [expected], (earlier, later)
+
+
+def test_loading_a_key_does_not_undo_a_winning_delete(three):
+    east, west, _ = three
+    for region in three:
+        region.store.set_policies({b"k": "delete-wins"})
+    east("sadd", "k", "m")
+    converge(three)
+    east("del", "k")
+    assert west.after(east)("ew.load", "k", "replace", msgspec.msgpack.encode(shown(west.store))) == b"OK"
+    converge(three)
+    assert east("exists", "k") == 0
