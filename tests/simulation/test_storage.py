@@ -212,7 +212,20 @@ def test_writes_that_a_snapshot_forgets_are_journalled_and_not_merged(state, rol
     assert_journalled(region, intact, [(LOST, b"3")])
 
 
-def test_the_journal_gets_the_committed_value_and_a_node_that_cannot_keep_it_stops():
+def test_writes_after_the_last_stored_commit_position_count_as_lost():
+    region, leader, second, third = started()
+    third.crash()
+    snapshot = second.disk.files.copy()
+    count_to_three(region, leader)
+    region.wait(2.5)
+    assert region.incr(leader) == 4
+    leader.crash()
+    restore_snapshot(region, second, snapshot, third)
+    assert_journalled(region, leader, [(LOST, b"3"), (LOST, b"4")])
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_the_journal_gets_the_committed_value_and_a_node_that_cannot_keep_it_stops(stops):
     def full_disk(_rule, _notes):
         raise ReadOnlyError("no space")
 
@@ -223,9 +236,11 @@ def test_the_journal_gets_the_committed_value_and_a_node_that_cannot_keep_it_sto
     isolate(region, leader)
     assert region.incr(leader) is None
     restore_snapshot(region, second, snapshot, third)
-    leader.tenures.void_writes.keep = full_disk
-    assert_journalled(region, leader, [(ROLLBACK, b"4"), (LOST, b"3")])
-    assert region.world.counts["failures"] == 1
+    if stops:
+        leader.tenures.void_writes.keep = full_disk
+    # Only the process that made the last write knows that nobody has acknowledged it.
+    assert_journalled(region, leader, [(LOST if stops else ROLLBACK, b"4"), (LOST, b"3")])
+    assert region.world.counts.get("failures", 0) == stops
 
 
 @pytest.mark.parametrize("seed", seeds(10, 1))

@@ -11,6 +11,7 @@ import msgpack
 import msgspec
 
 from everwrite.bindings import contents, explain
+from everwrite.crdt.content import KeyContent
 from everwrite.errors import ProtocolError
 from everwrite.server.commands.handlers.replacing import Replacing
 from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
@@ -77,7 +78,8 @@ def batch_failure(index: int, error: str) -> str:
 def reinstate(call: StoreCall) -> object:
     """EW.REINSTATE key type content [REPLACE]: `Database.reinstate`, with `content` in MessagePack. 1 or 0.
 
-    With REPLACE, the content also replaces the key's elements of that type, unless it is empty.
+    With REPLACE, the content also replaces the key's elements of that type, unless it is empty. Only then can it be
+    that of a bounded counter, because the old rights end.
     """
     if call.args[4:] not in ([], [b"REPLACE"]):
         raise CommandError(SYNTAX)
@@ -88,7 +90,10 @@ def reinstate(call: StoreCall) -> object:
         if call.args[4:] and not content:
             return 0
         with Replacing(call, call.args[1]) if call.args[4:] else nullcontext():
-            return int(contents.reinstate(call.store, call.stored(call.args[1]), call.args[2].decode(), content))
+            key, kind = call.stored(call.args[1]), call.args[2].decode()
+            if call.args[4:] and kind == "bounded counter":
+                return int(contents.add_content(call.store, key, KeyContent(kind, content)))
+            return int(contents.reinstate(call.store, key, kind, content))
     except (ProtocolError, ValueError, msgspec.DecodeError) as error:
         call.abort()
         raise CommandError(f"ERR {error}") from None

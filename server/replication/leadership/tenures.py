@@ -196,6 +196,8 @@ class Tenures:
         if now >= self._lagged_at + self._duration:
             self.lagging, self._missing_since = False, math.inf
         self._commit(now)
+        acked = [peer.acked.get(self._database.origin, 0) for peer in self._membership.members()]
+        self.void_writes.replicated = max([self.void_writes.replicated, *acked])
         self.gate.collect(now)
         if self._unannounced:
             self._unannounced, message = False, Commits(self.ledger.commit_news(self._database.origin))

@@ -1,7 +1,8 @@
 """Hands the writes that a new seal voids to the conflict journal, before they are rolled back. Sans-I/O.
 
 A seal voids committed writes only if a replica has forgotten them, as after the restore of a disk snapshot. Those are
-*lost*. The others are journalled too, because a node learns commit positions with a delay.
+*lost*. The others are journalled too, because a node learns commit positions with a delay. If the seal is below
+a commit position, those that may have been acknowledged meanwhile count as lost.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class VoidWrites:
         self.refill: Callable[[float, Collection[int]], None]
         # The void ranges that wait for `preserve`, each with the position up to which it was committed.
         self.pending: list[tuple[Writes, int]] = []
+        self.replicated = 0  # the highest position in this process's log that another replica has acknowledged
         self._database, self._writes, self._ledger, self._emit = database, writes, ledger, emit
         self._known = ledger.void()
 
@@ -60,15 +62,17 @@ class VoidWrites:
         Raises StorageError; they then stay pending.
         """
         committed, uncommitted = list[Writes](), list[Writes]()
-        undecided, lost, stored = _Written(), _Written(), _Written()
+        undecided, doubtful, lost, stored = _Written(), _Written(), _Written(), _Written()
         for writes, position in self.pending:
             flushed = self._flushed(writes, bits)
             # Only committed writes are flushed.
             position = max([position, *(at for at, _ in (flushed or {}).values())])
             uncommitted.append(writes._replace(after=position))
-            undecided |= self._unflushed(uncommitted[-1], bits)
+            undecided |= (latest := self._unflushed(uncommitted[-1], bits))
             if position == writes.after:
                 continue
+            if writes.origin != self._database.origin or self.replicated > position:
+                doubtful |= latest
             committed.append(writes._replace(upto=position))
             logged = {key: (at, writes) for key, (at, _) in self._unflushed(committed[-1], bits).items()}
             stored |= flushed or {}
@@ -77,7 +81,8 @@ class VoidWrites:
             if flushed is None or writes.origin >> 16 != self._database.store_id:
                 found = self._scan(writes, bits).items()
                 stored |= {key: each for key, each in found if flushed is None or key in lost or key not in undecided}
-        self._journal(ROLLBACK, undecided)
+        self._journal(ROLLBACK, {key: each for key, each in undecided.items() if key not in doubtful})
+        self._journal(LOST, doubtful)
         if lost := stored | lost:
             if undecided:
                 # The journal must get the committed values, not what uncommitted writes have made of them.
@@ -86,6 +91,7 @@ class VoidWrites:
             if stored:
                 self.refill(now, {self._database.placement.partition_of(key, bits) for key in stored})
             self._writes.roll_back(write_ranges(committed, bits), bits, stored)
+        if lost := lost | doubtful:
             text = (
                 f"the region went on without committed writes to {plural(len(lost), 'key')}, because a replica has "
                 "lost data: see `everwrite conflicts list --rule lost`"

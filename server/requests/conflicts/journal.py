@@ -25,6 +25,7 @@ import msgspec
 import trio
 
 import everwrite
+from everwrite.bindings.contents import read_content
 from everwrite.bindings.discarded import LOST, VOID_RULES, Discarded, notes_bytes, take_notes
 from everwrite.errors import EverwriteError, StorageError
 from everwrite.keys.json_view import ROOT_LOCATION
@@ -66,6 +67,9 @@ class Conflict(msgspec.Struct, array_like=True, frozen=True):
     bucket: bytes = b""
     left_out: bool = False  # the loser's value, or content, was too large to be kept
     packed: bytes | None = None  # the loser's content, as msgpack: there may be much, and it is rarely looked at
+    # Of a void write: when the key and its fields expire, in Unix milliseconds.
+    expiry_ms: int | None = None
+    field_expiries_ms: tuple[tuple[bytes, int], ...] = ()
 
     @property
     def content(self) -> tuple[tuple[bytes, bytes], ...] | None:
@@ -229,6 +233,8 @@ class Journal:
             elif note.kind != "string" and (packed is None or (note.rule in VOID_RULES and len(packed) > bytes_max)):
                 self.left_out += 1
                 conflict = msgspec.structs.replace(conflict, packed=None, left_out=True)
+            if note.rule in VOID_RULES and not conflict.left_out:
+                conflict = self._with_ttls(conflict, note)
             fresh.setdefault(bytes.fromhex(conflict.id), conflict)
         known = self._entries.get_many(list(fresh))
         added = [conflict for conflict, before in zip(fresh.values(), known, strict=True) if before is None]
@@ -248,6 +254,18 @@ class Journal:
             self._lost.update((each.at_ms // 60_000, each.left_out) for each, _ in lost)
         if self._bytes - self._lost_bytes > self._keep_bytes:
             self._cut()
+
+    def _with_ttls(self, conflict: Conflict, note: Discarded) -> Conflict:
+        """Add the TTLs of a key that has yet to be rolled back."""
+        content = read_content(self._store, note.key)
+        fields = tuple(content.field_expiries_ms.items())
+        if fields and len(conflict.packed or b"") + len(msgspec.msgpack.encode(fields)) > LOST_BYTES_MAX:
+            self.left_out += 1
+            return msgspec.structs.replace(conflict, packed=None, left_out=True)
+        # A key that has expired since the note was taken must not come back without a TTL.
+        expired = content.kind == "none" and (note.content or note.loser_value is not None)
+        expiry_ms = note.at_ms if expired else content.expiry_ms
+        return msgspec.structs.replace(conflict, expiry_ms=expiry_ms, field_expiries_ms=fields)
 
     def _cut(self) -> None:
         """Drop the oldest entries until there is room again."""
@@ -329,6 +347,8 @@ class Journal:
             "winner": write(conflict.winner, conflict.value),
             "loser": write(conflict.loser, conflict.loser_value),
             "value_left_out": conflict.left_out,
+            **({"expiry_ms": conflict.expiry_ms} if conflict.expiry_ms else {}),
+            **({"field_expiries_ms": conflict.field_expiries_ms} if whole and conflict.field_expiries_ms else {}),
             **({"content": conflict.content} if whole else {}),
         }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import time
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -174,16 +175,19 @@ def restore(names: tuple[str, ...], address: str) -> None:
     several = [call_node(address, "GET", f"/v1/conflicts/{quote(name, safe='')}") for name in names]
     # A set or a map may be there in several parts, of which the newest has to come first: it stays.
     several.sort(key=lambda found: "" if found["type"] == "string" else found["id"], reverse=True)
-    # A value in a JSON document is overwritten, so there the newest comes last.
-    paths = [found for found in several if _is_json_path(found)]
-    for found in [*(found for found in several if not _is_json_path(found)), *reversed(paths)]:
+    # A value in a JSON document is overwritten, as is a key by a void write, so there the newest comes last.
+    overwriting = sorted(filter(_overwrites, several), key=lambda found: found["id"])
+    for found in [*(found for found in several if not _overwrites(found)), *overwriting]:
         key = _bytes(found["key"])
         value = found["loser"]["value"]
         path = f"/v1/keys/{quote(key, safe='')}"
         replaces = found["rule"] in WHOLE_KEY_RULES
         if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
             raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
-        if database_of(key):
+        if 0 < found.get("expiry_ms", 0) <= time.time() * 1000:
+            echo_line(f"{_shown(found['key'])} is left as it is: the value of {found['id']} has expired")
+            continue
+        if database_of(key) or found.keys() & {"expiry_ms", "field_expiries_ms"}:
             _restore_in_database(address, found, replaces=replaces)
             continue
         if found["type"] != "string":
@@ -198,7 +202,7 @@ def restore(names: tuple[str, ...], address: str) -> None:
 
 
 def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None:
-    """Restore a key through the node's Redis port, because HTTP serves only database 0."""
+    """Restore a key through the node's Redis port, because HTTP serves only database 0, and no expiry times."""
     import msgspec
 
     stored, value = _bytes(conflict["key"]), conflict["loser"]["value"]
@@ -207,16 +211,25 @@ def _restore_in_database(address: str, conflict: Any, *, replaces: bool) -> None
     if is_regional_id(database) and without_generation(database) != instance_id(number, node["region"]):
         raise ServerError(f"{address}: {conflict['id']} is in another region's instance of database {number}")
     redis = f"{address.removeprefix('https://').rpartition(':')[0]}:{node['ports']['redis']}"
+    expiry_ms = conflict.get("expiry_ms")
     with redis_client(redis, number, tls=bool(tls_prefix(address))) as client:
         if conflict["type"] != "string":
             content = msgspec.msgpack.encode([[*map(_bytes, element)] for element in conflict.get("content") or []])
             if not client.execute("EW.REINSTATE", key, conflict["type"], content, *["REPLACE"] * replaces):
                 raise ServerError(f"{address}: the value of {conflict['id']} was too large to be kept")
+            if expiry_ms:
+                client.execute("PEXPIREAT", key, expiry_ms)
+            for field, at_ms in conflict.get("field_expiries_ms", ()):
+                client.execute("HPEXPIREAT", key, at_ms, "FIELDS", 1, _bytes(field))
         elif value is None:
             client.execute("DEL", key)
         else:
-            client.execute("SET", key, _bytes(value))
+            client.execute("SET", key, _bytes(value), *(("PXAT", expiry_ms) if expiry_ms else ()))
     echo_line(f"{_shown_bytes(key)} in database {number} is restored")
+
+
+def _overwrites(conflict: Any) -> bool:
+    return _is_json_path(conflict) or conflict["rule"] in ("lost", "rollback")
 
 
 def _is_json_path(conflict: Any) -> bool:

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from random import Random
 
 import pytest
+import redis
 
 from everwrite.fs.files import PosixFiles
 from everwrite.server.replication.protocol.settings import ReplicationSettings
@@ -15,6 +16,7 @@ from tests.cluster.processes import HOST, Region, everwrite, http_get
 from tests.simulation.storage_faults import REAL_FAULTS, damage
 from tests.support import eventually
 
+LATER_MS = 4_000_000_000_000
 WRITTEN = [b"paid", {b"tea": b"2"}, [b"a", b"b"], None, b"other", {b"x"}]
 
 
@@ -44,6 +46,9 @@ def two_copies(folder, *options):
                 eventually(lambda: serves(leader))
                 client.pipeline().set("order", "paid").hset("cart", "tea", 2).rpush("jobs", "a", "b").execute()
                 client.delete("old")
+                client.pipeline().pexpireat("order", LATER_MS).pexpireat("jobs", LATER_MS).execute()
+                client.hpexpireat("cart", LATER_MS, "tea")
+                client.execute_command("EW.BCOUNTER", "stock", "MIN", 2, "ADD", 5)
                 other.set("order", "other")
                 other.sadd("tags", "x")
             # Once the lease has been renewed, the commit position covers the writes.
@@ -92,8 +97,16 @@ def test_writes_that_a_snapshot_forgets_are_reported_and_can_be_restored(tmp_pat
         links.heal()
         eventually(lambda: '"signal": "lost writes"' in alerts.read_text() and serves(leader))
         assert read(leader) == [None, {}, [], b"value", None, set()]
-        eventually(lambda: b"has lost committed writes to 6 keys" in http_get(third.http_port, "/v1/cluster")[1])
+        eventually(lambda: b"has lost committed writes to 7 keys" in http_get(third.http_port, "/v1/cluster")[1])
         lost = json.loads(http_get(leader.http_port, "/v1/conflicts?rule=lost")[1])
+        with third.client() as client:
+            client.execute_command("EW.BCOUNTER", "stock", "MIN", 2, "ADD", 100)
         node = f"--node={HOST}:{leader.http_port}"
         everwrite("conflicts", "restore", node, *(each["id"] for each in lost), cwd=tmp_path)
         assert read(third) == WRITTEN
+        with third.client() as client:
+            expiries = [*map(client.pexpiretime, ("order", "jobs")), *client.hpexpiretime("cart", "tea")]
+            assert expiries == [LATER_MS] * 3
+            assert client.decrby("stock", 5) == 2
+            with pytest.raises(redis.ResponseError):
+                client.decr("stock")

@@ -65,6 +65,7 @@ function obstacle(conflict) {
   const gone = conflict.type === "string" || isWholeKey(conflict.rule);
   if (gone && conflict.value_left_out) return "The discarded value was not kept.";
   if (conflict.key.text?.startsWith("\0ew.db\0")) return "HTTP serves only database 0: use everwrite conflicts restore.";
+  if (conflict.expiry_ms || conflict.field_expiries_ms) return "The value has a TTL: use everwrite conflicts restore.";
   // Browsers remove these path segments, even when they are percent-encoded.
   const dots = [".", ".."].includes(conflict.key.text);
   return dots ? "A browser cannot address this key: use everwrite conflicts restore." : null;
