@@ -15,12 +15,14 @@ from everwrite.errors import LockedError
 from everwrite.fs.files import Files
 from everwrite.integrity.inspection import place
 
-__all__ = ["JOURNAL_DIRECTORIES", "STATE_FILES", "mirror_name", "node_files"]
+__all__ = ["JOURNAL_DIRECTORIES", "REBUILDING", "STATE_FILES", "mirror_name", "node_files"]
 
 logger = logging.getLogger("everwrite.backup")
 
 # Each is replaced atomically, so a copy is never torn.
 STATE_FILES: Final = ("bootstrap", "config-votes", "features", "missed", "ring", "ring-votes")
+# Exists while a node bootstraps the replacement of a damaged store.
+REBUILDING: Final = "rebuilding"
 # The conflict journal is a store of its own.
 _JOURNAL: Final = "conflicts"
 JOURNAL_DIRECTORIES: Final = (f"{_JOURNAL}/tables", f"{_JOURNAL}/wal", _JOURNAL)

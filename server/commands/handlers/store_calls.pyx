@@ -10,17 +10,20 @@ from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, Family, KeyWalk, client_key, command_of, keys_begin, keys_next, put_stored_key, require_json,
     require_types, run_nested,
 )
+from everwrite.server.commands.resp.replies cimport reply_status
 from everwrite.server.commands.resp.resp cimport REPLY_BYTES_MAX, Reply, reply_raw
 from everwrite.util.arguments cimport bytes_slice, bytes_slices, slice_bytes
 from everwrite.util.coding cimport Buffer, Slice, buffer_free, buffer_init, buffer_slice, put_bytes
+from everwrite.util.status cimport Status
 
 import logging
 
 import hiredis
 
-from everwrite.errors import EverwriteError, WrongTypeError
+from everwrite.errors import CorruptionError, EverwriteError, WrongTypeError
 from everwrite.server.commands.resp.arguments import WRONG_TYPE, CommandError
 from everwrite.server.commands.resp.resp import Error, encode, format_float
+from everwrite.storage.checked_table import is_damage
 
 # The Python handlers, by their index in the command table.
 HANDLERS = {}
@@ -49,6 +52,11 @@ cdef void _run_handler(Store store, Call* call) noexcept with gil:
         reply = encode(WRONG_TYPE)
     except EverwriteError as error:
         call.aborted = True
+        if is_damage(error):
+            # As from a native handler, so that the command waits for the repair.
+            handle.call = NULL
+            reply_status(call.reply, Status.ERR_CORRUPT if isinstance(error, CorruptionError) else Status.ERR_IO)
+            return
         reply = encode(Error(f"ERR {error}"))
     except MemoryError:
         call.aborted = True

@@ -18,7 +18,7 @@ from everwrite.server.control.healing.healer import HealingRecord, TableFaults
 from everwrite.server.control.healing.quarantine import Quarantine, needs_new_store
 from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.peer import PeerAddress
-from everwrite.server.replication.replicator.refetch import ask_to_rebuild, held_leaves
+from everwrite.server.replication.replicator.refetch import DAMAGED_TOO, ask_to_rebuild, held_leaves
 
 __all__ = ["ClosedStoreRepair"]
 
@@ -34,6 +34,7 @@ class ClosedStoreRepair:
     def __init__(self, config: NodeConfig) -> None:
         self.record = HealingRecord()
         self._config, self._faults = config, TableFaults(config.data)
+        self._failed_to_open = False  # at the last start
         self._unrepaired_at = -1  # `repaired_files` when the node last started with damage
 
     async def recover(self, error: Exception, *, opened: bool) -> bool:
@@ -43,8 +44,9 @@ class ClosedStoreRepair:
         to serve its other keys. If that fails too, this waits for a copy. Raises `CorruptionError` if there is no peer
         to wait for.
         """
-        if not opened and needs_new_store(self._config.data, error):
-            return await self._replace_store(error)
+        again, self._failed_to_open = self._failed_to_open, not opened and needs_new_store(self._config.data, error)
+        if self._failed_to_open:
+            return await self._replace_store(error, again=again)
         missing = isinstance(error, CorruptionError) and error.path.endswith(".table")
         if not (self._faults.take() or missing) or ExceptionGroup("", [error]).subgroup(StorageError) is None:
             return False
@@ -72,7 +74,7 @@ class ClosedStoreRepair:
         self.record.repaired_files += len(repaired or ())
         return repaired != []
 
-    async def _replace_store(self, error: Exception) -> bool:
+    async def _replace_store(self, error: Exception, *, again: bool) -> bool:
         """Set the store aside once a neighbour confirms that the region has its acknowledged writes."""
         config, quarantine, logged = self._config, Quarantine(self._config.data), ""
         neighbours = [peer for peer in self._sources() if peer.region == config.region]
@@ -86,19 +88,21 @@ class ClosedStoreRepair:
                     "[event=repair_stalled]", error, logged := refusals, NEXT_STEP,
                 )  # fmt: skip
             await trio.sleep(ASK_AGAIN_SECONDS)
+        if logged or not again:
+            # Open it once more: a read error may pass, and an operator may have restored the file meanwhile.
+            await trio.sleep(0 if logged else ASK_AGAIN_SECONDS)
+            return True
         await trio.to_thread.run_sync(quarantine.set_aside)
         logger.error("%s. The store is now in %s [event=store_set_aside]", error, quarantine.path)
         self.record.repaired_files += 1
         return True
 
     async def _refusals(self, neighbours: list[PeerAddress]) -> str:
-        """Why no neighbour agrees to a rebuild; empty if one does."""
-        refusals = []
-        for peer in neighbours:
-            if not (reason := await ask_peer(self._config, peer, ask_to_rebuild())):
-                return ""
-            refusals.append(f"{peer.node or peer.address}: {reason}")
-        return "; ".join(refusals)
+        """Why the neighbours object to a rebuild. Empty if one agrees, and none has damaged tables."""
+        reasons = [await ask_peer(self._config, peer, ask_to_rebuild()) for peer in neighbours]
+        if "" in reasons and DAMAGED_TOO not in reasons:
+            return ""
+        return "; ".join(f"{peer.node}: {reason}" for peer, reason in zip(neighbours, reasons, strict=True) if reason)
 
     def _rings(self) -> dict[str, Ring]:
         stored = RingFile(self._config.data, "ring").load()

@@ -68,6 +68,7 @@ class Healer:
         self._false_alarm, self._since = False, 0.0
         self._faults = TableFaults(config.data)
         self._wake, self._attempted = trio.Event(), trio.Event()
+        replicator.refetches.is_damaged = lambda: self.damaged
         store.tolerate_damage(lambda: self.damaged)
 
     def poll(self) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 
 from everwrite.errors import CorruptionError, StorageError
 from everwrite.fs.files import PosixFiles
-from everwrite.integrity.node_state import mirror_name
+from everwrite.integrity.node_state import REBUILDING, mirror_name
 from everwrite.storage.checked_table import is_damage
 
 __all__ = ["Quarantine", "needs_new_store"]
@@ -37,7 +37,7 @@ class Quarantine:
     def __init__(self, directory: Path) -> None:
         self.path: Final = directory / "damaged"
         self._directory, self._files = directory, PosixFiles()
-        self._unfinished, self._marker = directory / "damaged.tmp", directory / "rebuilding"
+        self._unfinished, self._marker = directory / "damaged.tmp", directory / REBUILDING
 
     @property
     def rebuilding(self) -> bool:
@@ -51,6 +51,8 @@ class Quarantine:
         for path in (self._directory / "tables", self._directory / "wal"):
             if path.is_symlink() or path.is_mount():
                 return f"{path} is a link or a mount point"
+            if path.is_dir() and not any(path.iterdir()):
+                return f"{path} is empty, like a volume that is not mounted"
         size = sum(path.stat().st_size for path in self._directory.glob("tables/*"))
         return "the disk has no space for a second store" if shutil.disk_usage(self._directory).free < size else ""
 
@@ -81,6 +83,8 @@ class Quarantine:
 
     def problems(self) -> list[str]:
         """One line for the status, until an operator has removed the old store."""
+        if self.rebuilding:
+            return [f"its store is being rebuilt from its peers; keep {self.path} until that has finished"]
         text = (
             f"its store was rebuilt from its peers, and the old one is in {self.path}. Writes at ONE that had reached "
             "no peer are only there (`everwrite doctor --salvage`); check the disk, and delete that directory"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -16,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from everwrite.errors import CorruptionError, EverwriteError, StorageError
+from everwrite.errors import EverwriteError, StorageError
 from everwrite.fs.files import PosixFiles
 from everwrite.server.common.placement.file import RingFile
 from everwrite.server.control.region_health.rpo import Account, Missed, Phase
+from everwrite.server.replication.protocol.features import Feature, was_active
 from everwrite.server.replication.protocol.messages import Batch, Message, Relayed
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.util.json_bytes import shown_bytes
@@ -137,12 +139,13 @@ class MissedAgent:
     # -- what is kept, and shown ------------------------------------------------------------------
 
     def _load(self) -> list[Missed]:
+        with suppress(StorageError, msgspec.DecodeError):
+            # A file without a header is newer than any mirror.
+            found = msgspec.msgpack.decode(plain := PosixFiles().read_file(self._file.path), type=list[Missed])
+            self._save(plain)
+            return found
         try:
-            try:
-                saved = self._file.load()
-            except CorruptionError:
-                # Releases before 0.4 wrote no header.
-                self._save(saved := PosixFiles().read_file(self._file.path))
+            saved = self._file.load()
             return [] if saved is None else msgspec.msgpack.decode(saved, type=list[Missed])
         except (EverwriteError, msgspec.DecodeError) as error:
             logger.error("%s is unreadable, and is recreated: %s [event=missed_unreadable]", self._file.path, error)
@@ -154,8 +157,13 @@ class MissedAgent:
 
     def _save(self, encoded: bytes) -> None:
         try:
-            self._file.save(encoded)
-        except StorageError as error:
+            if was_active(RingFile(self._file.path.parent, "features"), Feature.REFETCH):
+                self._file.save(encoded)
+            else:
+                # The node may be rolled back to a release that knows no header.
+                self._file.mirror.unlink(missing_ok=True)
+                PosixFiles().replace_file(self._file.path, encoded)
+        except OSError as error:
             logger.error("%s can't be written: %s [event=missed_unwritten]", self._file.path, error)
 
     def shown(self) -> list[dict[str, Any]]:

@@ -6,6 +6,7 @@ import logging
 
 from everwrite.api.database import Database
 from everwrite.errors import ConfigError
+from everwrite.integrity.node_state import REBUILDING
 from everwrite.server.common.placement.file import RingFile, decode_rings, encode_rings
 from everwrite.server.common.placement.replica_groups import grouped_ring
 from everwrite.server.common.placement.ring import Ring, RingNode, initial_ring
@@ -52,6 +53,11 @@ def _founding_ring(store: Database, configured: Ring, file: RingFile) -> Ring | 
     return grouped
 
 
+def _is_restored(store: Database, file: RingFile) -> bool:
+    """Whether a saved ring may come from another deployment. That of a node that replaces its store does not."""
+    return not has_run(store) and not store.files.exists(file.path.with_name(REBUILDING))
+
+
 def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, file: RingFile, votes: RingFile) -> None:
     """Let a restored directory start another deployment, such as a staging copy, where that hides no data."""
     saved = file.load()
@@ -61,7 +67,7 @@ def _fit_stored_rings(config: NodeConfig, store: Database, configured: Ring, fil
     alone = config.certs is None and not config.peers
     stranded = alone and (len(rings) > 1 or set(own.nodes) != {config.node})
     differs = own.digest() != configured.digest()
-    if not has_run(store):
+    if _is_restored(store, file):
         # A first ring only repeats the settings of its time, so the present settings take precedence.
         if own.epoch == 1 and (differs or stranded) and not own.sharded and config.node in configured.data_nodes():
             logger.warning(
@@ -102,7 +108,7 @@ def check_ring_file(
         if saved is None:
             file.save(encode_rings(()))  # keeps the finding across restarts
         return traces
-    if saved is not None and configured is not None and (traces.epoch > 1 or not has_run(store)):
+    if saved is not None and configured is not None and (traces.epoch > 1 or _is_restored(store, file)):
         if others and not traces.epoch:
             logger.warning(
                 "this directory comes from a node of another region, and has only the partitions of that node; it now "

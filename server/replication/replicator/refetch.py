@@ -6,7 +6,7 @@ docs/internals/protocols/repair.md has the protocol.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 
 from everwrite.bindings.committed_view import CommittedView
@@ -18,8 +18,9 @@ from everwrite.server.replication.protocol.messages import Goodbye, Message, Ref
 from everwrite.server.replication.protocol.protocol import Identity
 from everwrite.server.replication.protocol.session import Session
 
-__all__ = ["RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
+__all__ = ["DAMAGED_TOO", "RefetchSource", "ask_to_rebuild", "held_leaves", "refetch"]
 
+DAMAGED_TOO = "it has a damaged table itself"
 _FIRST_USER_KEY = b"\x02"
 
 
@@ -84,6 +85,7 @@ class RefetchSource:
     """Answers `Refetch` messages from a committed view of this node's store."""
 
     def __init__(self, membership: Membership) -> None:
+        self.is_damaged: Callable[[], bool] = lambda: False
         self._membership = membership
         self._transfers: dict[int, _Transfer] = {}
 
@@ -112,6 +114,8 @@ class RefetchSource:
         membership = self._membership
         if peer.region != membership.identity.region:
             return "it is in another region"
+        if self.is_damaged():
+            return DAMAGED_TOO
         heard = membership.heard() - {peer.node}
         filled = {node: state.filled for node, state in membership.states.items() if node in heard}
         for partition in ring.holdings(peer.node):

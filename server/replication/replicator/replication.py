@@ -166,7 +166,7 @@ class Replicator:
         self._log_order = LogOrder(store, self._backfills, self._emit, self._unsteady)
         self._state_gate = StateGate(store, self.membership, self.region, self._backfills)
         self._fill_horizon = FillHorizon(store)
-        self._refetches = RefetchSource(self.membership)
+        self.refetches = RefetchSource(self.membership)
         self._relays = Relays(store, self.membership, self._gateways, self.settings, self.region, self._fill_horizon)
         reconciliations = Reconciliations(setup.database, self.peers, self.settings, self._emit, self._guard)
         self.filling = Filling(
@@ -532,7 +532,7 @@ class Replicator:
             self.links.accept_monitor(now, link)
         elif isinstance(message, Refetch):
             self._absence.interrupt(link.session.identity)
-            self.path.send(link, [link.session.encode(self._refetches.answer(link.session, message))])
+            self.path.send(link, [link.session.encode(self.refetches.answer(link.session, message))])
         elif isinstance(message, Goodbye):
             self.links.take_goodbye(now, link, message)
         elif isinstance(message, Probe):
@@ -586,7 +586,7 @@ class Replicator:
             self.tenures.gate.link_lost(link)
         if self.pubsub is not None:
             self._effects += self.pubsub.link_lost(link)
-        for part in (self._relays, self._backfills, self._log_order, self._refetches):
+        for part in (self._relays, self._backfills, self._log_order, self.refetches):
             part.link_lost(link.session.connection)
         self._state_gate.link_lost(link)
 

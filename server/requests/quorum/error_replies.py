@@ -17,6 +17,7 @@ from everwrite.errors import (
     WriteTimeout,
 )
 from everwrite.server.commands.resp.resp import Error, encode
+from everwrite.storage.checked_table import is_damage
 
 __all__ = ["ClockAhead", "Overloaded", "error_reply", "exception_of"]
 
@@ -53,6 +54,9 @@ def exception_of(text: str) -> EverwriteError:
 
 def error_reply(error: EverwriteError) -> bytes:
     """The error reply of Redis's protocol that tells of an exception."""
+    if is_damage(error):
+        # It may have come after a write. The node repairs itself, so a later attempt can succeed.
+        error = WriteTimeout(f"the outcome is unknown, because of damaged data (received 0, required 1): {error}")
     codes: tuple[tuple[type[EverwriteError], str], ...] = (
         (Behind, "BEHIND"),
         (Stale, "STALE"),

@@ -39,6 +39,8 @@ from everwrite.crdt.tokens import positions_in
 from everwrite.errors import (
     EverwriteError,
     ReadTimeout,
+    Recovering,
+    StorageError,
     TooLargeError,
     Unavailable,
     WriteTimeout,
@@ -62,6 +64,7 @@ from everwrite.server.requests.quorum.region_calls import (
     required_regions,
 )
 from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
+from everwrite.storage.checked_table import is_damage
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -276,23 +279,14 @@ class GlobalQuorum:
         `overwrites`: what it writes, if it does the same, and answers the same, whatever the keys hold. Raises what
         `before` and `after` raise.
         """
-        if not writes:
-            return await self.read(keys, seconds, lambda left: command(Level.ONE, left))
         deadline = trio.current_time() + seconds
-        unread: dict[bytes, _Unread] | None = None
-        if overwrites and self._undisputed(keys):
-            self.admit()
-            await self._local.read_quorum(keys, seconds)
-            seen = {key: positions_in(self._store.question([key])) for key in keys}
-            begun = trio.current_time()
-            since = take_timestamp(self._store)
-            unread = {key: _Unread(seen[key], value, since, begun) for key, value in overwrites.items()}
-        else:
-            await self.before(keys, seconds)
 
         def left() -> float:
             return max(0.0, deadline - trio.current_time())
 
+        if not writes:
+            return await _once_repaired(lambda: self.read(keys, left(), partial(command, Level.ONE)), deadline)
+        unread = await _once_repaired(lambda: self._prepare(keys, left(), overwrites), deadline)
         reply = await command(Level.LOCAL_QUORUM, left())
         if not reply or reply.startswith(b"-"):
             return reply
@@ -306,6 +300,20 @@ class GlobalQuorum:
         if not again or again.startswith(b"-"):
             raise overtaken
         return again
+
+    async def _prepare(
+        self, keys: Sequence[bytes], seconds: float, overwrites: Mapping[bytes, bytes] | None
+    ) -> dict[bytes, _Unread] | None:
+        """Do what precedes a write. Returns the argument `unread` of `after`."""
+        if not (overwrites and self._undisputed(keys)):
+            await self.before(keys, seconds)
+            return None
+        self.admit()
+        await self._local.read_quorum(keys, seconds)
+        seen = {key: positions_in(self._store.question([key])) for key in keys}
+        begun = trio.current_time()
+        since = take_timestamp(self._store)
+        return {key: _Unread(seen[key], value, since, begun) for key, value in overwrites.items()}
 
     def _undisputed(self, keys: Sequence[bytes]) -> bool:
         """Whether a write may do without `before`: as far as is known, only this node has written these keys lately."""
@@ -575,6 +583,19 @@ class GlobalQuorum:
         self._local.note_joined([held.key, *held.others])
         await self._states.kept()
         return msgspec.msgpack.encode(states if held.transactions is None else StatesReply(states, transactions))
+
+
+async def _once_repaired(read: Callable[[], Awaitable[T]], deadline: float) -> T:
+    """Repeat a step that writes nothing while it meets a damaged table. Raises `Recovering` near the deadline."""
+    while True:
+        try:
+            return await read()
+        except StorageError as error:
+            if not is_damage(error):
+                raise
+            if trio.current_time() + 2 * RETRY_SECONDS >= deadline:
+                raise Recovering(f"a damaged table has yet to be repaired; nothing was done: {error}") from error
+        await trio.sleep(RETRY_SECONDS)
 
 
 async def _each(keys: Sequence[bytes], action: Callable[[bytes], Awaitable[T]]) -> dict[bytes, T]:

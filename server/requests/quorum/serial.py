@@ -29,6 +29,7 @@ from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.region_calls import Reach, RegionCalls, required_regions
 from everwrite.server.requests.quorum.rpc import Server, no_answer
 from everwrite.server.requests.quorum.serial_rounds import Replicas, Reserved, Rounds
+from everwrite.storage.checked_table import is_damage
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -244,7 +245,8 @@ class Serial:
                     done = await self._round(key, queue, attempts)
                 except Exception as error:
                     # The store has failed, or there is a defect: nothing can be told of what was under way.
-                    logger.exception("operations at SERIAL have failed [event=internal]")
+                    if not is_damage(error):
+                        logger.exception("operations at SERIAL have failed [event=internal]")
                     for operation in queue:
                         unknown = no_answer(writes=not operation.reads)
                         operation.end(error if isinstance(error, EverwriteError) else unknown)

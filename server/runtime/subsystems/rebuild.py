@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import logging
 import socket
+import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
 
+from everwrite.crdt.clock import covers, merge
 from everwrite.server.common.process.ports import trio_listeners
 from everwrite.server.common.util.accepting import serve
 from everwrite.server.control.config_sync.config_agent import newest_in
@@ -28,9 +31,11 @@ logger = logging.getLogger("everwrite.healing")
 REASON: Final = "the node is rebuilding its damaged store from its peers"
 POLL_SECONDS: Final = 0.1
 
+_Tls = Callable[[], ssl.SSLContext]
+
 
 class RebuildGate:
-    """Refuses Redis connections, HTTP requests other than the probes, and readiness, while it is `closed`."""
+    """Refuses Redis connections, HTTP requests other than the probes, readiness and leadership while it is `closed`."""
 
     def __init__(self, core: Core, failover: Failover, web: Web) -> None:
         self._core, self._sync, self._web = core, failover.initial_sync, web
@@ -38,11 +43,15 @@ class RebuildGate:
         self.closed = self._quarantine.rebuilding
         web.guard.loading = REASON if self.closed else ""
         failover.readiness.add(lambda: [REASON] if self.closed else [])
+        self._target: dict[int, int] | None = None  # what the neighbours had when this node became complete
+        if self.closed:
+            willing = core.replicator.leases.willing
+            core.replicator.leases.willing = lambda: not self.closed and willing()
 
-    async def run(self, sockets: list[socket.socket], admit: Callable[[], object]) -> None:
+    async def run(self, sockets: list[socket.socket], tls: _Tls | None, admit: Callable[[], object]) -> None:
         """Answer the Redis listeners until the store has caught up, and then call `admit`."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve, _turn_away, trio_listeners([sock.dup() for sock in sockets]))
+            nursery.start_soon(serve, partial(_turn_away, tls), trio_listeners([sock.dup() for sock in sockets]))
             while not self._has_caught_up():  # noqa: ASYNC110
                 await trio.sleep(POLL_SECONDS)
             await trio.to_thread.run_sync(self._quarantine.note_rebuilt)
@@ -54,11 +63,21 @@ class RebuildGate:
         logger.warning("the store is rebuilt [event=store_rebuilt]")
 
     def _has_caught_up(self) -> bool:
-        complete = self._core.membership.ring is not None and self._core.replicator.region.complete
-        return complete and not self._sync.reasons(trio.current_time())
+        membership = self._core.membership
+        if membership.ring is None or not self._core.replicator.region.complete:
+            return False
+        if self._target is None:
+            self._target = merge(*(peer.acked for peer in membership.members()))
+        if covers(self._core.store.applied_dict(), self._target):
+            return True
+        # With shards no neighbour relays the log of a node that is gone, so the target may be out of reach.
+        return membership.anywhere_sharded and not self._sync.reasons(trio.current_time())
 
 
-async def _turn_away(stream: trio.SocketStream) -> None:
+async def _turn_away(tls: _Tls | None, plain: trio.SocketStream) -> None:
+    stream: trio.abc.Stream = plain
+    if tls is not None and plain.socket.family != socket.AF_UNIX:
+        stream = trio.SSLStream(plain, tls(), server_side=True)
     with trio.move_on_after(1), suppress(trio.BrokenResourceError):
         await stream.receive_some()  # closing with unread input would reset the connection
         await stream.send_all(f"-LOADING {REASON}\r\n".encode())

@@ -263,6 +263,22 @@ def test_a_store_that_cannot_open_is_rebuilt_once_it_is_not_the_last_copy(region
 
 
 @pytest.mark.soak
+def test_a_store_stays_while_a_neighbour_is_damaged_and_opens_once_its_file_is_back(region):
+    node, other, _ = region.nodes
+    node.end()
+    flip(only_table(other), VALUES[b"key:0300"])
+    (obstacle := other.folder / "data" / "repair.tmp").touch()
+    assert command(other, "repair", "--thorough", check=False).returncode
+    saved = (node.folder / "data" / "IDENTITY").rename(node.folder / "saved")
+    node.launch()
+    eventually(lambda: "has a damaged table itself" in node.background.output())
+    saved.rename(node.folder / "data" / "IDENTITY")
+    obstacle.unlink()
+    assert_whole(node.wait_started())
+    assert not (node.folder / "data" / "damaged").exists()
+
+
+@pytest.mark.soak
 def test_a_node_serves_no_client_until_it_is_rebuilt(region):
     node, *others = region.nodes
     region.end()

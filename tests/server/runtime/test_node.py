@@ -379,11 +379,16 @@ def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(
 
 
 @pytest.mark.soak
-def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certificates, monkeypatch) -> None:
+@pytest.mark.parametrize("level", ["LOCAL_QUORUM", "GLOBAL_QUORUM"])
+def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certificates, monkeypatch, level) -> None:
     value, may_install = Random(0).randbytes(20_000), trio.Event()
 
     async def test() -> None:
-        async with serving(*pair(tmp_path, certificates)) as (node, source):
+        us, eu = pair(tmp_path, certificates)
+        async with serving(msgspec.structs.replace(us, consistency=level, request_timeout_ms=15_000), eu) as (
+            node,
+            source,
+        ):
             monkeypatch.setattr(node.core.healer, "_catch_up", lambda _positions: may_install.wait())
             await connected(node, source)
             await execute(node, "MSET", "filler", value[::-1], "key", value)  # scans of system entries end there
@@ -399,6 +404,7 @@ def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certif
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(append)
+                nursery.start_soon(execute, node, "DUMP", "key")  # has a Python handler
                 impatient = await node.routing.remote.run_anywhere(b"GET key\r\n", 1, 2, 2.0)
                 assert impatient.startswith(b"-LOADING the node is repairing")
                 may_install.set()

@@ -93,6 +93,16 @@ def test_a_backup_of_an_unchanged_region_starts_alone(tmp_path: Path, members: l
     assert not (tmp_path / "ring").exists()
 
 
+def test_a_rebuilt_store_keeps_the_ring_and_the_votes_despite_other_settings(tmp_path: Path) -> None:
+    everwrite.open(tmp_path, "os").close()
+    store_rings(tmp_path, list(FIRST))
+    RingFile(tmp_path, "ring-votes").save(b"vote")
+    (tmp_path / "rebuilding").touch()
+    start(tmp_path, WEIGHTS)
+    assert (tmp_path / "ring").exists()
+    assert RingFile(tmp_path, "ring-votes").load() == b"vote"
+
+
 def test_a_backup_restored_with_its_settings_keeps_all_rings(tmp_path: Path) -> None:
     everwrite.open(tmp_path, "os").close()
     store_rings(tmp_path, list(FIRST))
