@@ -123,6 +123,7 @@ class TableRepair:
         self._state_vectors: list[dict[int, int]] = []  # of the scratch store's states, also from partial transfers
         self._patches: list[TablePatch] = []
         self._survivors: _Survivors | None = None
+        self._wanted = self._used = ALL_LEAVES
         self._cancelled = False
         self._cleanup = ExitStack()
         if store is None:
@@ -219,6 +220,11 @@ class TableRepair:
     def ready(self) -> bool:
         """Whether all lost keys have a copy, or else the log reaches back to the store's creation."""
         return not self.missing() or not (self._start or self._start_vector)
+
+    @property
+    def holds_keys(self) -> bool:
+        """Whether the store has or should have any user keys. True until `plan` has found out."""
+        return bool(self._wanted or self._used)
 
     @property
     def positions(self) -> dict[int, int]:
@@ -395,9 +401,9 @@ class TableRepair:
         self._tail = _Tail(frames.position, keys, int.from_bytes(absences.unfilled, "little"), applied)
         # Partitions that the node has yet to hand off are not held, but have data.
         digest = _digest(self._checkpoint)
-        used = sum(1 << leaf for leaf in range(LEAVES) if digest[16 * leaf : 16 * leaf + 16] != bytes(16))
+        self._used = sum(1 << leaf for leaf in range(LEAVES) if digest[16 * leaf : 16 * leaf + 16] != bytes(16))
         changed = sum(1 << leaf for leaf in {self._patch.leaf_of(key) for key in keys})
-        self._wanted = self._held() | changed | (used & ~self._tail.unfilled)
+        self._wanted = self._held() | changed | (self._used & ~self._tail.unfilled)
 
     def _replay_whole_log(self) -> None:
         self._begin_patch()

@@ -239,7 +239,7 @@ class Node:
                         )
 
                 if self._rebuild.closed:
-                    nursery.start_soon(self._rebuild.run, clients, admit)
+                    nursery.start_soon(self._rebuild.run, clients, context, admit)
                 else:
                     admit()
                 if tls is not None:
@@ -426,8 +426,8 @@ async def run_node(
             async with _opened(config) as store:
                 list(store.system_items(b""))  # a node must not start half-way on damaged ones
                 check_folder(store)
-                repair.record.repaired_files += heal_state_files(config.data, store.files)[0]
                 node = Node(config, store, lab, load, repair.record)
+                repair.record.repaired_files += heal_state_files(config.data, store.files)[0]
                 await node.run(task_status=task_status)
             return
         except Exception as error:

@@ -1,6 +1,6 @@
 """Tables are damaged at any node, one node at a time. All checks of `leases.py` and `transactions.py` hold.
 
-No directory is ever emptied. A repair takes no virtual time, and a node for which it fails stays down until it works.
+No store with keys is replaced. A repair takes no virtual time, and a node stays down until it works.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.simulation.leases import LeaseNode, LeaseScenario
 from tests.simulation.node import Node
 from tests.simulation.scenario import Plan
 from tests.simulation.sharded import ShardNode
-from tests.simulation.storage import SHAPES, converse
+from tests.simulation.storage import SHAPES, STORE_ID_STEP, converse
 from tests.simulation.storage_faults import FAULTS, damage, table_paths
 from tests.simulation.transactions import TransactionNode, TransactionScenario
 
@@ -60,6 +60,9 @@ class HealingNode(LeaseNode):
                 except CorruptionError as error:
                     self.world.tell(f"{self} cannot repair its tables: {error}")
                     self.world.count("stalled repairs")
+                    if not (self.up or repair.holds_keys):
+                        self.disk = EngineDisk(self.disk.number + STORE_ID_STEP, self.world.random, "always")
+                        self.damaged, self.durable = False, {}
                     return False
                 self.world.tell(f"{self} has rebuilt {repair.describe()} from {source}")
                 self.world.count(f"{'open' if self.up else 'closed'} stores repaired from {source}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from typing import Final
 
 import trio
@@ -53,15 +54,18 @@ class ClosedStoreRepair:
         config, sources = self._config, self._sources()
         held = held_leaves(self._rings().get(config.region), config.node)
 
+        attempts: deque[TableRepair] = deque(maxlen=1)
+
         def begin() -> TableRepair:
             drift_ms = config.max_clock_drift_ms
-            return TableRepair(PosixFiles(), str(config.data), held=lambda: held, max_clock_drift_ms=drift_ms)
+            attempts.append(TableRepair(PosixFiles(), str(config.data), held=lambda: held, max_clock_drift_ms=drift_ms))
+            return attempts[-1]
 
         async def stalled(problem: str, seconds: float) -> bool:
             if self._unrepaired_at != self.record.repaired_files:
                 self._unrepaired_at = self.record.repaired_files
                 return False
-            if not sources:
+            if not (sources and attempts[-1].holds_keys):
                 raise _NoCopy(problem)
             await trio.sleep(seconds)
             return True
@@ -69,6 +73,9 @@ class ClosedStoreRepair:
         try:
             repaired = await RepairRun(config, begin, lambda: sources, stalled).run()
         except _NoCopy as problem:
+            # No peer follows the log of a node without partitions, so none may ever have a good copy.
+            if sources and await self._replace_store(error, again=True):
+                return True
             raise CorruptionError(str(problem), path=str(config.data / "tables")) from None
         self._faults.take()
         self.record.repaired_files += len(repaired or ())

@@ -71,7 +71,8 @@ class RebuildGate:
         if covers(self._core.store.applied_dict(), self._target):
             return True
         # With shards no neighbour relays the log of a node that is gone, so the target may be out of reach.
-        return membership.anywhere_sharded and not self._sync.reasons(trio.current_time())
+        unrelayed = membership.anywhere_sharded or not membership.stores
+        return unrelayed and not self._sync.reasons(trio.current_time())
 
 
 async def _turn_away(tls: _Tls | None, plain: trio.SocketStream) -> None:
