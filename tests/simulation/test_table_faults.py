@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.simulation.lease_region import KEY, Region
 from tests.simulation.runner import run_seeds
 from tests.simulation.storage_faults import FAULTS
+from tests.simulation.table_faults import TableScenario
 from tests.support.sampling import seed_range
 
 MODES = pytest.mark.parametrize("mode", ["tables", "tables-transactions"])
@@ -30,4 +32,19 @@ def test_histories_are_correct_with_damaged_tables_in_many_runs(mode):
 
 @pytest.mark.soak
 def test_a_closed_store_is_repaired_while_the_surveys_of_its_peers_wait_for_it():
-    assert run_seeds("tables", "engine", [12])["closed stores repaired from peers"]
+    region = Region(4, scenario_type=TableScenario)
+    assert region.incr(region.leader) == 1
+    region.wait(1.0)
+    node = region.leader
+    node.store.compact(keep_log=False)
+    node.crash()
+    node.damage_table("missing file")
+    for peer in node.peers:
+        peer.replicator.membership.unverified = peer.replicator.membership.filled
+    away = next(each for each in region.scenario.holders(KEY) if each is not node)
+    region.network.cut(node, away)
+    assert not node.repair()
+    region.network.heal(node, away)
+    assert any(node.repair() for _ in range(5))  # connections break at random
+    node.start()
+    assert node.store.get_many([KEY]) == [b"1"]

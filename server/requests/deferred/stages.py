@@ -70,7 +70,7 @@ class Stages:
         try:
             return await self._run(command, keys, deadline)
         except EverwriteError as error:
-            return Answer(error_reply(error), {})
+            return Answer(error_reply(error, writes=is_write(command.words)), {})
 
     async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
         words, writes, trace = command.words, is_write(command.words), None

@@ -52,9 +52,11 @@ def exception_of(text: str) -> EverwriteError:
     return error
 
 
-def error_reply(error: EverwriteError) -> bytes:
-    """The error reply of Redis's protocol that tells of an exception."""
-    if is_damage(error):
+def error_reply(error: EverwriteError, *, writes: bool = True) -> bytes:
+    """The error reply of Redis's protocol that tells of an exception, for a command that `writes` or not."""
+    if is_damage(error) and not writes:
+        error = Recovering(f"a damaged table has yet to be repaired: {error}")
+    elif is_damage(error):
         # It may have come after a write. The node repairs itself, so a later attempt can succeed.
         error = WriteTimeout(f"the outcome is unknown, because of damaged data (received 0, required 1): {error}")
     codes: tuple[tuple[type[EverwriteError], str], ...] = (

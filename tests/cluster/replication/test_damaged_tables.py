@@ -328,7 +328,7 @@ def test_a_node_starts_whole_after_damage_to_any_file(region, tmp_path, fault):
 @pytest.mark.soak
 def test_a_node_without_partitions_starts_after_losing_its_table(tmp_path):
     with running_region(tmp_path, 1, api=1) as region:
-        node = region.nodes[-1]
+        node = region.api[0].wait_ready()
         fill(node)
         eventually(lambda: "refetch" in node.background.output())
         table = only_table(node)
