@@ -2,7 +2,9 @@
 
 from everwrite.crdt.clock cimport Vector, vector_covers, vector_free, vector_init, vector_load
 from everwrite.crdt.json_format cimport json_is_trace
-from everwrite.crdt.state cimport KIND_JSON, KIND_STRING, Element, Row, element_decode, row_live
+from everwrite.crdt.state cimport (
+    KIND_BITS, KIND_JSON, KIND_STRING, Collection, Element, Row, element_decode, head_find, row_live,
+)
 from everwrite.crdt.visibility cimport live_elements_view
 from everwrite.keys.elements cimport put_written
 from everwrite.keys.keyspace cimport Keyspace
@@ -72,6 +74,8 @@ cdef int _late_string(Keyspace keys, Slice key, const Vector* covered, Buffer* i
     cdef bint late = keys.head.has_register and not vector_covers(
         covered, keys.head.dot.origin, keys.head.dot.timestamp
     )
+    cdef const Collection* bits = head_find(&keys.head, KIND_BITS)
+    late |= bits != NULL and not vector_covers(covered, bits.newest.origin, bits.newest.timestamp)
     if not (late or _has_late_increment(keys.head.rows, keys.head.size, covered)):
         return Status.OK
     status = op_get(keys, key, &value)

@@ -10,6 +10,7 @@ __all__ = [
     "DATABASES",
     "DATABASE_ID_MAX",
     "GENERATIONS",
+    "LATE_MARK",
     "RECORD_MARK",
     "client_key",
     "database_number",
@@ -34,6 +35,8 @@ _GENERATION_SHIFT: Final = 24
 _MARK: Final = b"\0ew.db\0"
 # The name of a record of EW.ONCE: this mark, a slot, a salt, and the stored key of the command.
 RECORD_MARK: Final = b"\0ew.once\0"
+# The slots that begin so hold the late writes of a former owner.
+LATE_MARK: Final = RECORD_MARK + b"\xfflate"
 _RECORD_PREFIX_BYTES: Final = 23
 _REGION_TAGS: Final = (1 << 20) - 1
 # Of the bits of an id that the letters of an instance's prefix spell.

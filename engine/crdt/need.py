@@ -1,10 +1,11 @@
-"""What a store asks of a sender when a guarded change doesn't fit."""
+"""Why a store cannot apply a change yet."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Collection
+from typing import NamedTuple, Protocol
 
-__all__ = ["Dependency", "Need", "Prerequisite"]
+__all__ = ["Dependency", "Held", "LateWrite", "Need", "Prerequisite"]
 
 
 class Need(NamedTuple):
@@ -29,3 +30,26 @@ class Dependency(NamedTuple):
 
     origin: int
     timestamp: int
+
+
+class LateWrite(NamedTuple):
+    """An update of a stored `key` beyond a fence. `body` is the change, or a state that includes it."""
+
+    key: bytes
+    origin: int
+    timestamp: int
+    body: bytes
+    is_state: bool
+
+
+class _Fences(Protocol):
+    @property
+    def pending(self) -> Collection[LateWrite]: ...
+    def decide(self, writes: Collection[LateWrite], *, overridden: bool) -> object: ...
+
+
+class Held(NamedTuple):
+    """A batch has late `writes`, which wait for their verdict in `fences`."""
+
+    fences: _Fences
+    writes: list[LateWrite]

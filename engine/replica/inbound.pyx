@@ -42,6 +42,7 @@ from everwrite.crdt.batch import decode_horizon, decode_scope, is_claim
 from everwrite.crdt.clock import merge
 from everwrite.crdt.need import Need
 from everwrite.errors import ClockDriftError, ClosedError, GapError, ProtocolError, TooLargeError
+from everwrite.replica.fences import FENCED
 from everwrite.replica.staging import STATE_BYTES_MAX
 from everwrite.replica.whole_writes import edits_as_writes
 
@@ -120,13 +121,17 @@ cdef class Receiver:
                     note_gap(self.keys, skipped)
                 blanked = _blank_void(self.keys, envelope)
                 ready = envelope.content if blanked is None else bytes_slice(blanked)
+                fences, held = FENCED.get(self.keys), None
+                if fences is not None and fences.concerns(envelope.spans):
+                    blanked, held = fences.screen(slice_bytes(ready))
+                    ready = bytes_slice(blanked)
                 dependency = None if waived is None else cut_at_dependency(self.keys, &ready, waived)
                 need = self._apply_groups(ready.data, ready.size)
                 if need is not None:
                     self.pulls += 1
                     return need
-                if dependency is not None:
-                    return dependency
+                if dependency is not None or held is not None:
+                    return dependency or held
                 if not complete and (skipped := self._beyond(envelope)):
                     log_vector(self.keys, FRAME_CLAIM, &self.keys.applied, skipped)
                 # Unless it has caused writes of this store, such as expiry repairs.
@@ -222,6 +227,8 @@ cdef class Receiver:
             self._admit(envelope, 0)
             if not self._beyond(envelope):
                 return False
+            if self.keys in FENCED and FENCED[self.keys].holds_back(self._beyond(envelope)):
+                return True
             horizon, scope = _settled_by(envelope)
             return bool(self.settler.settle_portion(envelope.resync, horizon, scope))
         finally:
@@ -507,6 +514,10 @@ cdef class Receiver:
         """Join the states of a body, and those that its parts have completed. Needs the lock."""
         cdef Slice state
         cdef int status
+        if (fences := FENCED.get(self.keys)) is not None:
+            admitted = fences.screen_states(data[:size] if size else b"")
+            data, size = <bytes>admitted, len(admitted)
+            whole = [(key, each) for key, each in whole if fences.admits(each)]
         with nogil:
             status = self._apply_states(data, size)
         self.keys.errors.check(status)

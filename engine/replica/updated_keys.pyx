@@ -1,9 +1,14 @@
 """The names of the keys that have updates beyond given positions, whether these came in a log or as states."""
 
+from libc.stdint cimport uint64_t
+
+from everwrite.crdt.change cimport Change, change_parse
 from everwrite.crdt.clock cimport Vector, vector_free, vector_get, vector_init, vector_load
 from everwrite.crdt.partitions cimport PartitionSet
 from everwrite.crdt.state cimport SPACE_USER
+from everwrite.keys.change_log cimport FRAME_PIECE, FRAME_STATE
 from everwrite.keys.keyspace cimport Keyspace
+from everwrite.replica.log_reader cimport LogReader, changes_in, read_log
 from everwrite.replica.store cimport Store
 from everwrite.storage.lsm cimport LsmIterator
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -11,9 +16,9 @@ from everwrite.util.coding cimport (
     Buffer, Reader, Slice, buffer_free, buffer_init, buffer_slice, get_slice, put_slice, reader_left, reader_of,
     slice_of,
 )
-from everwrite.util.status cimport Status
+from everwrite.util.status cimport Status, check
 
-from everwrite.errors import ClosedError
+from everwrite.errors import ClosedError, LogCutError
 
 cdef enum:
     # The store is locked for one page.
@@ -52,6 +57,55 @@ def updated_keys(Store store not None, after, bytes partitions not None, int bit
     finally:
         vector_free(&least)
         buffer_free(&found)
+
+
+def logged_keys(Store store not None, after, uint64_t since):
+    """A superset of the `updated_keys` whose updates were made after the timestamp `since`, from the log's tail.
+
+    None if the log does not reach back that far. It does not hold the store's lock. Raises StorageError.
+    """
+    cdef uint64_t end = store.log.wal.end
+    cdef LogReader reader
+    cdef Slice frame
+    cdef Reader group
+    cdef Vector least
+    cdef int status
+    cdef set found = set()
+    # A state can be logged long before the changes in it, but not before they were made.
+    margin = store.clock.max_drift_ms << 16
+    index = list(store.log.index)
+    starts = [at for at, applied in index if not applied or max(applied.values()) + margin < since]
+    if not starts:
+        return None
+    store.commit_log()
+    vector_init(&least)
+    try:
+        vector_load(&least, {origin: timestamp + 1 for origin, timestamp in after.items()})
+        reader = read_log(store.keyspace, max(starts))
+        with nogil:
+            status = reader.next(end, &frame)
+            while status == 1 and frame.data[0] != FRAME_PIECE:
+                if frame.data[0] == FRAME_STATE:
+                    _note_logged(slice_of(frame.data + 1, frame.size - 1), &least, found)
+                group = reader_of(changes_in(frame))
+                while reader_left(&group):
+                    _note_logged(get_slice(&group), &least, found)
+                status = reader.next(end, &frame)
+        return None if check(status) else sorted(found)
+    except LogCutError:
+        return None
+    finally:
+        vector_free(&least)
+
+
+cdef int _note_logged(Slice body, const Vector* least, set found) except -1 nogil:
+    cdef Change change
+    if change_parse(body, &change) == Status.OK and change.key.data[0] == SPACE_USER and (
+        change.dot.timestamp == 0 or 0 < vector_get(least, change.dot.origin) <= change.dot.timestamp
+    ):
+        with gil:
+            found.add(change.key.data[1 : change.key.size])
+    return 0
 
 
 cdef int _collect_updated(

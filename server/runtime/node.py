@@ -285,7 +285,7 @@ class Node:
         keeper = RingKeeper(regions.configuration, routing.ring, self.config.node, coordination.living_neighbours)
         parts = (
             credentials.certificates, coordination, routing.remote, self.intake, routing.serial, routing.recovery,
-            multi_node.missed_keys, regions.move_sync, regions.home_leases, regions.home_sealer,
+            multi_node.missed_keys, regions.move_sync, regions.home_leases,
             multi_node.watermarks, regions.convergence, regions.homes, regions.drains, regions.configuration,
             conflicts.resolvers, conflicts.journal, regions.rights, failover.health, failover.failing.missed,
             credentials.tokens, coordination.gate, multi_node.orphan_waits, multi_node.listings, multi_node.sweeps,

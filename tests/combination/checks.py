@@ -90,7 +90,8 @@ def _lost_writes(run, place, values):
 
     @cache
     def unreplicated():
-        return run.cluster.tool("database", "unreplicated", *filter(None, place), at=FIRST_REGION)[1]
+        subjects = {(place.database, *filter(None, [place.region])), (0,)}
+        return "".join(run.cluster.tool("database", "unreplicated", *each, at=FIRST_REGION)[1] for each in subjects)
 
     for key, expectation, lane in run.ledger.violations(place, values):
         text = f"{key!r}: {shown(values.get(key))}, not {expectation}"
@@ -98,7 +99,7 @@ def _lost_writes(run, place, values):
             continue
         if not (lane and run.may_lose(lane, place)):
             yield "acknowledged writes survive", str(lane or place), text
-        elif key not in values and (lane.bucket or copies.printable_start(key) not in unreplicated()):
+        elif key not in values and copies.printable_start(key) not in unreplicated():
             yield "unreachable data is reported", str(lane), text
         elif key in values and values[key].ttl_days == 0:
             yield "keys expire", str(lane), text

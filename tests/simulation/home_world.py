@@ -1,7 +1,8 @@
 """Automatic homes in virtual time: the real table, grantor and holder of each node, on a model of the log.
 
 After every event the world checks that one region at most may write, that a deposed home does not return under an older
-move, and that an elected home has every write that a majority of the regions held when it was claimed.
+move, and that an elected home fences its predecessor and has every write that a majority of the regions held when it
+was claimed. test_fences.py simulates what a fence does to the keys.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ from typing import Any, Final
 
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
-from everwrite.server.requests.homes.home_table import HomeTable, Move, Order
+from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, Vote
 from everwrite.server.requests.homes.lease_holder import TICK_SECONDS, HomeHolder, Round, Standing
+from everwrite.server.requests.homes.moves import Move, Order
 
 PREFIX: Final = b"jobs:"
 FAILOVER_SECONDS: Final = 10.0
@@ -102,6 +104,9 @@ class Node:
             source = world.rng.choice(linked)
             self.store.applied = merge(self.store.applied, source.store.applied)
             self.table.learn(source.table.known())
+        for move in self.table.served():
+            for fence in move.fences:
+                self.table.mark(move, fence, "adopted", {})
         self.table.refresh()
         near = [node for node in linked if node.region == self.region]
         reachable = {node.region for node in linked}
@@ -140,6 +145,8 @@ class World:
         }
         self.nodes = [node for nodes in self.regions.values() for node in nodes]
         self._served: dict[str, Order] = {}
+        self._last: str | None = None
+        self._ordered = 0, 0
         self._owed: dict[tuple[int, int], dict[int, int]] = {}
         for node in self.nodes:
             node.grantor.adopt(Move(PREFIX, 1, 0, "a", {}, voters=tuple(self.regions), acknowledged=True))
@@ -190,6 +197,7 @@ class World:
         for node in told:
             node.grantor.adopt(move)
         self._owed[epoch, by] = {}
+        self._last, self._ordered = None, max(self._ordered, (epoch, by))
 
     def run(self, seconds: float, until: Callable[[], object] = bool) -> None:
         end = self.now + seconds
@@ -210,6 +218,10 @@ class World:
             move = node.table.newest(PREFIX)
             later = [region for region, order in self._served.items() if order > move.order and region != node.region]
             assert not later, f"{where}: {node.name} is the home again after {later}"
+            if self._last not in (None, node.region) and move in self.elections and move.order[:2] > self._ordered:
+                assert self._last in {each.region for each in move.fences}, f"{where}: {self._last} is not fenced"
+            # An operator's move merges late writes, also those of a home that has not heard of it.
+            self._last = node.region if move.order[:2] >= self._ordered else None
             self._served[node.region] = max(move.order, self._served.get(node.region, move.order))
             lack = lack_of(node.store.applied, self._owed[move.order[:2]])
             assert lack is None, f"{where}: {node.name} lacks writes that a majority held"

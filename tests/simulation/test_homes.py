@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from everwrite.server.requests.homes.home_table import Move
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor
 from everwrite.server.requests.homes.lease_holder import HomeHolder, Round
+from everwrite.server.requests.homes.moves import Move
 from tests.simulation.home_world import FAILOVER_SECONDS, PREFIX, World, storm
 
 

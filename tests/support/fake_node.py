@@ -12,12 +12,12 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.commands.handlers.windowed import run_windowed
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.policies import Policies
-from everwrite.server.control.database_moves.messages import Order, Show
+from everwrite.server.control.database_moves.messages import Order, Show, ShowOwners
 from everwrite.server.control.region_health.health import State
 from everwrite.server.control.region_health.plan import Action, Situation, plan
 from everwrite.server.requests.conflicts.unsafe_sharing import Sharing
 from everwrite.server.requests.deferred.intake import Result
-from everwrite.server.requests.homes.home_table import database_with
+from everwrite.server.requests.homes.moves import database_with
 from everwrite.server.services.inspection.cluster_status import Vitals
 from everwrite.server.services.web.adapter import HttpStatistics
 from tests.support.config import alone
@@ -172,7 +172,7 @@ class FakeStandby:
     region = "us-east"
 
     async def order(self, order: Order) -> bytes:
-        if not isinstance(order, Show):
+        if not isinstance(order, Show | ShowOwners):
             raise ConfigError(f"database {order.number} is not regional")
         return b"[]"
 

@@ -1,4 +1,4 @@
-"""EW.LOAD: writes a key of any kind from its content, for restores and takeovers.
+"""EW.LOAD: writes a key of any kind from its content, for restores.
 
 A payload is a `KeyContent` in MessagePack. Unlike DUMP's format, it can hold every kind, and a part of a large key.
 """

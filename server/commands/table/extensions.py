@@ -1,6 +1,6 @@
 """Rows of the command table: the commands that only Everwrite has."""
 
-from everwrite.server.commands.handlers import loading, merges, rest_commands
+from everwrite.server.commands.handlers import loading, merges, overriding, rest_commands
 from everwrite.server.commands.handlers.rows import Native, Row, key, key_range
 
 ROWS: tuple[Row, ...] = (
@@ -68,6 +68,10 @@ ROWS: tuple[Row, ...] = (
     Row("ew.load", 4, "write denyoom noscript no_multi internal", "", "0.2.0",
         "Internal: `everwrite restore`, a key of any kind from its elements",
         keys=(key(1, "RW update"),), run=loading.load,
+        merge=merges.LOADS),
+    Row("ew.override", -3, "write noscript no_multi internal no_touch", "", "0.4.0",
+        "Internal: cancel a former owner's late writes to a key",
+        keys=(key(1, "RW update"),), run=overriding.run_override,
         merge=merges.LOADS),
     Row("ew.consistency", -1, "fast", "@connection", "0.1.0",
         "Get or set the consistency level: EW.CONSISTENCY [level|DEFAULT|GET [key]]"),

@@ -190,7 +190,7 @@ KINDS: Final[Mapping[tuple[str, str], _Kind]] = {
     ("instances", "alias"): _Kind("a number", _share, "read-only", "its database number in that region"),
     ("instances", "latest"): _Kind("a number", _share, "read-only", "generation that it was last copied to"),
     ("instances", "moving"): _Kind("on or off", _switch, "read-only", "whether it is being copied"),
-    ("instances", "sealed_ms"): _Kind("a number", _share, "read-only", "time of the last move that sealed a home"),
+    ("instances", "sealed_ms"): _Kind("a number", _share, "read-only", "time of the last takeover, hand-back or copy"),
     ("instances", "previous"): _Kind("a number", _share, "read-only", "generation that this move sealed"),
     ("instances", "copied"): _Kind("a version vector", _of_node, "read-only", "log positions at the end of its copy"),
     ("instances", "opened"): _Kind("a number", _share, "read-only", "database id that is being filled or deleted"),

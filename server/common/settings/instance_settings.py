@@ -1,15 +1,14 @@
 """The read-only section `instances` of the configuration: the generation of each instance, and where it is served.
 
-An instance of a regional database is listed from its first takeover on, and a global database from the first seal of
-its home. Nothing else changes them, so that a rollback or an old file cannot bring back a generation that was sealed.
+Only moves change it, so that a rollback or an old file cannot undo a takeover. Generations are those that release 0.3
+has made by copying a database.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, instance_id
+from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, database_prefix, instance_id
 from everwrite.server.common.settings.global_settings import Settings, Value, regional_in
 
 __all__ = ["SECTION", "Instance", "database_ids", "instance_in", "instances_in", "with_instances_of"]
@@ -20,12 +19,11 @@ SECTION: Final = "instances."
 class Instance(NamedTuple):
     """The instance of database `number` that belongs to `region`.
 
-    After a takeover, the region `holder` serves it as database `alias`. While it is `moving`, nobody writes it, and it
-    is copied to the generation `latest`.
+    After a takeover, the region `holder` serves it as database `alias`. While it is `moving`, nobody writes it.
+    Its last move began at `sealed_ms`, in the generation `previous`.
 
     The instance of `ALL_REGIONS` is the global database. The move of its home at `sealed_ms` has sealed the generation
-    `previous`, and a node has the copy once it has applied the positions `copied`. Of its other generations only the
-    database id `opened` can be written.
+    `previous`, and a node has the copy once it has applied the positions `copied`. Only 0.3 uses `latest` and `opened`.
     """
 
     number: int
@@ -54,9 +52,15 @@ class Instance(NamedTuple):
         pairs = (each.split(":") for each in self.copied.split())
         return {int(origin, 16): int(timestamp, 16) for origin, timestamp in pairs}
 
-    def with_copy(self, positions: Mapping[int, int]) -> Instance:
-        """The same with this version vector as `copied`."""
-        return self._replace(copied=" ".join(f"{origin:x}:{at:x}" for origin, at in sorted(positions.items())))
+    @property
+    def move_prefix(self) -> bytes:
+        """The prefix that names its moves."""
+        return database_prefix(self.number if self.is_global else self.id)
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the only move under which a regional instance may be written; 0 if it has had none."""
+        return self.sealed_ms << 16 if self.previous == self.generation else 0
 
     @property
     def id(self) -> int:

@@ -1,13 +1,12 @@
-"""Collects the key states that have overtaken the logs, before a generation is copied.
+"""Collects the key states that have overtaken the logs, before a new owner serves.
 
-A write at GLOBAL_QUORUM or SERIAL reaches a majority of the regions as a state. No applied vector shows it, so a copy
-that only waited for log positions would leave out a write that must survive the loss of a region.
+A write at GLOBAL_QUORUM or SERIAL reaches a majority of the regions as a state. No applied vector shows it, so an
+owner that only waited for log positions would leave out a write that must survive the loss of a region.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -15,80 +14,116 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import RECORD_MARK, database_prefix, recorded_key
-from everwrite.errors import ReadTimeout
-from everwrite.replica.updated_keys import updated_keys
+from everwrite.bindings.overrides import key_positions
+from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.database_keys import database_of, database_prefix, recorded_key
+from everwrite.replica.updated_keys import logged_keys, updated_keys
 from everwrite.server.control.config_sync.config_agent import refused
-from everwrite.server.control.database_moves.messages import Ahead, Copy, States
+from everwrite.server.control.database_moves.messages import Ahead, States
+from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.replication.replicator.arrivals import Arrivals
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.rpc import Call
 
 __all__ = ["EarlyStates"]
 
 ASK_SECONDS: Final = 60.0
-TRANSACTION_SECONDS: Final = 2.0
+# The position of the origins whose writes are not asked for.
+_UNLIMITED: Final = 1 << 62
 _USER_SPACE: Final = b"\2"
 
 _STATES: Final = msgspec.msgpack.Decoder(States)
 
 
 class EarlyStates:
-    """`regions()` gives the other regions with their reachable nodes."""
+    """`regions()` gives the other regions with their reachable nodes, and `data_nodes(region)` all that store keys."""
 
     def __init__(
         self,
         store: Database,
         coordination: Coordination,
-        arrivals: Arrivals,
+        homes: Homes,
         call: Call,
         *,
         region: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
+        data_nodes: Callable[[str], Collection[str]],
     ) -> None:
-        self._store, self._coordination, self._arrivals, self._call = store, coordination, arrivals, call
-        self._region, self._regions = region, regions
+        self._store, self._coordination, self._homes, self._call = store, coordination, homes, call
+        self._region, self._regions, self._data_nodes = region, regions, data_nodes
 
-    async def fetch(self, job: Copy) -> None:
-        """Join what the witnesses of a copy have in its partitions. Unless it is forced, each has to answer."""
-        payload = msgspec.msgpack.encode(Ahead(job.database, job.positions))
-        request = Request(self._call, INSTANCES, payload, _STATES.decode, ASK_SECONDS)
-        for region in job.witnesses:
-            nodes = [self._coordination.node] if region == self._region else self._regions().get(region, ())
-            if (found := (await call_peers(request, InTurn(partial(list, nodes)))).first) is None:
-                if job.force:
-                    continue
-                raise refused(f"region {region} does not answer")
-            # The only holder of the transaction's log may be the lost region.
-            with suppress(ReadTimeout):
-                await self._arrivals.reach_transactions(found.transactions, TRANSACTION_SECONDS)
-            own = [state for key, state in found.states if self._coordination.partition_of(key) in job.partitions]
-            self._store.join_states(own)
+    async def fetch(self, move: Move) -> set[bytes]:
+        """The states that the reachable regions have beyond the fences of a move.
+
+        Raises `Unavailable` if one does not answer, or if those that do are no majority of the move's voters.
+        """
+        deposed, states, heard = move.fences[-1].region, set[bytes](), 0
+        regions = {**self._regions(), self._region: [self._coordination.node]}
+        needed = len(move.voters) // 2 + 1 if move.voters else 0
+        for region in sorted(regions, key=deposed.__eq__):
+            # The former owner can still look reachable, and a request to it would wait for the link's timeout.
+            if regions[region] and (region != deposed or heard < needed):
+                payload = msgspec.msgpack.encode(self._question(move, "" if region == deposed else region))
+                request = Request(self._call, INSTANCES, payload, _STATES.decode, ASK_SECONDS)
+                if (found := (await call_peers(request, InTurn(partial(list, regions[region])))).first) is None:
+                    raise refused(f"region {region} does not answer")
+                wanted = self._keys_of(move, [key for key, _ in found.states])
+                states.update(state for key, state in found.states if key in wanted)
+                heard += found.complete and region in move.voters
+        if heard < needed:
+            raise refused("no majority of the regions has told its writes at GLOBAL_QUORUM and SERIAL")
+        return states
+
+    def _keys_of(self, move: Move, keys: Sequence[bytes]) -> set[bytes]:
+        moves = self._homes.table.moves_of(map(recorded_key, keys))
+        return {key for key, its in zip(keys, moves, strict=True) if its and its.prefix == move.prefix}
+
+    def _question(self, move: Move, witness: str) -> Ahead:
+        table, names = self._homes.table, origin_names(self._store)
+        cuts = {fence.region: fence.cut or {} for fence in table.open_fences(move) if fence.region != witness}
+        positions = {o: cuts[region].get(o, 0) if region in cuts else _UNLIMITED for o, (region, _) in names.items()}
+        newest = {names[origin]: positions[origin] for origin in sorted(names, key=positions.__getitem__)}
+        since = min((newest.get((each, node), 0) for each in cuts for node in self._data_nodes(each)), default=0)
+        current = (each.id for each in table.layout.instances if each.move_prefix == move.prefix)
+        return Ahead(next(current, database_of(move.prefix)), positions, move=move, since=since)
 
     async def answer(self, asked: Ahead) -> States:
         """The states of this node and, unless the request was passed on, of the others in its region."""
         payload = msgspec.msgpack.encode(replace(asked, passed_on=True))
         request = Request(self._call, INSTANCES, payload, _STATES.decode, ASK_SECONDS / 2)
         neighbours = () if asked.passed_on else self._coordination.living_neighbours()
-        parts = [await self._own(asked), *(await call_peers(request, everybody(neighbours))).answers.values()]
+        own, replies = await self._own(asked), await call_peers(request, everybody(neighbours))
+        parts, members = [own, *replies.answers.values()], self._data_nodes(self._region)
         transactions = merge({}, *(part.transactions for part in parts))
-        return States(sorted({each for part in parts for each in part.states}), dict(transactions))
+        complete = not replies.failures and 2 * len({self._coordination.node, *neighbours} & {*members}) > len(members)
+        return States(sorted({each for part in parts for each in part.states}), dict(transactions), complete)
 
     async def _own(self, asked: Ahead) -> States:
-        prefix = database_prefix(asked.database)
-        after = dict.fromkeys(self._store.applied, 0) | asked.positions
-        found: list[tuple[bytes, bytes]] = []
-        for scanned in (prefix, RECORD_MARK):
-            start: bytes | None = scanned
-            while start is not None and start.startswith(scanned):
-                keys, start = updated_keys(self._store, after, b"\1", 0, start)
-                keys = [key for key in keys if key.startswith(scanned) and recorded_key(key).startswith(prefix)]
-                found += [(key, self._store.key_state(_USER_SPACE + key)) for key in keys]
-                await trio.lowlevel.checkpoint()
+        if asked.move is not None:
+            # From now on this node acknowledges no write of the former owner.
+            self._homes.accept(asked.move)
+        after, prefix = dict.fromkeys(self._store.applied, 0) | asked.positions, database_prefix(asked.database)
+        keys = await trio.to_thread.run_sync(self._updated, after, asked.since)
+        wanted = (
+            self._keys_of(asked.move, keys) if asked.move else {k for k in keys if recorded_key(k).startswith(prefix)}
+        )
+        found = [
+            (key, self._store.key_state(_USER_SPACE + key))
+            for key in wanted
+            if not covers(after, key_positions(self._store, key)[0])
+        ]
         return States(found, self._store.transaction_positions([state for _, state in found]) if found else {})
+
+    def _updated(self, after: Mapping[int, int], since: int) -> list[bytes]:
+        keys = logged_keys(self._store, after, since)
+        start, found = (b"", []) if keys is None else (None, keys)
+        while start is not None:
+            keys, start = updated_keys(self._store, after, b"\1", 0, start)
+            found += keys
+        return found

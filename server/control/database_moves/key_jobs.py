@@ -1,4 +1,4 @@
-"""Copies, deletes and lists the keys of one generation. Each partition's keys are read at one of its replicas."""
+"""Lists, deletes and measures stored keys. Each partition's keys are read at one of its replicas."""
 
 from __future__ import annotations
 
@@ -11,24 +11,25 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.api.snapshot import FrozenDatabase
 from everwrite.bindings import access
+from everwrite.bindings.contents import read_content
 from everwrite.bindings.late_writes import written_after
-from everwrite.crdt.database_keys import RECORD_MARK, database_of, database_prefix, is_regional_id, recorded_key
+from everwrite.crdt.database_keys import RECORD_MARK, database_prefix, recorded_key, reserved_range_end
 from everwrite.crdt.tokens import lack_of
-from everwrite.server.commands.handlers.loading import Words, commands_for
+from everwrite.server.commands.handlers.key_sizes import measure_keys
+from everwrite.server.commands.handlers.loading import Words
 from everwrite.server.commands.handlers.once_commands import moved_record
+from everwrite.server.commands.handlers.overriding import late_values, scratch_store
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import refused
-from everwrite.server.control.database_moves.messages import Clear, Copy, Done, Job, LateKey, ListLate
+from everwrite.server.control.database_moves.messages import Done, Job, LateKey, ListLate, Measure
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
-from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.quorum.rpc import Outcome, call_peers, everybody
-from everwrite.server.requests.scatter.sweeps import TRANSIENT
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
-    from everwrite.server.control.database_moves.early_states import EarlyStates
+    from everwrite.server.control.database_moves.seals import Seal
     from everwrite.server.replication.replicator.arrivals import Arrivals
     from everwrite.server.requests.quorum.coordinator import Coordination
     from everwrite.server.requests.quorum.remote import Remote
@@ -44,6 +45,7 @@ RETRY_SECONDS: Final = 0.5
 BATCH_KEYS: Final = 500
 BATCH_BYTES: Final = 1 << 20
 PAGE_KEYS: Final = 5000
+SCRATCH_BYTES: Final = 32 << 20
 KEY_BYTES_MAX: Final = 65536
 UNFILLED: Final = "it does not have all keys of its partitions"
 
@@ -53,11 +55,18 @@ _DONE: Final = msgspec.msgpack.Decoder(Done)
 class KeyJobs:
     """Runs jobs in this region. They write as a client would, at LOCAL_QUORUM."""
 
-    def __init__(
-        self, store: Database, coordination: Coordination, remote: Remote, arrivals: Arrivals, early: EarlyStates
-    ) -> None:
+    def __init__(self, store: Database, coordination: Coordination, remote: Remote, arrivals: Arrivals) -> None:
         self._store, self._coordination, self._remote, self._arrivals = store, coordination, remote, arrivals
-        self.early = early
+
+    def record_name(self, seal: Seal, key: bytes) -> bytes:
+        """The name of a key's late record, in the key's partition; empty if it can have none."""
+        name = seal.keys + bytes(4) + key
+        if len(name) > KEY_BYTES_MAX or key.startswith(RECORD_MARK):
+            return b""
+        # Without a salt, records are listed in the order of their keys.
+        if self._coordination.partition_of(name) == self._coordination.partition_of(key):
+            return name
+        return moved_record(name, key, self._coordination.partition_bits)
 
     async def run_everywhere(self, job: Job) -> list[Done]:
         """Run a job on all partitions, and return the result of each share. Raises `Unavailable`."""
@@ -85,6 +94,8 @@ class KeyJobs:
     async def run_here(self, job: Job) -> Done:
         """Run a job on its partitions. Raises an `EverwriteError`."""
         self._check_filled(job)
+        if isinstance(job, Measure):
+            return Done(sizes=[await self._measure(job, prefixes) for prefixes in job.rows])
         if isinstance(job, ListLate):
             listed = await trio.to_thread.run_sync(self._list_late, job)
             self._check_filled(job)
@@ -93,79 +104,76 @@ class KeyJobs:
             await self._arrivals.reach(job.positions)
         if not job.force and lack_of(self._store.applied, job.positions):
             raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
-        if isinstance(job, Copy):
-            await self.early.fetch(job)
         self._check_filled(job)
-        # One cut of the logs, although writes of a returning region may arrive meanwhile.
-        frozen = FrozenDatabase.of(self._store)
-        try:
-            return Done(await self._write(frozen, job), dict(frozen.applied))
-        finally:
-            frozen.let_go()
+        stored = (key for key, _ in _keys(self._store, job.records or database_prefix(job.database), b""))
+        replies = await self.run_commands(
+            (b"DEL", key) for key in stored if self._coordination.partition_of(key) in job.partitions
+        )
+        if error := next((each for each in replies if isinstance(each, Exception)), None):
+            raise refused(f"a write failed: {error}")
+        return Done(len(replies))
 
     def _check_filled(self, job: Job) -> None:
         # The applied vector does not show it: a node that bootstraps follows the logs before it has the older keys.
         if self._coordination.shares(job.partitions) != {self._coordination.node: job.partitions}:
             raise refused(UNFILLED)
 
-    async def _write(self, frozen: Database, job: Copy | Clear) -> int:
-        skipped, count = len(database_prefix(job.database)), 0
+    async def run_commands(self, commands: Iterable[Words]) -> list[object]:
+        """Run idempotent commands on stored keys, through changes of leader. The replies include errors with `ERR`.
 
-        def commands() -> Iterator[Words]:
-            nonlocal count
-            for key, _ in _keys(frozen, database_prefix(job.database), b""):
-                if self._coordination.partition_of(key) in job.partitions:
-                    count += 1
-                    name = key[skipped:]
-                    yield from commands_for(frozen, key, name) if isinstance(job, Copy) else [(b"DEL", name)]
-
-        await self._run_all(job.target if isinstance(job, Copy) else job.database, commands())
-        if isinstance(job, Copy) and not is_regional_id(job.database):
-            await self._run_all(0, self._record_copies(frozen, job))
-        return count
-
-    def _record_copies(self, frozen: Database, job: Copy) -> Iterator[Words]:
-        """The commands that give the copied keys their records of EW.ONCE, so that retries are still recognized."""
-        skipped, prefix = len(database_prefix(job.database)), database_prefix(job.target)
-        for record, _ in _keys(frozen, RECORD_MARK, b""):
-            key = recorded_key(record)
-            if database_of(key) == job.database and self._coordination.partition_of(record) in job.partitions:
-                name = moved_record(record, prefix + key[skipped:], self._coordination.partition_bits)
-                if len(name) <= KEY_BYTES_MAX:
-                    yield from commands_for(frozen, record, name)
-
-    async def _run_all(self, database: int, commands: Iterable[Words]) -> None:
-        batches = _batches(commands)
+        Raises `Unavailable` if another error persists.
+        """
+        batches, replies = _batches(commands), []
         while batch := await trio.to_thread.run_sync(next, batches, None):
-            await self._run_batch(database, batch)
+            replies += await self._run_batch(batch)
+        return replies
 
-    async def _run_batch(self, database: int, batch: list[Words]) -> None:
-        """Run idempotent commands in order, through changes of leader."""
-        requests = [request_in(database, words) for words in batch]
-        text, flags, error = b"".join(each for each, _ in requests), requests[0][1], ""
+    async def _run_batch(self, batch: list[Words]) -> list[object]:
+        text = b"".join(map(request_of, batch))
         for _ in range(BATCH_ATTEMPTS):
             reader = hiredis.Reader()
-            reader.feed(await self._remote.run_anywhere(text, Level.LOCAL_QUORUM, 2, BATCH_SECONDS, flags=flags))
+            reader.feed(await self._remote.run_anywhere(text, Level.LOCAL_QUORUM, 2, BATCH_SECONDS))
             replies = [reader.gets() for _ in batch]
-            error = next((str(each) for each in replies if isinstance(each, hiredis.ReplyError)), "")
+            errors = (str(each) for each in replies if isinstance(each, hiredis.ReplyError))
+            error = next((each for each in errors if not each.startswith("ERR")), "")
             if not error and replies[-1] is not False:
-                return
-            if error and not error.startswith((*TRANSIENT, "BUSY", "TRYAGAIN")):
-                break
+                return replies
             await trio.sleep(RETRY_SECONDS)
         raise refused(f"a write failed: {error or 'no answer'}")
 
+    async def _measure(self, job: Measure, prefixes: Iterable[bytes]) -> tuple[int, int, bool]:
+        keys = total = 0
+        for prefix in prefixes:
+            start = next((key for key, _ in access.keys(self._store, prefix, 1)), None)
+            while start is not None and start.startswith(prefix):
+                if keys >= job.keys_max:
+                    return keys, total, True
+                page, start = measure_keys(self._store, (not prefix and reserved_range_end(start)) or start)
+                for size, key, _ in page:
+                    belongs = key.startswith(prefix) if prefix else reserved_range_end(key) is None
+                    if belongs and self._coordination.partition_of(key) in job.partitions:
+                        keys, total = keys + 1, total + size
+                await trio.lowlevel.checkpoint()
+        return keys, total, False
+
     def _list_late(self, job: ListLate) -> Done:
         late: list[LateKey] = []
-        size = 0
-        for index, (key, kind) in enumerate(_keys(self._store, database_prefix(job.database), job.start)):
-            if index == PAGE_KEYS or size > BATCH_BYTES:
-                return Done(late=late, start=key)
-            if self._coordination.partition_of(key) in job.partitions and (
-                elements := written_after(self._store, key, job.positions)
-            ):
-                late.append(LateKey(key, kind, elements))
-                size += len(key) + sum(len(name) + len(value) for name, value in elements)
+        size, replayed, keys = 0, 0, _keys(self._store, job.records or database_prefix(job.database), job.start)
+        with scratch_store(self._store) as scratch:
+            for index, (key, stored_kind) in enumerate(keys):
+                if index == PAGE_KEYS or size > BATCH_BYTES or replayed > SCRATCH_BYTES:
+                    return Done(late=late, start=key)
+                if self._coordination.partition_of(key) not in job.partitions:
+                    continue
+                if job.records:
+                    fields = dict(read_content(self._store, key).elements)
+                    replayed += sum(map(len, fields.values()))
+                    kind, elements = late_values(recorded_key(key), fields, job.positions, scratch)
+                else:
+                    kind, elements = stored_kind, written_after(self._store, key, job.positions)
+                if elements:
+                    late.append(LateKey(key, kind, elements))
+                    size += len(key) + sum(len(name) + len(value) for name, value in elements)
         return Done(late=late)
 
 

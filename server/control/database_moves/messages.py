@@ -6,11 +6,13 @@ from typing import Final
 
 import msgspec
 
+from everwrite.crdt.need import LateWrite
 from everwrite.server.common.settings.global_config import Document
+from everwrite.server.requests.homes.moves import Move
 
 __all__ = [
-    "REQUESTS", "Ahead", "Clear", "Copy", "Current", "Discard", "Done", "Job", "LateKey", "ListLate", "News", "Order",
-    "Outcome", "Show", "ShowLate", "States", "Transfer",
+    "REQUESTS", "Ahead", "Clear", "Copy", "Current", "Discard", "Done", "Job", "Late", "LateKey", "ListLate", "Measure",
+    "News", "Order", "Outcome", "Show", "ShowLate", "ShowOwners", "States", "Transfer",
 ]  # fmt: skip
 
 
@@ -19,7 +21,7 @@ class _Request(msgspec.Struct, array_like=True, frozen=True, tag_field="kind"):
 
 
 class Current(_Request, frozen=True, tag=1):
-    """From a node that has just started with the configuration `version`. Answered with `News`."""
+    """From a node that has started during an upgrade, with the configuration `version`. Answered with `News`."""
 
     version: int
 
@@ -45,7 +47,7 @@ class Transfer(_Request, frozen=True, tag=2):
 
 
 class Discard(_Request, frozen=True, tag=3):
-    """Delete the sealed generations of an instance."""
+    """Delete the late writes of an instance."""
 
     number: int
     region: str
@@ -64,6 +66,12 @@ class ShowLate(_Request, frozen=True, tag=5):
     start: bytes = b""
 
 
+class ShowOwners(_Request, frozen=True, tag=11):
+    """The ownership table. Unless it is `exact`, large rows are not counted to their end."""
+
+    exact: bool = False
+
+
 class Outcome(msgspec.Struct, array_like=True, frozen=True):
     """The JSON `result` of an order, None while it runs, or an `error`. `invalid`: a retry cannot succeed."""
 
@@ -72,21 +80,23 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     invalid: bool = False
 
 
-# -- jobs on the keys of a database id in some of a node's partitions, answered with `Done`
-
-
 class Copy(_Request, frozen=True, tag=6):
-    """Copy the keys to the database id `target`, after applying `positions` if that succeeds in time.
-
-    The copy includes the keys that the regions `witnesses` have ahead of `positions`.
-    """
+    """From release 0.3, which moves a database id by copying it. It is refused."""
 
     database: int
-    target: int
-    positions: dict[int, int]
-    force: bool
-    partitions: frozenset[int] = frozenset()
-    witnesses: tuple[str, ...] = ()
+
+
+class Late(_Request, frozen=True, tag=10):
+    """To the owner of `prefix`: `writes` beyond its fence `epoch`. Answered with the keys that it has overridden."""
+
+    prefix: bytes
+    epoch: int
+    writes: list[LateWrite]
+    ends: dict[int, int]
+
+
+# -- jobs on some of a node's partitions, answered with `Done`: on the late `records` with a prefix, or else on the keys
+# of a database id
 
 
 class Clear(_Request, frozen=True, tag=7):
@@ -96,6 +106,7 @@ class Clear(_Request, frozen=True, tag=7):
     positions: dict[int, int] = {}
     force: bool = False
     partitions: frozenset[int] = frozenset()
+    records: bytes = b""
 
 
 class ListLate(_Request, frozen=True, tag=8):
@@ -104,6 +115,15 @@ class ListLate(_Request, frozen=True, tag=8):
     database: int
     positions: dict[int, int]
     start: bytes
+    partitions: frozenset[int] = frozenset()
+    records: bytes = b""
+
+
+class Measure(_Request, frozen=True, tag=12):
+    """For each of the `rows` of stored prefixes: its keys, their bytes, and whether the scan stopped at `keys_max`."""
+
+    rows: list[tuple[bytes, ...]]
+    keys_max: int
     partitions: frozenset[int] = frozenset()
 
 
@@ -116,29 +136,40 @@ class LateKey(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Done(msgspec.Struct, array_like=True, frozen=True):
-    """How many `keys` were copied or deleted, and the `positions` of a copy; or a page, and the next one's `start`."""
+    """How many `keys` were deleted; or a page, and the next one's `start`; or `sizes`. `positions` is unused."""
 
     keys: int = 0
     positions: dict[int, int] = {}
     late: list[LateKey] = []
     start: bytes | None = None
+    sizes: list[tuple[int, int, bool]] = []
 
 
 class Ahead(_Request, frozen=True, tag=9):
-    """To a node, which passes it on in its region: the keys of a database id with writes beyond `positions`."""
+    """To a node, which passes it on in its region: the keys of a database id with writes beyond `positions`.
+
+    With a `move`, the node enforces its fences first, and answers for the move's keys. `since`: a timestamp that
+    precedes these writes.
+    """
 
     database: int
     positions: dict[int, int]
     passed_on: bool = False
+    move: Move | None = None
+    since: int = 0
 
 
 class States(msgspec.Struct, array_like=True, frozen=True):
-    """The answer to `Ahead`: stored keys with their states, and the `Store.transaction_positions` of these."""
+    """The answer to `Ahead`: stored keys with their states, and the `Store.transaction_positions` of these.
+
+    `complete`: all living data nodes of the region have answered, and are a majority.
+    """
 
     states: list[tuple[bytes, bytes]] = []
     transactions: dict[int, int] = {}
+    complete: bool = True
 
 
-Order = Transfer | Discard | Show | ShowLate
-Job = Copy | Clear | ListLate
-REQUESTS: Final = msgspec.msgpack.Decoder(Current | Order | Job | Ahead)
+Order = Transfer | Discard | Show | ShowLate | ShowOwners
+Job = Clear | ListLate | Measure
+REQUESTS: Final = msgspec.msgpack.Decoder(Current | Order | Job | Ahead | Copy | Late)

@@ -1,13 +1,22 @@
-"""The sealed generations of instances, as system entries that replicate to every node."""
+"""The sets of late writes that an operator can list and discard, as system entries that replicate to every node."""
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from everwrite.crdt.database_keys import instance_id
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    LATE_MARK,
+    database_of,
+    database_prefix,
+    instance_id,
+    without_generation,
+)
+from everwrite.server.requests.homes.moves import Fence, Move, database_with, is_of_instance
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -15,11 +24,16 @@ if TYPE_CHECKING:
 
 __all__ = ["Seal", "Seals"]
 
-_ENTRIES: Final = b"sealed/"
+_GENERATIONS: Final = b"sealed/"
+_FENCES: Final = b"late/"
 
 
 class Seal(msgspec.Struct, array_like=True, frozen=True):
-    """A generation that the region `writer` wrote. Its successor has the writes up to `positions`, and no others."""
+    """The writes of the region `writer` beyond `positions`.
+
+    They are in the late records of the fence `epoch` on `prefix`. Release 0.3 has left them in a whole `generation` of
+    the database `number` of `region` instead.
+    """
 
     number: int
     region: str
@@ -27,11 +41,27 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
     writer: str
     at_ms: int
     positions: dict[int, int]
+    prefix: bytes = b""
+    epoch: int = 0
+
+    @classmethod
+    def of(cls, move: Move, fence: Fence) -> Seal:
+        """The seal of a complete fence."""
+        return cls(0, ALL_REGIONS, 0, fence.region, fence.epoch >> 16, fence.cut or {}, move.prefix, fence.epoch)
 
     @property
     def id(self) -> int:
-        """The generation's database id."""
-        return instance_id(self.number, self.region, self.generation)
+        """The id of its database; 0 for a bucket."""
+        if not self.epoch:
+            return instance_id(self.number, self.region, self.generation)
+        return database_of(self.prefix) if database_with(self.prefix) or is_of_instance(self.prefix) else 0
+
+    @property
+    def keys(self) -> bytes:
+        """The prefix of its stored keys."""
+        if not self.epoch:
+            return database_prefix(self.id)
+        return LATE_MARK + hashlib.sha256(b"%016x" % self.epoch + self.prefix).digest()[:5]
 
 
 class Seals:
@@ -41,20 +71,33 @@ class Seals:
         self._store, self._written = store, written
 
     def of(self, instance: Instance) -> list[Seal]:
-        """The seals of an instance's former generations."""
-        seals = (msgspec.msgpack.decode(entry, type=Seal) for _, entry in self._store.system_items(_ENTRIES) if entry)
-        # A takeover that failed at its last step has left a seal of the current generation.
-        return [seal for seal in seals if (seal.number, seal.region) == instance[:2] and seal.id != instance.id]
+        """The seals of an instance, oldest first. Those of all buckets belong to the global database 0."""
+        own = (seal for seal in self._all() if without_generation(seal.id) == without_generation(instance.id))
+        # A copy that failed at its last step has left a seal of the current generation.
+        return [seal for seal in own if seal.epoch or seal.id != instance.id]
+
+    def ids(self) -> set[int]:
+        """The ids, in generation 0, of the databases that have seals."""
+        return {without_generation(seal.id) for seal in self._all()}
+
+    def _all(self) -> list[Seal]:
+        entries = [*self._store.system_items(_GENERATIONS), *self._store.system_items(_FENCES)]
+        return [msgspec.msgpack.decode(entry, type=Seal) for _, entry in entries if entry]
 
     def add(self, seal: Seal) -> None:
-        """Record a seal durably."""
-        self._set(seal, msgspec.msgpack.encode(seal))
+        """Record a seal durably, unless it is known."""
+        if not self._store.system_get(_name_of(seal)):
+            self._set(seal, msgspec.msgpack.encode(seal))
 
     def remove(self, seal: Seal) -> None:
         """Forget a seal whose keys were deleted."""
         self._set(seal, b"")
 
     def _set(self, seal: Seal, entry: bytes) -> None:
-        self._store.system_set(_ENTRIES + b"%08x" % seal.id, entry)
+        self._store.system_set(_name_of(seal), entry)
         self._store.commit()
         self._written()
+
+
+def _name_of(seal: Seal) -> bytes:
+    return _FENCES + b"%016x/" % seal.epoch + seal.prefix if seal.epoch else _GENERATIONS + b"%08x" % seal.id

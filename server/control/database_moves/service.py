@@ -11,35 +11,49 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
-from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.crdt.database_keys import (
+    ALL_REGIONS,
+    DATABASES,
+    client_key,
+    database_number,
+    database_of,
+    database_prefix,
+    recorded_key,
+)
 from everwrite.errors import ConfigError, EverwriteError
-from everwrite.server.common.settings.global_settings import regional_in
+from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import (
     REQUESTS,
     Ahead,
+    Copy,
     Current,
     Discard,
     Job,
-    LateKey,
-    ListLate,
+    Late,
+    News,
     Order,
     Outcome,
     Show,
     ShowLate,
+    ShowOwners,
     Transfer,
 )
+from everwrite.server.control.database_moves.overview import Overview
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
+from everwrite.server.requests.homes.moves import name_of
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers
 from everwrite.util.json_bytes import shown_bytes
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
+    from everwrite.server.control.database_moves.early_states import EarlyStates
+    from everwrite.server.control.database_moves.fence_agent import FenceAgent
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.seals import Seals
-    from everwrite.server.control.database_moves.startup import Startup
     from everwrite.server.control.database_moves.transfers import Transfers
+    from everwrite.server.requests.homes.home_table import HomeTable
     from everwrite.server.requests.quorum.remote import Remote
 
 __all__ = ["Standby"]
@@ -49,6 +63,7 @@ ANSWER_SECONDS: Final = 10.0
 RELAY_SECONDS: Final = 20.0
 # How long such a result waits to be fetched.
 KEEP_SECONDS: Final = 5.0
+COUNTED_KEYS: Final = 10_000
 
 _OUTCOME: Final = msgspec.msgpack.Decoder(Outcome)
 
@@ -63,8 +78,7 @@ class Standby:
     """Serves the requests of the kind INSTANCES.
 
     `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. `neighbours()` gives
-    the reachable data nodes of this region, and `stores()` whether this node is one. `home(number)` gives the home of a
-    database, if it has one.
+    the reachable data nodes of this region, and `stores()` whether this node is one.
     """
 
     def __init__(
@@ -74,19 +88,21 @@ class Standby:
         transfers: Transfers,
         jobs: KeyJobs,
         seals: Seals,
-        startup: Startup,
+        early: EarlyStates,
+        fences: FenceAgent,
+        table: HomeTable,
         *,
         region: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
         expelled: Callable[[], Collection[str]],
         neighbours: Callable[[], Sequence[str]],
         stores: Callable[[], bool],
-        home: Callable[[int], str | None],
     ) -> None:
-        self.region, self.startup, self._home = region, startup, home
+        self.region, self._early, self._fences, self._table = region, early, fences, table
         self._configuration, self._remote = configuration, remote
         self._transfers, self._jobs, self._seals = transfers, jobs, seals
         self._regions, self._expelled, self._neighbours, self._stores = regions, expelled, neighbours, stores
+        self.overview = Overview(table, transfers, jobs, seals)
         # See `LeaseAgent.problems`.
         self.home_problems: Callable[[], list[str]] = list
         self._tasks: dict[Order, _Task] = {}
@@ -96,7 +112,7 @@ class Standby:
     async def run(self) -> None:
         """Carry out orders until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.startup.run)
+            nursery.start_soon(self._fences.run)
             async for order, task in self._receive:
                 nursery.start_soon(self._run_task, order, task)
 
@@ -111,23 +127,30 @@ class Standby:
         return outcome.result
 
     def problems(self) -> list[str]:
-        """What an operator still has to do after takeovers and sealed moves, or so that homes can fail over."""
+        """What an operator still has to do after takeovers and failovers."""
         instances = instances_in(self._configuration.document.settings)
-        unfinished = [text for each in instances if (text := each.problem())]
-        return [*self.home_problems(), *unfinished] + [
-            f"{each} has sealed keys of its former home {seal.writer}: see `everwrite database unreplicated "
-            f"{each.number}`, then run `everwrite database discard {each.number}`"
-            for each in instances
-            if each.is_global
+        return [text for each in instances if (text := each.problem())] + [
+            f"{name_of(seal.prefix) if seal.epoch else each} has sealed keys of its former home {seal.writer}: see "
+            f"`everwrite database unreplicated {each.number}`, then run `everwrite database discard {each.number}`"
+            for each in self._sealed_databases()
             for seal in self._seals.of(each)
         ]
+
+    def _sealed_databases(self) -> list[Instance]:
+        return [self._instance(number, ALL_REGIONS) for number in sorted(self._seals.ids()) if number < DATABASES]
 
     async def _serve(self, payload: bytes, _seconds: float) -> bytes:
         request = REQUESTS.decode(payload)
         if isinstance(request, Current):
-            return msgspec.msgpack.encode(self.startup.answer(request))
+            document, settled = self._configuration.document, self._table.confirmed
+            return msgspec.msgpack.encode(News(document if document.version > request.version else None, settled))
+        if isinstance(request, Copy):
+            await self._transfers.waive_copy(self._table.newest(database_prefix(database_number(request.database))))
+            raise refused("this release moves databases without a copy: finish the upgrade of this region")
+        if isinstance(request, Late):
+            return msgspec.msgpack.encode(await self._fences.override(request))
         if isinstance(request, Ahead):
-            return msgspec.msgpack.encode(await self._jobs.early.answer(request))
+            return msgspec.msgpack.encode(await self._early.answer(request))
         if isinstance(request, Job):
             return msgspec.msgpack.encode(await self._jobs.run_here(request))
         return msgspec.msgpack.encode(await self._outcome(request))
@@ -167,9 +190,13 @@ class Standby:
     async def _carry_out(self, order: Order) -> object:
         known = sorted({self.region, *self._regions(), *self._expelled()})
         settings = self._configuration.document.settings
+        if isinstance(order, ShowOwners):
+            return await self.overview.rows(settings, known, 1 << 62 if order.exact else COUNTED_KEYS)
         if isinstance(order, Show):
-            listed = [(number, region) for number in regional_in(settings) for region in known]
-            listed += [(each.number, each.region) for each in instances_in(settings) if each.is_global]
+            listed = {(number, region) for number in regional_in(settings) for region in known}
+            listed |= {(0, region) for region in known if regional_prefixes(settings)}
+            listed |= {each[:2] for each in instances_in(settings) if each.is_global or each.holder or each.moving}
+            listed |= {each[:2] for each in self._sealed_databases()}
             return [self._shown(*each) for each in sorted(listed)]
         self._check(order, known)
         if isinstance(order, ShowLate):
@@ -179,7 +206,8 @@ class Standby:
         elif order.to not in (self.region, order.region):
             raise ConfigError(f"{order.to} was expelled")
         else:
-            keys = await self._transfers.transfer(order)
+            await self._transfers.transfer(order)
+            keys = 0
         return {**self._shown(order.number, order.region), "keys": keys}
 
     def _check(self, order: Transfer | Discard | ShowLate, known: Sequence[str]) -> None:
@@ -188,7 +216,7 @@ class Standby:
             if is_regional and not self._seals.of(self._instance(order.number, ALL_REGIONS)):
                 raise ConfigError(f"database {order.number} is regional: name the region that was taken over")
             return
-        if not is_regional:
+        if not (is_regional or regional_prefixes(self._configuration.document.settings)):
             advice = "see `everwrite database list`" if isinstance(order, Transfer) else "leave out the region"
             raise ConfigError(f"database {order.number} is not regional: {advice}")
         for region in (order.region, *([order.to] if isinstance(order, Transfer) else [])):
@@ -203,7 +231,7 @@ class Standby:
         return {
             "database": number,
             "region": None if instance.is_global else region,
-            "served_by": self._home(number) if instance.is_global else instance.writer,
+            "served_by": self._table.newest(instance.move_prefix).region if instance.is_global else instance.writer,
             "served_as": instance.alias or number,
             "generation": instance.generation,
             "moving": instance.moving,
@@ -217,19 +245,17 @@ class Standby:
         seals = self._seals.of(self._instance(order.number, order.region))
         away = {seal.writer for seal in seals if seal.writer != self.region and not self._regions().get(seal.writer)}
         page: dict[str, Any] = {"writes": [], "cursor": None, "unreachable": sorted(away)}
-        remaining = sorted(
-            (prefix, seal) for seal in seals if (prefix := database_prefix(seal.id)) >= order.start[: len(prefix)]
-        )
+        remaining = sorted((seal.keys, seal) for seal in seals if seal.keys >= order.start[: len(seal.keys)])
         if not remaining:
             return page
-        (prefix, seal), *later = remaining
-        done = await self._jobs.run_everywhere(ListLate(seal.id, seal.positions, order.start))
-        end = min((each.start for each in done if each.start is not None), default=later[0][0] if later else None)
-        late = sorted((key for each in done for key in each.late if end is None or key.key < end), key=_key)
+        (_, seal), *later = remaining
+        late, end = await self._transfers.list_late(seal, order.start)
+        end = end or (later[0][0] if later else None)
         page["writes"] = [
             {
                 "generation": seal.generation,
-                "key": shown_bytes(each.key[len(prefix) :], whole=True),
+                "database": database_number(database_of(recorded_key(each.key))),
+                "key": shown_bytes(client_key(recorded_key(each.key)), whole=True),
                 "type": _TYPES.get(each.kind, each.kind),
                 "elements": [_shown_element(each.kind, *element) for element in each.elements],
             }
@@ -239,10 +265,6 @@ class Standby:
 
 
 _TYPES: Final = {"sequence": "list", "map": "hash", "sorted set": "zset"}
-
-
-def _key(late: LateKey) -> bytes:
-    return late.key
 
 
 def _shown_element(kind: str, name: bytes, value: bytes) -> dict[str, object]:

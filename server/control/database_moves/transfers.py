@@ -1,8 +1,7 @@
-"""Moves an instance to this region: a takeover, a hand-back, or the seal of a database's former home.
+"""Moves a regional instance to this region, as a takeover or a hand-back, and discards late writes.
 
-Invariant: a region that takes over never writes the generation of the former writer. A move copies the keys to a new
-one, so whatever the former writer still sends lands in the old one, which no client selects. The protocol is in
-docs/internals/protocols/instances.md.
+The configuration pauses the instance, so a majority of the regions decides between competing takeovers. The move itself
+is that of a home; docs/internals/protocols/moves.md has the protocol.
 """
 
 from __future__ import annotations
@@ -12,21 +11,23 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import trio
 
-from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES, GENERATIONS, database_of, instance_id
+from everwrite.crdt.database_keys import ALL_REGIONS, DATABASE_ID_MAX, DATABASES, database_of
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError
 from everwrite.server.common.settings.instance_settings import Instance, database_ids, instance_in, instances_in
 from everwrite.server.control.config_sync.config_agent import Wish, refused
-from everwrite.server.control.database_moves.messages import Clear, Copy, Discard, ListLate, Transfer
+from everwrite.server.control.database_moves.messages import Clear, Current, Discard, LateKey, ListLate, News, Transfer
 from everwrite.server.control.database_moves.seals import Seal
+from everwrite.server.replication.protocol.request_kinds import INSTANCES
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.seals import Seals
-    from everwrite.server.requests.homes.home_table import Move
+    from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.homes.regional_databases import Findings, RegionalDatabases
 
 __all__ = ["Transfers"]
@@ -34,22 +35,24 @@ __all__ = ["Transfers"]
 logger = logging.getLogger("everwrite.standby")
 
 CHANGE_ATTEMPTS: Final = 10
-# A failover must not fail for want of a free generation, so it discards the oldest one beyond this.
-HOME_SEALS_MAX: Final = GENERATIONS - 8
-RETRY_SECONDS: Final = 0.25
+ASK_SECONDS: Final = 1.0
+CATCH_UP_SECONDS: Final = 15.0
+RETRY_SECONDS: Final = 0.05
+# Release 0.3 ignores the `records` of a job, and must then find no keys.
+_NO_DATABASE: Final = DATABASE_ID_MAX
 
 
 class Transfers:
     """Carries out orders whose instance and regions exist.
 
-    `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. `drained()` gives the
-    stand-in of each drained region, and `origins()` the region and node of each origin. Methods raise `ConfigError` for
-    a refused order, or another `EverwriteError`.
+    `regions()` gives the other regions with their reachable nodes, without the `expelled()` ones. Methods raise
+    `ConfigError` for a refused order, or another `EverwriteError`.
     """
 
     def __init__(
         self,
         configuration: ConfigAgent,
+        homes: Homes,
         databases: RegionalDatabases,
         jobs: KeyJobs,
         seals: Seals,
@@ -57,129 +60,112 @@ class Transfers:
         region: str,
         regions: Callable[[], Mapping[str, Sequence[str]]],
         expelled: Callable[[], Collection[str]],
-        drained: Callable[[], Mapping[str, str]],
-        origins: Callable[[], Mapping[int, tuple[str, str]]],
         now_ms: Callable[[], int],
     ) -> None:
         self._configuration, self._databases, self._jobs, self._seals = configuration, databases, jobs, seals
         self._region, self._regions, self._expelled = region, regions, expelled
-        self._drained, self._origins, self._now_ms = drained, origins, now_ms
+        self._homes, self._table, self._drained, self._now_ms = homes, homes.table, homes.drained, now_ms
 
-    async def transfer(self, order: Transfer) -> int:
-        """Move an instance as ordered, and return the number of keys that were copied."""
+    async def transfer(self, order: Transfer) -> None:
+        """Move an instance as ordered."""
         # The decisions below need the current configuration.
-        await self.prepare()
+        await self._change(Wish())
         before = self._instance(order.number, order.region)
-        holder = "" if order.to == order.region else order.to
-        if (before.holder, before.alias) == (holder, order.alias):
-            if before.moving:
-                await self._abort(before)
-            return 0
-        await self._check(before, order)
-        moving = before._replace(latest=self._free_generation(before), moving=True)
+        after = before._replace(holder="" if order.to == order.region else order.to, alias=order.alias, moving=False)
+        is_known = before.moving or await self._homes.await_table(
+            lambda: self._table.newest(before.move_prefix).epoch >= before.epoch, CATCH_UP_SECONDS
+        )
+        if not (is_known or order.force):
+            raise refused(f"the last move of {before} has not replicated here yet: try again, or add --force")
+        if before == after and is_known:
+            return
+        if before._replace(moving=False) != after:
+            await self._check(before, order)
+        await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
+        if order.to in self._expelled():
+            await self._clear(Clear(before.id))
+        # A higher epoch makes the compare and set of an earlier coordinator fail, and voids its move.
+        began_ms = max(self._now_ms(), max(before.epoch, self._table.newest(before.move_prefix).epoch) // 65536 + 1)
+        moving = before._replace(moving=True, sealed_ms=began_ms, previous=before.generation)
         await self._replace(before, moving)
-        after = moving._replace(generation=moving.latest, holder=holder, alias=order.alias, moving=False)
         try:
-            fenced = await self._databases.survey()
-            if before.moving:
-                await self._jobs.run_everywhere(Clear(instance_id(order.number, order.region, before.latest)))
-            seal, copied = await self._copy(before, after, before.writer, fenced.applied, force=order.force)
-            await self._replace(moving, after)
+            move = await self._catch_up(moving, order)
         except EverwriteError:
             with suppress(EverwriteError):
-                await self._abort(moving)
+                await self._replace(moving, before)
             raise
+        await self._homes.announce(move)
+        if not await self._homes.await_table(lambda: not self._table.lacks_seal(move), CATCH_UP_SECONDS):
+            raise refused(f"{before} waits for the writes that other regions hold: repeat the command")
+        await self._replace(moving, after._replace(sealed_ms=began_ms, previous=before.generation))
         await self._databases.survey()
-        logger.warning("%s is served by %s now: %d keys [event=instance_moved]", after, after.writer, copied)
-        if not self._unheard(before.writer, fenced) and all(
-            seal.positions.get(origin, 0) >= timestamp for origin, timestamp in fenced.applied.items()
-        ):
-            # Nothing lies beyond this seal. After a failure it stays listed, for the operator to discard.
-            with suppress(EverwriteError):
-                await self._delete(seal, fenced.applied, force=False)
-        return copied
+        logger.warning("%s is served by %s now [event=instance_moved]", after, after.writer)
 
-    async def prepare(self) -> None:
-        """Make sure that the configuration is current."""
-        await self._change(Wish())
+    async def _catch_up(self, paused: Instance, order: Transfer) -> Move:
+        """The complete move of a paused instance, once this region has applied its cut."""
+        stopped = await self._databases.survey()
+        self._homes.refresh()
+        former = self._table.newest(paused.move_prefix).region or paused.writer
+        fenced = self._unheard(former, stopped) and order.to not in self._expelled()
 
-    async def check_seal(self) -> None:
-        """Raise `Unavailable` if a seal could not change the configuration, and so would block its database."""
-        await self.prepare()
-        if not self._configuration.statistics()["configuration_changeable"]:
-            raise self._no_majority(refused("a majority of the regions has to agree to a seal; nothing was done"))
+        def complete(applied: Mapping[int, int], *, fenced: bool) -> Move:
+            begun = self._table.begin(paused.move_prefix, order.to, paused.epoch, fenced=fenced)
+            if begun.epoch != paused.epoch:
+                raise refused(f"{paused} was moved concurrently: see `everwrite database list`")
+            return self._table.complete(begun, applied)
 
-    async def seal_home(self, move: Move, is_home: Callable[[], bool]) -> None:
-        """Give the database of a move its new generation, as long as `is_home()`. The move itself fences the writes."""
+        move = complete(stopped.applied, fenced=fenced)
+        deadline = trio.current_time() + CATCH_UP_SECONDS
+        while not (found := await self._databases.survey_logs([self._region], move.cut or {})).holding:
+            if trio.current_time() < deadline:
+                await trio.sleep(RETRY_SECONDS)
+            elif order.force:
+                return complete(found.applied, fenced=True)
+            else:
+                raise refused("writes that other nodes hold have not replicated here yet: try again, or add --force")
+        return move
+
+    async def learn_copies(self, region: str) -> None:
+        """Fetch a region's configuration during an upgrade: the takeovers of release 0.3 are only there."""
+        if any(map(self._homes.older_nodes, (self._region, *self._regions()))):
+            asked = msgspec.msgpack.encode(Current(self._configuration.document.version))
+            with suppress(Unavailable):
+                reply = await self._homes.ask_region(region, INSTANCES, asked, ASK_SECONDS)
+                if (document := msgspec.msgpack.decode(reply, type=News).document) is not None:
+                    self._configuration.learn(document)
+
+    async def waive_copy(self, move: Move) -> None:
+        """Let a move of release 0.3 take effect without its new generation. The former home's late writes merge."""
         # The former home can still look reachable, and a request to it would wait for the link's timeout.
         await self._change(Wish(), suspect=move.former)
         before = self._instance(database_of(move.prefix), ALL_REGIONS)
-        if before.sealed_ms >= move.seal_ms:
-            return
-        if len(seals := self._seals.of(before)) >= HOME_SEALS_MAX:
-            await self._delete(min(seals, key=lambda seal: seal.at_ms), {}, force=True)
-            before = self._instance(before.number, ALL_REGIONS)
-        latest = self._free_generation(before)
-        moving = before._replace(latest=latest, moving=True, opened=instance_id(before.number, ALL_REGIONS, latest))
-        await self._replace(before, moving)
-        after = moving._replace(
-            generation=latest, previous=before.generation, sealed_ms=move.seal_ms, moving=False, opened=0
-        )
-        try:
-            positions = dict(merge(move.cut or {}, before.copy_positions))
-            _, copied = await self._copy(before, after, move.former, positions, force=False)
-            await self._replace(moving, after.with_copy(await self._replicate_copy(move, is_home)))
-        except EverwriteError:
-            with suppress(EverwriteError):
-                await self._abort(moving)
-            raise
-        logger.warning(
-            "%s is written by %s now, and late writes of %s are kept apart: %d keys copied [event=home_sealed]",
-            after, self._region, move.former, copied,
-        )  # fmt: skip
-        if before.moving:
-            await self._clear(before.number, ALL_REGIONS, Clear(instance_id(before.number, ALL_REGIONS, before.latest)))
+        if before.sealed_ms < move.seal_ms:
+            await self._replace(before, before._replace(sealed_ms=move.seal_ms, moving=False, opened=0))
+            logger.warning("%s has moved during an upgrade, so late writes merge [event=late_writes_merged]", before)
 
-    async def _replicate_copy(self, move: Move, is_home: Callable[[], bool]) -> dict[int, int]:
-        """Wait until a majority of the regions has the copy, which the next home may need. Returns its positions."""
-        applied, origins = (await self._databases.survey_logs([self._region], {})).applied, self._origins()
-        positions = {origin: at for origin, at in applied.items() if origins.get(origin, ("",))[0] == self._region}
-        # The former home may be slow to answer, and is rarely needed.
-        asked = self._reachable() - {move.former} | {self._region}
-        while is_home():
-            findings = await self._databases.survey_logs(asked, positions)
-            voters = {*move.voters} or asked
-            if 2 * len(voters.intersection(findings.holding)) > len(voters) and is_home():
-                return positions
-            await trio.sleep(RETRY_SECONDS)
-            asked = self._reachable()
-        raise refused("the home has moved again, or has lost its lease")
+    async def list_late(self, seal: Seal, start: bytes) -> tuple[list[LateKey], bytes | None]:
+        """A page of a seal's late writes from the stored key `start` on, and the start of the next page."""
+        database, records = _subject_of(seal)
+        done = await self._jobs.run_everywhere(ListLate(database, seal.positions, start, records=records))
+        end = min((each.start for each in done if each.start is not None), default=None)
+        late = (key for each in done for key in each.late if end is None or key.key < end)
+        return sorted(late, key=lambda each: each.key), end
 
-    def _reachable(self) -> set[str]:
-        return {self._region, *(region for region, nodes in self._regions().items() if nodes)}
-
-    async def discard_if_empty(self, seal: Seal) -> bool:
-        """Delete a sealed generation that has no late writes. False: it is too early to tell."""
-        if seal.writer not in self._reachable():
-            return False
-        found = await self._databases.survey(seal.id)
-        if found.selected or self._unheard(seal.writer, found):
-            return False
-        if (await self._databases.survey_logs([self._region], found.applied)).behind:
-            return False
+    async def discard_if_empty(self, seal: Seal, positions: dict[int, int]) -> None:
+        """Delete a seal that has no late values. `positions` cover all its records."""
         start: bytes | None = b""
+        if (await self._databases.survey_logs([self._region], positions)).behind:
+            return
         while start is not None:
-            done = await self._jobs.run_everywhere(ListLate(seal.id, seal.positions, start))
-            if any(each.late for each in done):
-                return True
-            start = min((each.start for each in done if each.start is not None), default=None)
-        await self._delete(seal, found.applied, force=False)
-        return True
+            late, start = await self.list_late(seal, start)
+            if late:
+                return
+        await self._delete(seal, positions, force=False)
 
     async def discard(self, order: Discard) -> int:
-        """Delete the sealed generations of an instance, and return the number of their keys."""
+        """Delete the seals of an instance, and return the number of their keys."""
         seals = self._seals.of(self._instance(order.number, order.region))
-        findings = await self._databases.survey(*(seal.id for seal in seals if seal.region == ALL_REGIONS))
+        findings = await self._databases.survey(*(s.id for s in seals if s.region == ALL_REGIONS and not s.epoch))
         if findings.selected and not order.force:
             raise ConfigError(
                 f"{findings.selected[0][1]} still reads the sealed keys, because its region lacks the copy: wait, or "
@@ -190,6 +176,8 @@ class Transfers:
                 raise ConfigError(
                     f"{seal.writer} is not fully reachable, so more of its writes may arrive: wait, or add --force"
                 )
+            if seal.epoch and not order.force:
+                await self._homes.await_repair(seal.prefix, seal.writer, force=False)
         return sum([await self._delete(seal, findings.applied, force=order.force) for seal in seals])
 
     def _instance(self, number: int, region: str) -> Instance:
@@ -205,6 +193,8 @@ class Transfers:
         settings, takes_over = self._configuration.document.settings, order.to != order.region
         if self._region in self._drained():
             raise ConfigError(f"{self._region} is drained: run `everwrite region restore {self._region}` first")
+        if takes_over:
+            self._homes.check_fences(order.to)
         if takes_over and (not 0 < order.alias < DATABASES or order.alias == order.number):
             raise ConfigError(f"--as must be a database from 1 to {DATABASES - 1} other than {order.number}")
         if f"databases.{order.alias}.home" in settings:
@@ -237,55 +227,14 @@ class Transfers:
         if not takes_over and order.region in self._expelled() and nodes(findings.stored, before.id, self._region):
             raise ConfigError(f"{before.region} was expelled, so this deletes {before}: flush it, or add --force")
 
-    def _free_generation(self, instance: Instance) -> int:
-        taken = {instance.generation, instance.latest, *(seal.generation for seal in self._seals.of(instance))}
-        if instance.is_global:
-            # The key counts of a database's generation 0 include those of the others.
-            taken.add(0)
-        for step in range(1, GENERATIONS):
-            if (generation := (instance.latest + step) % GENERATIONS) not in taken:
-                return generation
-        raise ConfigError(f"{instance} has too many sealed generations: run `everwrite database discard`")
-
-    async def _copy(
-        self, before: Instance, after: Instance, former: str, positions: dict[int, int], *, force: bool
-    ) -> tuple[Seal, int]:
-        # Generation numbers wrap around, and a discarded one may have received late writes.
-        await self._jobs.run_everywhere(Clear(after.id))
-        copied, witnesses = 0, tuple(sorted(self._reachable() - {former}))
-        if after.writer not in self._expelled():
-            done = await self._jobs.run_everywhere(Copy(before.id, after.id, positions, force, witnesses=witnesses))
-            positions = {origin: min(each.positions.get(origin, 0) for each in done) for origin in done[0].positions}
-            copied = sum(each.keys for each in done)
-        seal = Seal(before.number, before.region, before.generation, former, self._now_ms(), positions)
-        self._seals.add(seal)
-        return seal, copied
-
-    async def _abort(self, moving: Instance) -> None:
-        await self._replace(moving, moving._replace(moving=False))
-        await self._databases.survey()
-        await self._jobs.run_everywhere(Clear(instance_id(moving.number, moving.region, moving.latest)))
-
     async def _delete(self, seal: Seal, positions: dict[int, int], *, force: bool) -> int:
-        keys = await self._clear(seal.number, seal.region, Clear(seal.id, positions, force))
+        database, records = _subject_of(seal)
+        keys = await self._clear(Clear(database, positions, force, records=records))
         self._seals.remove(seal)
         return keys
 
-    async def _clear(self, number: int, region: str, job: Clear) -> int:
-        if region != ALL_REGIONS:
-            return sum(each.keys for each in await self._jobs.run_everywhere(job))
-        await self.prepare()
-        closed = self._instance(number, region)._replace(opened=0)
-        if job.database == closed.id or self._databases.is_sealing(number):
-            raise refused(f"{closed} is being copied after a move of its home: try again")
-        # Ends a seal that was abandoned, and makes one that has only just begun start again.
-        opened = closed._replace(opened=job.database, moving=False)
-        await self._replace(self._instance(number, region), opened)
-        try:
-            return sum(each.keys for each in await self._jobs.run_everywhere(job))
-        finally:
-            with suppress(EverwriteError):
-                await self._replace(opened, opened._replace(opened=0))
+    async def _clear(self, job: Clear) -> int:
+        return sum(each.keys for each in await self._jobs.run_everywhere(job))
 
     async def _replace(self, before: Instance, after: Instance) -> None:
         """Compare and set an instance in the configuration."""
@@ -315,3 +264,8 @@ class Transfers:
             return error
         cause = str(error).partition(" (required")[0]
         return refused(f"{cause}. If they are down, run `everwrite config lead {self._region} --force` and try again")
+
+
+def _subject_of(seal: Seal) -> tuple[int, bytes]:
+    """The `database` and `records` of a job on a seal."""
+    return (_NO_DATABASE, seal.keys) if seal.epoch else (seal.id, b"")

@@ -21,8 +21,8 @@ from everwrite.server.replication.protocol.request_kinds import HAND_OVER
 from everwrite.server.requests.quorum.rpc import Request, call_peers, everybody
 
 if TYPE_CHECKING:
-    from everwrite.server.requests.homes.home_table import Move
     from everwrite.server.requests.homes.homes import Homes
+    from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.quorum.counter_rights import Rights
     from everwrite.server.requests.quorum.remote import Remote
 

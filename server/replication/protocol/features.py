@@ -41,6 +41,7 @@ class Feature(enum.IntFlag):
     HOME_SEALS = 256  # generations of global databases
     JSON = 512
     REGIONAL_PREFIXES = 1 << 18
+    FENCES = 1 << 16  # a former owner's late writes are held back and overridden
     REPLICA_GROUPS = 2048  # rings whose nodes form groups
     REFETCH = 8192  # key ranges for the repair of damaged tables
     MERGE_RULES = 1 << 20  # winning deletes, bit writes, and conditions of scores and TTLs

@@ -189,7 +189,7 @@ class HomeRuns:
             # A single EVALSHA takes along a script that has not replicated yet.
             if has_flag(words, "script_sha") and catalog.script(words[1].lower()) is None:
                 return False
-            return self.homes.home_of_all(keys := keys_of(words)) is None and not self.homes.refuses(keys)
+            return self.homes.home_of_all(keys_of(words)) is None
 
         with suppress(Unavailable):
             trace = await self.prepare(run.commands, run, {}, start_by)

@@ -16,7 +16,7 @@ from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.deferred.messages import Answer, Command
 from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.remote import request_in
-from everwrite.server.requests.quorum.rpc import no_answer, not_done, seconds_until
+from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
 from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
 
 if TYPE_CHECKING:
@@ -78,8 +78,6 @@ class Stages:
             trace = await self.home_runs.prepare([words], command, command.contexts, deadline)
         if self.home_of(words) is not None:
             return await self.home_writes.send(self.bounded(command, deadline), keys, deadline)
-        if writes and self.homes.refuses(keys):
-            raise not_done("the database has moved")
         ages = await self._await_session(command, keys, deadline)
         while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
             if trace is not None and trace.crossed and not trace.lacking:
@@ -112,11 +110,12 @@ class Stages:
         return ages
 
     async def _check_generation(self, keys: list[bytes], seconds: float) -> None:
-        """Refuse a read whose awaited writes may be in a newer generation of its database."""
-        if keys and self.homes.table.has_database_home(keys[0]):
+        """Refuse a read of a replica that is outside its owner's history."""
+        if owned := [key for key in keys if self.homes.has_own(key) or self.homes.table.has_database_home(key)]:
             if self.homes.table.is_outdated():  # the log that has just arrived may hold the move
                 self.homes.refresh()
-            await self.homes.check_generation(keys[0], seconds)
+            for key in owned:
+                await self.homes.check_generation(key, seconds / len(owned))
 
     async def _run_at_level(
         self, command: Command, keys: list[bytes], trace: Trace | None, deadline: float

@@ -1,43 +1,26 @@
-"""Which region is the home of which keys, as one node knows it: by the configuration, and by moves since then.
+"""The ownership table: which region writes which stored keys, as one node knows it. Sans-I/O.
 
-A move has an *epoch*, a timestamp above all that were given before, and the higher one counts. It is told twice: first
-without a *cut*, from when on no region takes writes of these keys; then, when every node has heard of it, with how far
-all had come by then. The new home takes writes once it has applied as much. So at no time two regions do, whoever else
-moves the same keys meanwhile, and the new one begins with all that the old one has written.
+Its rows are buckets, databases and regional instances. The configuration gives each its stored prefixes and its first
+owner, and the newest move (moves.py) overrides that. A drained region writes nothing: its stand-in does.
 
-A move with `voters` is *automatic*: its region writes only under a lease from a majority of them, and another region
-takes over when that expires (lease_holder.py).
-
-A move of a database can *seal* the old home: the new one then writes only after it has copied the keys to a new
-generation (database_moves/home_sealer.py). `routes` gives the database's home to the generation that clients select,
-and fences the others.
-
-A region that is drained writes nothing any more: what its clients write goes to another region, whatever the key.
-
-Each node keeps what it was told in its own entries of the log, so that it counts after a restart, and whoever missed it
-gets it that way, or sooner from move_sync.py.
+Each node stores the moves that it was told in its own system entries, so that they survive a restart and replicate.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
-from functools import cache
-from typing import Final
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
 from everwrite.crdt.buckets import Buckets
 from everwrite.crdt.database_keys import (
-    ALL_REGIONS,
     DATABASES,
-    GENERATIONS,
     database_number,
     database_of,
     database_prefix,
-    instance_id,
     instances_prefix,
     is_regional_id,
 )
@@ -45,8 +28,10 @@ from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
+from everwrite.server.replication.protocol.reports import origin_names
+from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, complete, database_with, is_of_instance
 
-__all__ = ["ARRIVING", "HERE", "HomeTable", "Move", "Order", "database_with", "name_of"]
+__all__ = ["ARRIVING", "HERE", "HomeTable", "Layout"]
 
 _ENTRIES: Final = b"home/"
 _DRAINS: Final = b"drain/"
@@ -54,50 +39,19 @@ _DRAINS: Final = b"drain/"
 HERE: Final = 1
 ARRIVING: Final = 2
 
-Order = tuple[int, int, bool]
+T = TypeVar("T")
+Stage = Literal["adopted", "closed"]
 
 
-class Move(msgspec.Struct, array_like=True, frozen=True):
-    """The home of the keys that begin with `prefix` is `region`, once `cut` is applied.
+class Layout(NamedTuple):
+    """What the configuration says: each instance with its stored prefixes, and the prefixes that nobody may write."""
 
-    An empty region: they have none; None: that of the next shorter prefix. `by`: the store whose node moves it, since
-    two may do so in the same moment. `drained`: a region; then this is about what its clients write alone, the prefix
-    is empty, and with `region` None it is as others again. `voters`: the regions that grant its leases, if it is
-    automatic. `acknowledged`: every node has stopped writing under earlier moves. `seal_ms`: the time of this or an
-    earlier move that seals the region `former`.
-    """
-
-    prefix: bytes
-    epoch: int
-    by: int
-    region: str | None
-    cut: dict[int, int] | None = None
-    drained: str = ""
-    voters: tuple[str, ...] = ()
-    acknowledged: bool = False
-    seal_ms: int = 0
-    former: str = ""
-
-    @property
-    def order(self) -> Order:
-        """The highest one counts."""
-        return self.epoch, self.by, self.cut is not None
-
-
-def database_with(prefix: bytes) -> int | None:
-    """The number of the database whose keys are exactly those with this prefix, if there is one."""
-    number = database_of(prefix)
-    return number if 0 < number < DATABASES and prefix == database_prefix(number) else None
-
-
-def name_of(prefix: bytes) -> str:
-    """A prefix as messages name it: its text, or `database N`."""
-    number = database_with(prefix)
-    return prefix.decode(errors="backslashreplace") if number is None else f"database {number}"
+    instances: Mapping[Instance, Sequence[bytes]] = {}
+    paused: Collection[bytes] = ()
 
 
 class HomeTable:
-    """See the module. `configured`: region by prefix. `clock` times the leases, in seconds."""
+    """The table of a node in `region`. `configured`: the home of each bucket. `clock` times the leases, in seconds."""
 
     def __init__(
         self,
@@ -111,11 +65,6 @@ class HomeTable:
         self._region = region
         self._moves = {prefix: Move(prefix, 0, 0, name, {}) for prefix, name in configured.items()}
         self._drains: dict[str, Move] = {}
-        # Homes that follow from the configuration of regional databases. They are neither stored nor listed.
-        self.assigned: dict[bytes, Move] = {}
-        # By number, the global databases that have generations; and those of them whose copy is still on its way here.
-        self.generations: dict[int, Instance] = {}
-        self.copying: set[int] = set()
         self._routes: dict[bytes, int] = {}
         self._entries: dict[bytes, bytes] = {}
         self._names: list[str] = []
@@ -128,14 +77,29 @@ class HomeTable:
         self._leased: list[bytes] = []
         self.expires_at = math.inf
         self._automatic: list[Move] = []
-        # False while the node may have missed a move. It is then the home only of the `forced` prefixes and, once it
-        # has given up waiting, of buckets.
+        # False while the node may have missed a move. It then owns only the `forced` prefixes and, once it has given
+        # up waiting, buckets and instances.
         self.confirmed = True
         self.buckets_resumed = False
         self.forced: set[bytes] = set()
         # By prefix the number of its home; above HERE it isn't for this region to write such keys now.
         self.numbers: dict[bytes, int] = {}
+        # The open fences, as the arguments of `Fences.configure`.
+        self.guards: tuple[dict[bytes, dict[int, dict[int, int]]], list[int]] = {}, []
+        self.lay_out(Layout())
         self.refresh()
+
+    def lay_out(self, layout: Layout) -> None:
+        """Follow the configuration, from the next `refresh` on."""
+        self.layout = layout
+        self._instances = {each.move_prefix: each for each in layout.instances}
+        self._defaults = {
+            prefix: Move(prefix, 0, 0, each.writer, {})
+            for prefix, each in self._instances.items()
+            if not each.is_global
+        }
+
+    # -- keys -------------------------------------------------------------------------------------
 
     def home_of(self, key: bytes) -> str | None:
         """The region that writes of a key have to wait for, or go to; None: they are for this one to carry out."""
@@ -158,13 +122,56 @@ class HomeTable:
             return True
         return bool(database and self.newest(database_prefix(database_number(database))).region)
 
+    def moves_of(self, keys: Iterable[bytes]) -> list[Move | None]:
+        """The move that governs each stored key."""
+        rows = [None, *self._rows().values()]
+        places = Buckets(self._by_stored_prefix({move.prefix: at for at, move in enumerate(rows) if move}, 0))
+        return [rows[places.level_of(key)] for key in keys]
+
+    def obstacle(self, keys: Iterable[bytes]) -> str:
+        """Why this region, the home of some of these keys, may not write them yet."""
+        keys = list(keys)
+        homes = [move for move in self.moves_of(keys) if move]
+        paused = tuple(self.layout.paused)
+        if any(key.startswith(paused) for key in keys) or any(is_of_instance(move.prefix) for move in homes):
+            return "the database is being moved or changing its scope, or this node has just started"
+        if any(move.region == self._region and self._lacks_lease(move) for move in homes):
+            return f"{self._region}, the home of the key, has no lease from a majority of the regions"
+        if any(map(self._is_unconfirmed, homes)):
+            return (
+                f"{self._region} has restarted, and too few regions have confirmed that it is still the home of the "
+                "key (`everwrite home move --force` overrides this)"
+            )
+        return f"{self._region} is becoming the home of the key, but still lacks writes from other regions"
+
+    # -- moves ------------------------------------------------------------------------------------
+
     def newest(self, prefix: bytes) -> Move:
         """The newest move of a prefix."""
-        return self._moves.get(prefix, Move(prefix, 0, 0, None, {}))
+        return self._moves.get(prefix) or self._defaults.get(prefix) or Move(prefix, 0, 0, None, {})
+
+    def writer_of(self, move: Move) -> str:
+        """The region that executes the writes under a move; empty if every region does."""
+        region = move.region or ""
+        return self.drained().get(region, region) if move.is_at_own_region else region
+
+    def begin(self, prefix: bytes, region: str | None, timestamp: int, *, fenced: bool) -> Move:
+        """The next move of a prefix, unfinished. `fenced`: keep the current owner's late writes apart."""
+        before = self.newest(prefix)
+        fences, writer = self.open_fences(before), self.writer_of(before)
+        return begin(before, region, timestamp, self._store.store_id, fences, writer, fenced=fenced)
+
+    def complete(self, move: Move, applied: Mapping[int, int]) -> Move:
+        """The move with a cut, from what the answering nodes have `applied`."""
+        return complete(move, applied, self.store_regions())
+
+    def store_regions(self) -> dict[int, str]:
+        """The region of each store id."""
+        return {origin >> 16: region for origin, (region, _) in origin_names(self._store).items()}
 
     def moves(self) -> list[tuple[Move, bool]]:
-        """The newest move of each prefix, and whether this region may write such keys now."""
-        listed = sorted(self.numbers.keys() - self.assigned.keys() - {b""})
+        """The newest move of each bucket and database, and whether this region may write such keys now."""
+        listed = sorted(prefix for prefix in self.numbers if prefix and not is_of_instance(prefix))
         return [(self._moves[prefix], self.numbers[prefix] == HERE) for prefix in listed]
 
     def known(self) -> list[Move]:
@@ -180,50 +187,53 @@ class HomeTable:
         order, until = self.leases.get(move.prefix, (None, 0.0))
         return order == move.order and self._clock() < until
 
-    def lacks_seal(self, move: Move) -> bool:
-        """Whether the writes under a move wait for the new generation that its seal demands."""
-        instance = self.generations.get(database_with(move.prefix) or 0)
-        return move.seal_ms > (0 if instance is None else instance.sealed_ms)
-
-    def with_seal(self, move: Move) -> Move:
-        """A new move of a database as one that seals the current home; that of a bucket unchanged."""
-        if database_with(move.prefix) is None:
-            return move
-        before = self.newest(move.prefix)
-        former = before.former if self.lacks_seal(before) else before.region or ""
-        return replace(move, seal_ms=max(move.epoch >> 16, before.seal_ms + 1), former=former)
-
     def served(self) -> list[Move]:
-        """The newest moves whose keys this node may write, at least once their seal is complete."""
-        return [move for move in self._moves.values() if move.region == self._region and self._has_taken_over(move)]
+        """The newest moves whose keys this node may write, unless they lack their seal."""
+        return [m for m in self._moves.values() if self.writer_of(m) == self._region and self._has_taken_over(m)]
 
-    def is_fenced(self) -> bool:
+    def awaits_confirmation(self) -> bool:
         """Whether writes of some prefix wait for the table to be confirmed."""
-        return any(self._is_unconfirmed(move) for move in self._moves.values())
+        return not self.confirmed and any(map(self._is_unconfirmed, self._rows().values()))
 
-    def obstacle(self, keys: Iterable[bytes]) -> str:
-        """Why this region, the home of some of these keys, may not write them yet."""
-        keys, moves = list(keys), list(self._moves.values())
-        if any(key.startswith(tuple(self.assigned)) for key in keys):
-            return "the database is being moved or changing its scope, or this node has just started"
-        for at, database in enumerate(map(database_of, keys)):
-            number = database_number(database)
-            if number in self.generations and not is_regional_id(database):
-                if database != self.generations[number].id or number in self.copying:
-                    return f"the home of database {number} has moved, and its new keys have not reached every node"
-                keys[at] = database_prefix(number)
-        places = Buckets({move.prefix: at for at, move in enumerate(moves, 1) if move.prefix in self.numbers})
-        homes = [moves[at - 1] for key in keys if (at := places.level_of(key))]
-        if any(move.region == self._region and self._lacks_lease(move) for move in homes):
-            return f"{self._region}, the home of the key, has no lease from a majority of the regions"
-        if any(map(self._is_unconfirmed, homes)):
-            return (
-                f"{self._region} has restarted, and too few regions have confirmed that it is still the home of the "
-                "key (`everwrite home move --force` overrides this)"
-            )
-        if any(map(self.lacks_seal, homes)):
-            return f"{self._region} is becoming the home of the key, and is still copying the database"
-        return f"{self._region} is becoming the home of the key, but still lacks writes from other regions"
+    def awaited(self) -> list[Mapping[int, int]]:
+        """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
+        arriving = (self.newest(prefix) for prefix, number in self.numbers.items() if number == ARRIVING)
+        return [move.cut for move in arriving if move.cut is not None and not self._has_arrived(move)]
+
+    # -- fences -----------------------------------------------------------------------------------
+
+    def mark(self, move: Move, fence: Fence, stage: Stage, positions: Mapping[int, int]) -> None:
+        """Record that a fence reaches a stage wherever `positions` are applied; durably with the next commit."""
+        self._store.system_set(_mark_name(move, fence, stage), msgspec.msgpack.encode(positions))
+
+    def open_fences(self, move: Move) -> list[Fence]:
+        """The fences of a move from which late writes can still arrive here."""
+        return [fence for fence in move.fences if not self._has_reached(move, fence, "closed")]
+
+    def lacks_seal(self, move: Move) -> bool:
+        """Whether the owner has yet to adopt what the surviving regions hold beyond a fence."""
+        return self.lacks_copy(move) or not all(self._has_reached(move, each, "adopted") for each in move.fences)
+
+    def lacks_copy(self, move: Move) -> bool:
+        """Whether a move of release 0.3 waits for its new generation."""
+        return move.seal_ms > (self._instances[move.prefix].sealed_ms if move.prefix in self._instances else 0)
+
+    def _has_reached(self, move: Move, fence: Fence, stage: Stage) -> bool:
+        stored = self._store.system_get(_mark_name(move, fence, stage))
+        return stored is not None and not lack_of(self._store.applied, msgspec.msgpack.decode(stored))
+
+    def _guards_of(self, rows: Mapping[bytes, Move]) -> tuple[dict[bytes, dict[int, dict[int, int]]], list[int]]:
+        cuts = {
+            prefix: {each.region: each.cut for each in self.open_fences(move) if each.cut is not None}
+            for prefix, move in rows.items()
+        }
+        if not any(cuts.values()):
+            return {}, []
+        stores = self.store_regions().items()
+        by_store = {prefix: {at: cut[region] for at, region in stores if region in cut} for prefix, cut in cuts.items()}
+        return self._by_stored_prefix(by_store, {}), [at for at, region in stores if region == self._region]
+
+    # -- drains -----------------------------------------------------------------------------------
 
     def drained(self) -> dict[str, str]:
         """The regions that are drained, each with the one that writes for it."""
@@ -239,11 +249,7 @@ class HomeTable:
         newest = self._drains.get(drain.drained, drain)
         return newest.region != drain.region and newest.order > drain.order
 
-    def awaited(self) -> list[Mapping[int, int]]:
-        """What has to be applied before this region may write keys whose home it is to be, of each prefix."""
-        moves = self._moves | self.assigned
-        arriving = (moves[prefix] for prefix, number in self.numbers.items() if number == ARRIVING)
-        return [move.cut for move in arriving if move.cut is not None and not self._has_arrived(move)]
+    # -- changes ----------------------------------------------------------------------------------
 
     def take(self, move: Move) -> None:
         """Go by a move that somebody has begun, and write that down, durably with the next commit.
@@ -255,15 +261,16 @@ class HomeTable:
             raise Unavailable("the home of these keys has since been moved again", required=1, alive=0)
         kind, what = (_DRAINS, move.drained.encode()) if move.drained else (_ENTRIES, move.prefix)
         name = kind + b"%012x/" % self._store.store_id + what
-        self._store.system_set(name, msgspec.msgpack.encode(move))
+        if self._store.system_get(name) != (entry := msgspec.msgpack.encode(move)):
+            self._store.system_set(name, entry)
         self.refresh()
 
     def learn(self, moves: Iterable[Move]) -> None:
         """Keep those of these moves that are newer, in memory only. They apply from the next `refresh`."""
         for move in moves:
             if move.drained:
-                self._drains[move.drained] = max(self._drains.get(move.drained, move), move, key=_order)
-            elif self.newest(move.prefix).order < move.order:
+                self._drains[move.drained] = max(self._drains.get(move.drained, move), move, key=_rank)
+            elif _rank(self.newest(move.prefix)) < _rank(move):
                 self._moves[move.prefix] = move
 
     def is_outdated(self) -> bool:
@@ -279,27 +286,20 @@ class HomeTable:
         if entries != self._entries:
             self._entries = entries
             self.learn(msgspec.msgpack.decode(entry, type=Move) for entry in entries.values())
-        # A prefix falls back to the homes of other prefixes only once its last home's writes are here.
-        named = {
-            prefix: move
-            for prefix, move in self._moves.items()
-            if move.region is not None or not self._has_arrived(move)
-        } | self.assigned
+        before = self.numbers, self._routes, self._automatic, self.expires_at, self.guards
+        rows, stand_in = self._rows(), self.drained().get(self._region, "")
         self._names = ["", self._region, self._region]
-        stand_in = self.drained().get(self._region, "")
-        self._names += sorted({stand_in, *(move.region or "" for move in named.values())} - {"", self._region})
-        numbers = {prefix: self._number(move, stand_in) for prefix, move in named.items()}
+        self._names += sorted({stand_in, *map(self.writer_of, rows.values())} - {"", self._region})
+        self.numbers = {prefix: self._number(move, stand_in) for prefix, move in rows.items()}
         if stand_in:
-            numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
-        automatic = [move for move in self._moves.values() if move.voters]
-        leased = [move.prefix for move in automatic if numbers[move.prefix] == HERE and self.needs_leases]
-        expires_at = min((self.leases[prefix][1] for prefix in leased), default=math.inf)
-        routes = self._routes_of(numbers)
-        if (numbers, routes, automatic, expires_at) == (self.numbers, self._routes, self._automatic, self.expires_at):
+            self.numbers[b""] = self._names.index(stand_in, ARRIVING + 1)
+        self._automatic = [move for move in self._moves.values() if move.voters]
+        self._leased = [m.prefix for m in self._automatic if self.numbers[m.prefix] == HERE and self.needs_leases]
+        self.expires_at = min((self.leases[prefix][1] for prefix in self._leased), default=math.inf)
+        self._routes, self.guards = self._routes_of(self.numbers), self._guards_of(rows)
+        if before == (self.numbers, self._routes, self._automatic, self.expires_at, self.guards):
             return False
-        self.numbers, self._automatic, self._leased, self.expires_at = numbers, automatic, leased, expires_at
-        self._routes = routes
-        self._buckets, self._lapsed = Buckets(routes), Buckets(self.lapsed_routes())
+        self._buckets, self._lapsed = Buckets(self._routes), Buckets(self.lapsed_routes())
         return True
 
     def routes(self) -> dict[bytes, int]:
@@ -310,28 +310,44 @@ class HomeTable:
         """What replaces `routes` at `expires_at`."""
         return self._routes_of(self.numbers | dict.fromkeys(self._leased, ARRIVING))
 
+    def _rows(self) -> dict[bytes, Move]:
+        # Only its own region's clients reach an instance that has never moved, so it needs no row.
+        rows = {
+            prefix: move
+            for prefix, move in self._defaults.items()
+            if self._instances[prefix].holder or self._is_moving(move) or self._is_unconfirmed(move)
+        }
+        # A prefix falls back to the homes of other prefixes only once its last home's writes are here.
+        return rows | {p: m for p, m in self._moves.items() if m.region is not None or not self._has_arrived(m)}
+
     def _routes_of(self, numbers: Mapping[bytes, int]) -> dict[bytes, int]:
-        if not (numbers or self.generations):
+        if not (self.layout.paused or any(each != HERE or not is_of_instance(p) for p, each in numbers.items())):
             return {}
-        # Regional databases are exempt from the homes of buckets, but not from a drain.
-        stand_in = self.drained().get(self._region)
-        local = self._names.index(stand_in, ARRIVING + 1) if stand_in else HERE
-        routes = {instances_prefix(each): local for each in range(DATABASES) if each not in self.generations}
-        routes |= numbers
-        for number, instance in self.generations.items():
-            routes |= _generation_fences(number)
-            if instance.opened:
-                routes[database_prefix(instance.opened)] = local
-            del routes[current := database_prefix(instance.id)]
-            if home := ARRIVING if number in self.copying else numbers.get(database_prefix(number)):
-                routes[current] = home
-        return routes | {prefix: numbers[prefix] for prefix in self.assigned.keys() & numbers.keys()}
+        return self._by_stored_prefix(numbers, numbers.get(b"", HERE)) | dict.fromkeys(self.layout.paused, ARRIVING)
+
+    def _by_stored_prefix(self, values: Mapping[bytes, T], regional: T) -> dict[bytes, T]:
+        """A column of the table by stored prefix. Instances without a row get `regional`: buckets do not apply."""
+        found = {instances_prefix(n): regional for n in range(DATABASES) if database_prefix(n) not in self._instances}
+        found |= {prefix: value for prefix, value in values.items() if prefix not in self._instances}
+        for prefix, instance in self._instances.items():
+            if prefix in values or not instance.is_global:
+                found |= dict.fromkeys(self.layout.instances[instance], values.get(prefix, regional))
+        return found
 
     def _number(self, move: Move, stand_in: str) -> int:
-        region = move.region or stand_in
+        if self._is_moving(move):
+            return ARRIVING
+        region = self.writer_of(move) or stand_in
         if region and region != self._region:
             return self._names.index(region, ARRIVING + 1)
         return HERE if self._has_taken_over(move) and not self.lacks_seal(move) else ARRIVING
+
+    def _is_moving(self, move: Move) -> bool:
+        if move.prefix not in self._defaults:
+            return False
+        # The move and the configuration travel apart, and only the latter decides between competing moves.
+        instance, is_own = self._instances[move.prefix], self.writer_of(move) == self._region
+        return instance.moving or move.epoch < instance.epoch or (is_own and move.epoch > instance.epoch)
 
     def _has_taken_over(self, move: Move) -> bool:
         return self._has_arrived(move) and not (self._is_unconfirmed(move) or self._lacks_lease(move))
@@ -344,15 +360,15 @@ class HomeTable:
 
     def _is_unconfirmed(self, move: Move) -> bool:
         # The voters of an automatic move tell of newer ones when they refuse its lease.
-        exempt = bool(move.voters) or move.prefix in self.forced or move.prefix in self.assigned
-        exempt |= self.buckets_resumed and database_with(move.prefix) is None
-        return not self.confirmed and move.region == self._region and not exempt
+        if self.confirmed or move.region != self._region or move.voters or move.prefix in self.forced:
+            return False
+        return not (self.buckets_resumed and database_with(move.prefix) is None)
 
 
-@cache
-def _generation_fences(number: int) -> Mapping[bytes, int]:
-    return {database_prefix(instance_id(number, ALL_REGIONS, each)): ARRIVING for each in range(GENERATIONS)}
+def _mark_name(move: Move, fence: Fence, stage: Stage) -> bytes:
+    return b"fence/%s/%016x/" % (stage.encode(), fence.epoch) + move.prefix
 
 
-def _order(move: Move) -> Order:
-    return move.order
+def _rank(move: Move) -> tuple[Order, int]:
+    # Release 0.3 passes a move on without its fences.
+    return move.order, len(move.fences)

@@ -5,7 +5,7 @@ node that answers for a key sends a write to a node of the home region (which pa
 joins what the key holds there afterwards, ahead of the log. Unless asked for at ONE, the write is answered once a
 majority of the key's replicas here and their leader have that, too: LOCAL_QUORUM reads here see it from then on.
 
-A home moves as home_table.py says. Writes wait meanwhile, and then go to the new one. Of a region that is drained all
+A home moves as moves.py says. Writes wait meanwhile, and then go to the new one. Of a region that is drained all
 writes go to another one.
 """
 
@@ -16,6 +16,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -23,14 +24,14 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
-from everwrite.crdt.database_keys import database_of
 from everwrite.errors import ConfigError, EverwriteError, ReadTimeout, Unavailable, WriteTimeout
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.util.cadence import beat_after
 from everwrite.server.replication.protocol.reports import origin_names
 from everwrite.server.replication.protocol.request_kinds import HOME, MOVE_HOME, POSITIONS
-from everwrite.server.requests.homes.home_table import HomeTable, Move, database_with, name_of
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.moves import Move, database_with, name_of
 from everwrite.server.requests.quorum.region_calls import any_generation
 from everwrite.server.requests.quorum.rpc import InTurn, Request, Server, call_one, call_peers, everybody
 
@@ -114,14 +115,13 @@ class Homes:
         self.electorate: Callable[[], Awaitable[tuple[str, ...]]] | None = None
         # Gets `HomeTable.lapsed_routes`, and the `time.monotonic_ns` from which they apply; 0: never.
         self.leases_changed: Callable[[Mapping[bytes, int], int], object] = lambda _routes, _until_ns: None
-        # Whether some of these keys are in a former generation of a regional database.
-        self.is_retired: Callable[[Sequence[bytes]], bool] = lambda _keys: False
-        # See `RegionalDatabases.check_generation`.
+        # See `FenceAgent.check_replica`.
         self.check_generation: Callable[[bytes, float], Awaitable[None]] = any_generation
-        self.is_regional: Callable[[int], bool] = lambda _database: False
-        # Raises unless the cluster supports sealed moves; with True, unless one can be completed now, for which it
-        # brings the configuration up to date.
-        self.check_sealing: Callable[[bool], Awaitable[None]] | None = None
+        self.is_regional: Callable[[bytes], bool] = lambda _prefix: False
+        # The data nodes of a region that cannot enforce fences.
+        self.older_nodes: Callable[[str], Sequence[str]] = lambda _region: ()
+        # Called after each change of the table, before any request is answered.
+        self.followers: list[Callable[[], object]] = []
         self.table = HomeTable(store, region, configured, trio.current_time)
         self.home_of = self.table.home_of
         self.home_of_all = self.table.home_of_all
@@ -155,8 +155,18 @@ class Homes:
         """Wait for the next change of the table."""
         await self._moved.wait()
 
+    async def await_table(self, holds: Callable[[], bool], seconds: float) -> bool:
+        """Whether a condition on the table comes to hold in time."""
+        with trio.move_on_after(seconds):
+            while not holds():
+                await trio.sleep(LOOK_SOON_SECONDS)
+                self.refresh()
+        return holds()
+
     def _tell_changed(self) -> None:
         self._changed(self.table.routes())
+        for follower in self.followers:
+            follower()
         until_ns = 0
         if self.table.expires_at < math.inf:
             # In this order a pause between the two readings shortens the lease.
@@ -175,11 +185,6 @@ class Homes:
             self._waiting -= 1
 
     # -- writes -----------------------------------------------------------------------------------
-
-    def refuses(self, keys: Sequence[bytes]) -> bool:
-        """Whether a write that has waited for the move of a regional database would now land in its sealed keys."""
-        # The nodes of a drained region delete sealed keys through their stand-in.
-        return self.is_retired(keys) and self._region not in self.table.drained().values()
 
     def is_drained(self) -> bool:
         """Whether this region forwards all writes, including those of keys that it has written itself."""
@@ -336,11 +341,6 @@ class Homes:
         self.refresh()
         return {name_of(move.prefix): move.region for move, _ in self.table.moves() if move.region}
 
-    def assign(self, moves: Sequence[Move]) -> None:
-        """Replace `HomeTable.assigned`. A move without a cut makes the writes of its keys wait."""
-        self.table.assigned = {move.prefix: move for move in moves}
-        self.refresh()
-
     def homed_prefixes(self) -> list[bytes]:
         """The key prefixes that have a home region."""
         self.refresh()
@@ -354,11 +354,11 @@ class Homes:
         Every node of every region has to take part, with `force` those alone that can be reached. Raises `Unavailable`:
         then the home is where it was. Where an earlier move wasn't finished nobody writes the keys until one is.
         `automatic`: whether the home fails over by itself; None: as before. `seal`: keep the old home's late writes
-        apart, instead of merging them. Raises `ConfigError` if either is impossible, and for a regional database.
+        apart, instead of merging them. Raises `ConfigError` if either is impossible, and for regional keys.
         """
-        if region and self.is_regional(number := database_of(prefix)):
+        if region and self.is_regional(prefix):
             raise ConfigError(
-                f"database {number} is regional, so it cannot have a home: each region writes its own keys"
+                f"{name_of(prefix)} is regional, so it cannot have a home: each region writes its own keys"
             )
         known = sorted({self._region, *self._regions()})
         self.refresh()
@@ -368,16 +368,17 @@ class Homes:
         if not force and (away := [name for name in known if not self._regions().get(name, [name])]):
             raise _refused(f"all nodes must acknowledge the move, but region {away[0]} can't be reached")
         voters = await self._voters(prefix, region, force=force, automatic=automatic)
-        await self._check_seal(prefix, region, force=force, seal=seal, automatic=bool(voters))
-        before = self.table.newest(prefix)
-        epoch = max(take_timestamp(self._store), before.epoch + 1)
-        # In a database without a home, the homes of buckets apply again.
-        move = Move(prefix, epoch, self._store.store_id, region or (None if database_with(prefix) else ""))
+        if seal and not (force and region and self.table.newest(prefix).region):
+            raise ConfigError("only a forced move from one home to another can be sealed")
         if seal:
-            move = self.table.with_seal(move)
-        elif not (force and self.table.lacks_seal(before)):
-            # The new home, too, must not write to the sealed generation.
-            move = replace(move, seal_ms=before.seal_ms, former=before.former)
+            self.check_fences(region)
+        await self.await_repair(prefix, region, force=force)
+        before = self.table.newest(prefix)
+        if not region and self.table.lacks_copy(before):
+            raise _refused(f"{name_of(prefix)} is being copied after its last move: try again")
+        # In a database without a home, the homes of buckets apply again.
+        owner = region or (None if database_with(prefix) else "")
+        move = self.table.begin(prefix, owner, take_timestamp(self._store), fenced=seal)
         cut: dict[int, int] = {}
         try:
             await self._tell_all(move, known, cut, force=force)
@@ -390,24 +391,47 @@ class Homes:
                     await self._tell_all(undone, known, {}, force=True)
             raise
         # Only this step has voters: no election may begin while a node can still write under a manual move.
-        await self._tell_all(replace(move, cut=cut, voters=voters, acknowledged=not force), known, {}, force=True)
-        if self.table.newest(prefix).order[:2] != move.order[:2]:
+        await self.announce(replace(self.table.complete(move, cut), voters=voters, acknowledged=not force))
+
+    async def announce(self, move: Move) -> None:
+        """Tell a complete move to the reachable nodes. Raises `Unavailable` if there is a newer one."""
+        async with trio.open_nursery() as nursery:
+            for region in sorted({self._region, *self._regions()}):
+                nursery.start_soon(partial(self._tell_all, move, [region], {}, force=True))
+        if self.table.newest(move.prefix).order[:2] != move.order[:2]:
             raise _refused("the same home was moved concurrently")
 
-    async def _check_seal(self, prefix: bytes, region: str, *, force: bool, seal: bool, automatic: bool) -> None:
-        before, is_database = self.table.newest(prefix), database_with(prefix) is not None
-        if seal and not (is_database and force and region and before.region):
-            raise ConfigError("only the forced move of a whole database from one home to another can be sealed")
-        if not (region or force) and self.table.lacks_seal(before):
-            raise _refused(f"{name_of(prefix)} is being copied after its last move: try again, or add --force")
-        if self.check_sealing is None:
-            return
-        if seal or (is_database and automatic and not force):
-            await self.check_sealing(seal)
-        elif force and self.table.lacks_seal(before):
-            # This move gives up an unfinished seal, and with a stale configuration a finished one looks the same.
-            with suppress(EverwriteError):
-                await self.check_sealing(True)
+    async def stop_region(self, move: Move, region: str) -> dict[int, int] | None:
+        """What the nodes of a region have applied once they all know a move. None if one of them does not answer."""
+        applied: dict[int, int] = {}
+        with suppress(Unavailable):
+            await self._tell_all(move, [region], applied, force=False)
+            return applied
+        return None
+
+    async def await_repair(self, prefix: bytes, region: str, *, force: bool) -> None:
+        """Wait until no late writes of a region are outstanding; with an empty one, of any. Raises `Unavailable`.
+
+        They would take effect if that region wrote the keys again. With `force` they may.
+        """
+
+        def fenced() -> list[str]:
+            move = self.table.newest(prefix)
+            fences = self.table.open_fences(move) if move.cut is not None else []
+            return [fence.region for fence in fences if region in ("", fence.region)]
+
+        needed = [self.table.writer_of(self.table.newest(prefix)), *fenced()]
+        seconds = MOVE_SECONDS * all(self._regions().get(name, [name]) for name in needed)
+        if not await self.await_table(lambda: not fenced(), seconds) and not force:
+            raise _refused(
+                f"late writes of {fenced()[0]} may still arrive: wait until its nodes are up and have replicated, or "
+                "add --force"
+            )
+
+    def check_fences(self, region: str) -> None:
+        """Raise `Unavailable` unless a region can keep a former owner's late writes apart."""
+        for node in self.older_nodes(region):
+            raise _refused(f"{region}/{node} has not started with this release: upgrade it, or choose another region")
 
     async def _voters(self, prefix: bytes, region: str, *, force: bool, automatic: bool | None) -> tuple[str, ...]:
         voters = self.table.newest(prefix).voters
@@ -462,7 +486,7 @@ class Homes:
                 raise _refused(f"{region} can't be drained to {to}: it takes the writes of another region")
             if self._region in (region, to) and (self._tunnelled(region) or self._tunnelled(to)):
                 raise _refused(f"a drain needs a direct link, but {region} reaches {to} through Kafka")
-            if any(move.region == region and move.cut is not None for move in self.table.assigned.values()):
+            if any(each.holder == region for each in self.table.layout.instances):
                 raise _refused(f"{region} serves a database of another region: see `everwrite database list`")
             if here:
                 raise _refused(f"{region} is the home of {', '.join(here)}: move that first with `everwrite home move`")
@@ -510,18 +534,21 @@ class Homes:
         reasons = [failure.refused or f"{node} gives no answer" for node, failure in replies.failures.items()]
         raise _refused(reasons[-1] if reasons else f"region {region} can't be reached")
 
+    def accept(self, move: Move, *, forced: bool = False) -> None:
+        """Go by a move, also after a restart. Raises `Unavailable` if there is a newer one."""
+        # What runs later is refused: commands look at the home right before they write.
+        self.table.take(move)
+        if forced and move.cut is None:
+            self.table.forced.add(move.prefix)
+        self.table.refresh()
+        self._tell_changed()
+        self._store.commit()
+        self._joined()
+
     async def _serve_move(self, payload: bytes, seconds: float) -> bytes:
         """Go by a move, with all nodes of the region; how far they have come. Raises `Unavailable`."""
         asked = msgspec.msgpack.decode(payload, type=_Moving)
-        # What runs later is refused: commands look at the home right before they write.
-        self.table.take(asked.move)
-        if asked.force and asked.move.cut is None:
-            self.table.forced.add(asked.move.prefix)
-        self.refresh()
-        self._tell_changed()
-        # A restart must not forget it.
-        self._store.commit()
-        self._joined()
+        self.accept(asked.move, forced=asked.force)
         applied = dict(self._store.applied)
         passed_on = msgspec.msgpack.encode(replace(asked, passed_on=True))
         request = Request(self._remote.ask, MOVE_HOME, passed_on, _POSITIONS.decode, seconds / 2)

@@ -15,7 +15,6 @@ from everwrite.errors import ConfigError, EverwriteError, Unavailable
 from everwrite.replica.store import take_timestamp
 from everwrite.server.common.util.cadence import beat_after, next_beat
 from everwrite.server.requests.homes.broadcast import LEASES, Broadcast
-from everwrite.server.requests.homes.home_table import Move, name_of
 from everwrite.server.requests.homes.lease_grantor import HomeGrantor, LeaseRequest, Vote
 from everwrite.server.requests.homes.lease_holder import (
     ROUND_SECONDS,
@@ -25,6 +24,7 @@ from everwrite.server.requests.homes.lease_holder import (
     Standing,
     with_next_voters,
 )
+from everwrite.server.requests.homes.moves import Move, name_of
 from everwrite.util.quantities import plural
 
 if TYPE_CHECKING:

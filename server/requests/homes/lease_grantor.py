@@ -16,7 +16,8 @@ from typing import Final
 import msgspec
 
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.requests.homes.home_table import HomeTable, Move, Order
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.moves import Move, Order
 
 __all__ = ["LEASE_SECONDS", "HomeGrantor", "LeaseRequest", "Vote"]
 

@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from everwrite.crdt.clock import merge
 from everwrite.crdt.tokens import lack_of
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
-from everwrite.server.requests.homes.home_table import HomeTable, Move
+from everwrite.server.requests.homes.home_table import HomeTable
 from everwrite.server.requests.homes.lease_grantor import LEASE_SECONDS, HomeGrantor, LeaseRequest, Vote
+from everwrite.server.requests.homes.moves import Move
 
 __all__ = ["ROUND_SECONDS", "TICK_SECONDS", "HomeHolder", "Round", "Standing", "with_next_voters"]
 
@@ -130,11 +131,10 @@ class HomeHolder:
     def _won(self, now: float, sent: Round, move: Move) -> None:
         if move in sent.request.polled:
             if now < sent.sent_at + ROUND_SECONDS:
-                epoch = max(self._timestamp(), move.epoch + 1)
-                claim = Move(move.prefix, epoch, self._store.store_id, self._region, voters=move.voters)
-                self._grantor.adopt(self._table.with_seal(claim))
+                claim = self._table.begin(move.prefix, self._region, self._timestamp(), fenced=True)
+                self._grantor.adopt(replace(claim, voters=move.voters))
         elif move.cut is None:
-            self._grantor.adopt(complete := replace(move, cut=sent.applied))
+            self._grantor.adopt(complete := self._table.complete(move, sent.applied))
             self._elected(complete)
         else:
             lease = move.order, sent.sent_at + HELD_SECONDS
@@ -158,8 +158,13 @@ class HomeHolder:
         return standing.eligible and self._region in move.voters
 
     def _delay(self, move: Move, standing: Standing) -> float:
-        turns = sorted({*standing.reachable} & {*move.voters}, key=lambda region: (region == move.region, region))
-        return turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
+        # A fenced region's keys may mix two histories, so it stands only if no other region does.
+        fenced = {fence.region for fence in self._table.open_fences(move) if fence.cut is not None}
+        turns = sorted(
+            {*standing.reachable} & {*move.voters}, key=lambda region: (region in fenced, region == move.region, region)
+        )
+        delay = turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
+        return delay + (self._region in fenced) * ROUND_SECONDS
 
 
 def with_next_voters(move: Move, regions: Collection[str], by: int) -> Move:

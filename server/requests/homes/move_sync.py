@@ -4,14 +4,14 @@ A forced move skips the nodes that are down. A node that starts therefore execut
 is *confirmed*: by a confirmed data node of its region, by all other regions, or after PATIENCE_SECONDS by a majority of
 the regions. Regions that have never run do not count toward that majority, so a cluster's first region can start alone.
 
-The home of a bucket does not depend on other regions being up. It resumes without confirmation once the regions that
-have not answered have proved unreachable, and at the latest after BUCKET_PATIENCE_SECONDS.
+Buckets and regional instances do not depend on other regions being up. They resume without confirmation once the
+regions that have not answered have proved unreachable, and at the latest after BUCKET_PATIENCE_SECONDS.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -19,7 +19,7 @@ import trio
 
 from everwrite.server.common.util.cadence import next_beat
 from everwrite.server.requests.homes.broadcast import MOVES, Answers, Broadcast
-from everwrite.server.requests.homes.home_table import Move
+from everwrite.server.requests.homes.moves import Move
 
 if TYPE_CHECKING:
     from everwrite.server.requests.homes.homes import Homes
@@ -67,13 +67,15 @@ class MoveSync:
         # Whether this region's nodes were asked after all links had their chance to come up.
         self._asked_neighbours = False
         self._began = trio.current_time()
+        # See `Transfers.learn_copies`.
+        self.learn_copies: Callable[[str], Awaitable[None]] | None = None
         broadcast.handlers[MOVES] = self._answer
         self._table.confirmed = not (stores and broadcast.regions(None))
         homes.refresh()
 
     def ready_reasons(self) -> list[str]:
         """Why the node is not ready."""
-        waits = not self._table.buckets_resumed and self._table.is_fenced()
+        waits = not self._table.buckets_resumed and self._table.awaits_confirmation()
         return ["asking the other regions whether a home was moved"] * waits
 
     async def run(self) -> None:
@@ -89,7 +91,7 @@ class MoveSync:
                     nursery.start_soon(self._sync, region)
                 self._review()
                 starting = trio.current_time() < self._began + BUCKET_PATIENCE_SECONDS
-                await next_beat(POLL_SOON_SECONDS if starting and self._table.is_fenced() else POLL_SECONDS)
+                await next_beat(POLL_SOON_SECONDS if starting and self._table.awaits_confirmation() else POLL_SECONDS)
 
     async def fetch(self, region: str) -> Answers | None:
         """Learn the moves that the nodes of a region know. None if the region does not answer."""
@@ -109,6 +111,8 @@ class MoveSync:
         dialled = self._dialled()
         try:
             if self._broadcast.relays(region):
+                if self.learn_copies is not None and self._table.awaits_confirmation():
+                    await self.learn_copies(region)
                 await self.fetch(region)
                 self._asked_neighbours |= dialled and region == self._broadcast.region
             elif self._broadcast.regions(None).get(region):

@@ -4,11 +4,10 @@ Each region writes only its own instance, so the instances replicate like any ot
 of scope moves no keys. It is therefore allowed only after every node has stopped writing the database, and has
 confirmed that it is empty.
 
-Home regions do the fencing: an instance that was taken over has its holder as its home, and keys that nobody may write
-have a home whose move is unfinished.
+The ownership table does the fencing, by the `Layout` that it gets here.
 
-A global database whose home was sealed has generations too. A node selects the new one only when it has the whole copy,
-and so have the nodes of its region to which it may forward reads.
+Release 0.3 fails a home over by copying its database to a new generation.
+A node selects that only when it has the whole copy, and so have the nodes to which it may forward reads.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ from everwrite.bindings import access
 from everwrite.crdt.clock import merge
 from everwrite.crdt.database_keys import (
     ALL_REGIONS,
+    DATABASES,
     client_key,
     database_number,
     database_of,
@@ -41,7 +41,7 @@ from everwrite.server.common.settings.instance_settings import Instance, instanc
 from everwrite.server.common.settings.scope_settings import PrefixChange, key_map_of, prefix_changes
 from everwrite.server.replication.protocol.features import Feature
 from everwrite.server.replication.protocol.request_kinds import DATABASE_SCOPE, answers
-from everwrite.server.requests.homes.home_table import Move
+from everwrite.server.requests.homes.home_table import Layout
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, everybody
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class RegionalDatabases:
         self._current: dict[int, Instance] = {}
         # By number, the `copied` that this region is known to have. None until the first settings.
         self._arrived: dict[int, str] | None = None
-        self._paused = False
+        self._instances: dict[Instance, list[bytes]] = {}
         # By key prefix, until when a change of scope keeps this node from writing it.
         self._fences: dict[bytes, float] = {}
         self._changed = trio.Event()
@@ -182,15 +182,23 @@ class RegionalDatabases:
             self._lift([prefix for prefix, until in self._fences.items() if until <= trio.current_time()])
 
     def follow(self, settings: Settings) -> None:
-        """Apply the settings. Clients of a taken-over instance are disconnected when it is handed back."""
+        """Apply the settings. Open connections follow them."""
         before, self._settings = self._settings, settings
-        key_map = key_map_of(self._follow_generations(settings), self._region)
+        is_running, usable = self._arrived is not None, self._follow_generations(settings)
         self._current = {without_generation(each.id): each for each in instances_in(settings)}
-        if key_map != self._frontend.key_map:
+        if (key_map := key_map_of(usable, self._region)) != self._frontend.key_map:
             self._frontend.key_map = key_map
-            for client in self._frontend.clients():
-                if client.database not in key_map.ids:
-                    self._frontend.close_client(client.id)
+        regions = sorted({self._region, *regional_prefixes(settings).values()} - {""})
+        rows = [instance_in(usable, n, each) for n in range(DATABASES) if key_map.has_instances(n) for each in regions]
+        rows += [each for each in instances_in(usable) if not (each.is_global and self.is_regional(each.number))]
+        # Writes that have waited for a copy must not land in the generation that it has sealed.
+        sealed = {each.id for each in self._instances if instance_in(usable, *each[:2]).id != each.id}
+        self._fences |= {database_prefix(each): trio.current_time() + FENCE_SECONDS for each in sealed}
+        if is_running:
+            # The node cannot have missed a takeover of an instance that is new since its start.
+            known = {each.id for each in self._instances}
+            self._homes.table.forced |= {each.move_prefix for each in rows if not (each.is_global or each.id in known)}
+        self._instances = {each: key_map.stored_prefixes(each.id) for each in rows}
         # The fence of the former keys stays for its time, so that writes that are waiting at it fail.
         for prefix in self._abandoned_prefixes(_survey_of(settings, before)):
             for fence in [each for each in self._fences if each.startswith(prefix) or prefix.startswith(each)]:
@@ -198,32 +206,19 @@ class RegionalDatabases:
         self._assign_homes()
 
     def _follow_generations(self, settings: Settings) -> Settings:
-        """Tell the homes of the global databases' generations. Returns the settings with those that are usable here."""
-        table, regional, applied = self._homes.table, regional_in(settings), self._store.applied
-        table.generations, table.copying, self._awaited = {}, set(), []
+        """The settings with those generations of global databases that are usable here."""
+        regional, applied, self._awaited = regional_in(settings), self._store.applied, []
         if self._arrived is None:
             # A restart must not return to a generation that may have been discarded long ago.
             self._arrived = {each.number: each.copied for each in instances_in(settings) if each.is_global}
         for each in instances_in(settings):
             if not each.is_global or each.number in regional:
                 continue
-            table.generations[each.number] = each
             is_new = each.copied != self._arrived.get(each.number, "")
             if is_new or (self._stores and lack_of(applied, each.copy_positions)):
                 self._awaited.append(each)
-                table.copying.add(each.number)
-                table.generations[each.number] = each._replace(generation=each.previous)
-                settings = changed(settings, table.generations[each.number].changes())
+                settings = changed(settings, each._replace(generation=each.previous).changes())
         return settings
-
-    def is_sealing(self, number: int) -> bool:
-        """Whether the last move of a database's home still waits for its seal."""
-        return self._homes.table.lacks_seal(self._homes.table.newest(database_prefix(number)))
-
-    def is_retired(self, keys: Sequence[bytes]) -> bool:
-        """Whether one of these keys is in a former generation of a regional instance."""
-        found = ((each, self._current.get(without_generation(each))) for each in map(database_of, keys))
-        return any(instance is not None and not instance.is_global and instance.id != each for each, instance in found)
 
     async def check_generation(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` if a stored key may have newer writes in another generation of its database.
@@ -247,12 +242,7 @@ class RegionalDatabases:
     def _is_moving(self, first: int) -> bool:
         if is_regional_id(first):
             return first in self._current and self._current[first].moving
-        return self.is_sealing(first)
-
-    def pause(self, paused: bool) -> None:
-        """Make writes to the instances that this region serves wait, or let them go on."""
-        self._paused = paused
-        self._assign_homes()
+        return self._homes.table.lacks_copy(self._homes.table.newest(database_prefix(first)))
 
     def is_regional(self, number: int) -> bool:
         """Whether the database with this number is regional."""
@@ -267,21 +257,9 @@ class RegionalDatabases:
         }
 
     def _assign_homes(self) -> None:
-        homes = {
-            database_prefix(each.id): (each.writer, each.moving)
-            for each in instances_in(self._settings)
-            if (each.holder or each.moving) and not each.is_global
-        }
-        if self._paused:
-            key_map = self._frontend.key_map
-            served = filter(is_regional_id, map(key_map.view, key_map.ids))
-            homes = {prefix: (self._region, True) for each in served for prefix in key_map.stored_prefixes(each)} | {
-                prefix: home for prefix, home in homes.items() if home[0] != self._region
-            }
-        homes |= dict.fromkeys(self._fences, (self._region, True))
-        self._homes.assign(
-            [Move(prefix, 0, 0, home, None if fenced else {}) for prefix, (home, fenced) in homes.items()]
-        )
+        copied = [database_prefix(each._replace(generation=each.previous).id) for each in self._awaited]
+        self._homes.table.lay_out(Layout(self._instances, [*self._fences, *copied]))
+        self._homes.refresh()
         self._changed.set()
         self._changed = trio.Event()
 

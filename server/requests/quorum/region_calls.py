@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from everwrite.errors import EverwriteError, ProtocolError, Unavailable
+from everwrite.replica.fences import refuse_late_states
 from everwrite.replica.read_repair import Conversation
 from everwrite.server.common.placement.ring import quorum_of
 from everwrite.server.requests.quorum.node_choice import NodeChoice
@@ -48,7 +49,7 @@ async def _at_once(_positions: Mapping[int, int], _seconds: float) -> None:
 
 
 async def any_generation(_key: bytes, _seconds: float) -> None:
-    """`RegionalDatabases.check_generation` for a node whose databases never move."""
+    """`FenceAgent.check_replica` for a node whose keys never move."""
 
 
 class Reach(NamedTuple):
@@ -102,8 +103,9 @@ class KeyStates:
         return self._store.answer_piece(question, 0)[0]
 
     def join(self, states: list[bytes]) -> None:
-        """Take in what another node has told. Raises what `Database.join_states` raises."""
+        """Take in what another node has told. Raises as `refuse_late_states` and `Database.join_states`."""
         if states:
+            refuse_late_states(self._store, states)
             self._store.join_states(states)
             self.joined()
 
@@ -111,6 +113,7 @@ class KeyStates:
         """As `join`, but durable only when `kept` returns, for which those who come at the same time wait together."""
         if not states:
             return
+        refuse_late_states(self._store, states)
         conversation = Conversation()
         self._store.join_piece(states, conversation)
         self._soon += 1

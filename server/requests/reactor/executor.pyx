@@ -816,7 +816,7 @@ cdef class Executor:
             self.store.clock.manual_ms = self.leaders.wall_ms
             self.store.clock.ordering = True
         if c.in_session and is_data_command(command, &c.parser):
-            ready = session_begin(self.store, c, command, &self.seen)
+            ready = session_begin(self.store, self.levels, c, command, &self.seen)
         if ready:
             run_command(self.store, command, &self.call)
         if self.events.has_staged:

@@ -7,9 +7,12 @@ from everwrite.crdt.clock cimport Vector
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.levels cimport Levels
 
 # Prepare the command that the connection's parser holds: set `seen` to what its keys show, and record a write's
 # dependencies. False: nothing was done, and the command has to go the slow way.
-cdef bint session_begin(Store store, const Connection* c, const Command* command, Vector* seen) noexcept nogil
+cdef bint session_begin(
+    Store store, Levels levels, const Connection* c, const Command* command, Vector* seen
+) noexcept nogil
 # Add `seen` to the connection's token, and drop the stable entries of replaced incarnations. False: out of memory.
 cdef bint session_learn(Store store, Connection* c, const Vector* seen) noexcept nogil

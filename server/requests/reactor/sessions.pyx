@@ -9,13 +9,19 @@ from everwrite.server.commands.resp.dispatch cimport (
     FAMILY_WRITE, KEY_BYTES_MAX, Command, KeyWalk, keys_begin, keys_next,
 )
 from everwrite.server.requests.connections.connection cimport Connection
+from everwrite.server.requests.routing.levels cimport Levels
 from everwrite.util.coding cimport Slice
 
+from everwrite.replica.fences import FENCED
+
 cdef enum:
+    HOME_ARRIVING = 2
     INCARNATION_BITS = 16
 
 
-cdef bint session_begin(Store store, const Connection* c, const Command* command, Vector* seen) noexcept nogil:
+cdef bint session_begin(
+    Store store, Levels levels, const Connection* c, const Command* command, Vector* seen
+) noexcept nogil:
     cdef KeyWalk walk = keys_begin(command, c.parser.args, c.parser.count)
     cdef int order = vector_compare(&store.keyspace.applied, &c.seen)
     seen.size = 0
@@ -23,6 +29,8 @@ cdef bint session_begin(Store store, const Connection* c, const Command* command
         return False
     while keys_next(&walk):
         if walk.key.size <= KEY_BYTES_MAX and not _look(store, walk.key, seen):
+            return False
+        if levels.home_count and levels.is_away(walk.key) and _may_be_superseded(store, levels, walk.key):
             return False
     if command.family != FAMILY_WRITE or (<GuardedClock>store.clock).refuses_writes:
         return True
@@ -32,6 +40,14 @@ cdef bint session_begin(Store store, const Connection* c, const Command* command
         if put_dependencies(store, walk.key, &c.seen, command.creates) < 0:
             return False
     return True
+
+
+cdef bint _may_be_superseded(Store store, Levels levels, Slice key) noexcept with gil:
+    """Whether this replica of a key may be outside its owner's history. The slow path then waits, or refuses."""
+    if levels.homes.level(key) == HOME_ARRIVING:
+        return True
+    fences = FENCED.get(store.keyspace)
+    return fences is not None and key.size <= KEY_BYTES_MAX and fences.is_tainted(key.data[: key.size])
 
 
 cdef bint _look(Store store, Slice key, Vector* seen) noexcept nogil:

@@ -2,6 +2,7 @@
 
 cimport cython
 from libc.stdint cimport int64_t
+from libc.string cimport strcmp
 
 from everwrite.crdt.buckets cimport Buckets
 from everwrite.crdt.clock cimport Dot
@@ -91,7 +92,8 @@ cdef class Levels:
         walk = keys_begin(command, parsed.args, parsed.count)
         while keys_next(&walk):
             if self.is_away(walk.key):
-                return True
+                # A new owner adopts keys before it serves them: EW.OVERRIDE key payload ADOPT.
+                return parsed.count != 4 or strcmp(command.text, b"ew.override") != 0 or self.homes.level(walk.key) > 2
         return False
 
     cdef bint builds_on_uncommitted(self, const Command* command, const Parser* parsed) noexcept nogil:

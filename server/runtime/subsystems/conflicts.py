@@ -28,6 +28,7 @@ class Conflicts:
             config.resolvers,
             regions.configuration.policies,
         )
+        regions.standby.overview.policies = self.policies.shown
         self.resolvers = Resolvers(
             store,
             self.policies,

@@ -69,7 +69,6 @@ class Failover:
             ReplicaCheck(coordination, membership, Level.parse(config.consistency)),
             lambda: sync.reasons(trio.current_time()),
             self.health.disk_failures,
-            regions.standby.startup.ready_reasons,
             regions.move_sync.ready_reasons,
         )
         self.auto_join: AutoJoin | None = None

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
-from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import ALL_REGIONS, client_key, database_of
 from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
-from everwrite.server.control.database_moves.home_sealer import HomeSealer
+from everwrite.server.control.database_moves.fence_agent import FenceAgent
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.seals import Seals
 from everwrite.server.control.database_moves.service import Standby
-from everwrite.server.control.database_moves.startup import Startup
 from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.control.region_health.drains import Drains
 from everwrite.server.control.rings.convergence import Convergence
@@ -124,7 +124,7 @@ class Regions:
             neighbours=neighbours,
             written=transport.local_write,
         )
-        self.databases, self.standby, self.home_sealer = self._instances(core, redis, messaging, routing, members)
+        self.databases, self.standby = self._instances(core, redis, messaging, routing, members)
 
     def _instances(
         self,
@@ -133,7 +133,7 @@ class Regions:
         messaging: Messaging,
         routing: Routing,
         members: Callable[[int | None], dict[str, list[str]]],
-    ) -> tuple[RegionalDatabases, Standby, HomeSealer]:
+    ) -> tuple[RegionalDatabases, Standby]:
         store, membership, region = core.store, core.membership, core.config.region
         configuration, remote, neighbours = self.configuration, routing.remote, routing.coordination.living_neighbours
         regions = partial(members, INSTANCES)
@@ -158,37 +158,46 @@ class Regions:
         databases.follow(configuration.document.settings)
         configuration.followers.append(databases.follow)
         configuration.before_change.append(databases.check)
-        self.homes.is_regional, self.homes.is_retired = databases.is_regional, databases.is_retired
-        assert routing.coordination.across is not None
-        for reader in (self.homes, routing.coordination.across, routing.serial.rounds):
-            reader.check_generation = databases.check_generation
+        self.homes.is_regional = lambda key: redis.frontend.key_map.is_regional(database_of(key), client_key(key))
         # Last, because it acts: no later check may refuse the change.
         configuration.before_change.append(partial(move_databases, self.homes))
         configuration.after_change.append(databases.confirm)
         core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
         redis.control.info_fields["everwrite"].append(databases.info)
-        early = EarlyStates(store, routing.coordination, messaging.arrivals, remote.ask, region=region, regions=regions)
-        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals, early)
+        jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals)
         seals = Seals(store, messaging.transport.local_write)
         databases.has_seals = lambda number: bool(
             seals.of(instance_in(configuration.document.settings, number, ALL_REGIONS))
         )
+
+        def data_nodes(name: str) -> Sequence[str]:
+            return () if (ring := membership.ring_of(name)) is None else ring.data_nodes()
+
+        def log_ends(name: str) -> dict[int, int]:
+            links = (peer.receiver for peer in core.replicator.peers if peer.region == name)
+            return merge(*(link.session.hello.applied for link in links if link and link.session.hello))
+
+        self.homes.older_nodes = lambda name: core.replicator.features.lacking(Feature.FENCES, name, data_nodes(name))
+        early = EarlyStates(
+            store, routing.coordination, self.homes, remote.ask, region=region, regions=regions, data_nodes=data_nodes
+        )
         transfers = Transfers(
-            configuration, databases, jobs, seals, region=region, regions=regions,
-            expelled=lambda: membership.left_out, drained=self.homes.drained, origins=core.origin_names,
-            now_ms=store.now_ms,
+            configuration, self.homes, databases, jobs, seals, region=region, regions=regions,
+            expelled=lambda: membership.left_out, now_ms=store.now_ms,
         )  # fmt: skip
-        sealer = HomeSealer(
-            self.homes, transfers, seals,
-            coordinates=lambda: membership.stores and all(core.config.node < other for other in neighbours()),
-            supported=lambda: core.replicator.features.is_active(Feature.HOME_SEALS),
+        self.move_sync.learn_copies = transfers.learn_copies
+        fences = FenceAgent(
+            store, self.homes, databases, transfers, jobs, early, seals, place=(region, core.config.node),
+            stores=lambda: membership.stores, neighbours=neighbours, expelled=lambda: membership.left_out,
+            log_ends=log_ends,
         )  # fmt: skip
-        startup = Startup(configuration, databases, remote.ask, regions=regions, neighbours=neighbours)
-        core.replicator.hello_checks.append(lambda _hello: startup.peer_greeted())
+        assert routing.coordination.across is not None
+        for reader in (self.homes, routing.coordination.across, routing.serial.rounds):
+            reader.check_generation = fences.check_replica
         standby = Standby(
-            configuration, remote, transfers, jobs, seals, startup, region=region, regions=regions,
-            expelled=lambda: membership.left_out, neighbours=neighbours, stores=lambda: membership.stores,
-            home=lambda number: self.homes.table.newest(database_prefix(number)).region,
+            configuration, remote, transfers, jobs, seals, early, fences, self.homes.table, region=region,
+            regions=regions, expelled=lambda: membership.left_out, neighbours=neighbours,
+            stores=lambda: membership.stores,
         )  # fmt: skip
         standby.home_problems = self.home_leases.problems
-        return databases, standby, sealer
+        return databases, standby

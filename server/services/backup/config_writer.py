@@ -11,7 +11,8 @@ from everwrite.server.commands.auth.rules import DEFAULT
 from everwrite.server.commands.scripting.catalog import Catalog
 from everwrite.server.common.settings.global_settings import Value, flat
 from everwrite.server.control.config_sync.config_agent import newest_in
-from everwrite.server.requests.homes.home_table import HomeTable, name_of
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.moves import name_of
 from everwrite.server.services.backup.key_writer import run_retried
 
 if TYPE_CHECKING:

@@ -85,6 +85,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     preset_problem: str = ""
     unsafe_sharing: list[str] = []
     takeovers: list[str] = []
+    failover_problems: list[str] = []
     lost_writes: list[str] = []
 
 

@@ -340,6 +340,7 @@ class Inspector:
             preset_problem=node.presets.problem(),
             unsafe_sharing=[str(each) for each in node.sharing.active()],
             takeovers=node.standby.problems(),
+            failover_problems=node.standby.home_problems(),
             lost_writes=node.lost_writes.problems(),
             **self._placement(),
         )

@@ -132,6 +132,7 @@ OPTIONAL_CHECKS: Final[dict[str, Callable[[Any], Iterator[str]]]] = {
     "memory": _memory,
     "backup": _backup,
     "sharing": _reported("unsafe_sharing"),
+    "failover": _reported("failover_problems"),
     "takeover": _reported("takeovers"),
     "lost": _reported("lost_writes"),
 }

@@ -1,4 +1,4 @@
-"""The instances of regional databases over HTTP: list them, take one over, hand it back, and inspect lost writes."""
+"""Ownership over HTTP: list it, take a regional instance over, hand it back, and inspect lost writes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASES
-from everwrite.server.control.database_moves.messages import Discard, Order, Show, ShowLate, Transfer
+from everwrite.server.control.database_moves.messages import Discard, Order, Show, ShowLate, ShowOwners, Transfer
 from everwrite.server.services.web.bodies import json_body, json_response
 from everwrite.server.services.web.error_responses import bad_request
 from everwrite.server.services.web.specs import Parameter, choice, describe, parse_query
 
 __all__ = ["StandbyHost", "database_routes"]
 
-Number = Annotated[int, msgspec.Meta(ge=1, lt=DATABASES)]
+Number = Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)]
 RegionName = Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
 
 
@@ -51,7 +51,7 @@ class SealedChoice(msgspec.Struct, forbid_unknown_fields=True):
 class InstanceTakeover(InstanceChoice, kw_only=True):
     """The region `to`, by default the node's, is to serve the instance as the database `alias`."""
 
-    alias: Number
+    alias: Annotated[int, msgspec.Meta(ge=1, lt=DATABASES)]
     to: RegionName | None = None
 
 
@@ -63,16 +63,21 @@ def _cursor(text: str) -> bytes:
 
 
 _QUERY: Final = (
-    choice("database", "The database. Default: 1.", [str(number) for number in range(1, DATABASES)]),
+    choice(
+        "database",
+        "The database; 0 without a region means all buckets. Default: 1.",
+        [str(number) for number in range(DATABASES)],
+    ),
     Parameter("region", "The region whose instance was taken over; none for a database with a home."),
     Parameter("cursor", "The cursor of the previous page.", parse=_cursor),
 )
+_EXACT: Final = (choice("exact", "Scan all keys, instead of 10,000 for each row and node.", ["true", "false"]),)
 _RUNNING: Final = {202: "Still running: repeat the request to wait for its result."}
 _EXAMPLE: Final = '{"database": 1, "region": "apac"}'
 
 
 def database_routes(host: StandbyHost) -> list[Route]:
-    """The routes of /v1/databases."""
+    """The routes of /v1/ownership and /v1/databases."""
 
     async def answer(order: Order) -> Response:
         result = await host.order(order)
@@ -81,6 +86,11 @@ def database_routes(host: StandbyHost) -> list[Route]:
     async def show(_request: Request) -> Response:
         """List the instances of the regional databases, and the databases whose home was sealed."""
         return await answer(Show())
+
+    @describe(query=_EXACT, other_statuses=_RUNNING)
+    async def owners(request: Request) -> Response:
+        """List each database and bucket with its scope, owner, policy, size, limit and unreplicated writes."""
+        return await answer(ShowOwners(parse_query(request.scope["query_string"], _EXACT).get("exact") == "true"))
 
     @describe(body=InstanceTakeover, other_statuses=_RUNNING)
     async def take_over(request: Request) -> Response:
@@ -105,11 +115,12 @@ def database_routes(host: StandbyHost) -> list[Route]:
 
     @describe(body=SealedChoice, other_statuses=_RUNNING)
     async def discard(request: Request) -> Response:
-        """Delete the sealed generations of an instance."""
+        """Delete the unreplicated writes of an instance, a database or all buckets."""
         body = await json_body(request, SealedChoice, _EXAMPLE)
         return await answer(Discard(body.database, body.region or ALL_REGIONS, body.force))
 
     return [
+        Route("/v1/ownership", owners),
         Route("/v1/databases", show),
         Route("/v1/databases/take-over", take_over, methods=["POST"]),
         Route("/v1/databases/hand-back", hand_back, methods=["POST"]),

@@ -76,7 +76,7 @@ RULES: Final[Mapping[tuple[str, str], tuple[bytes, ...]]] = {
             "homes", "buckets", "ring", "repair", "weights", "databases",
         )
     },
-    **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history", "databases/unreplicated")},
+    **{("GET", f"/v1/{path}"): ADMIN for path in ("config", "config/history", "databases/unreplicated", "ownership")},
     **{
         ("POST", f"/v1/{path}"): ADMIN
         for path in (

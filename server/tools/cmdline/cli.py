@@ -34,6 +34,7 @@ from everwrite.server.tools.cmdline.home import home
 from everwrite.server.tools.cmdline.kafka_sink import kafka_sink
 from everwrite.server.tools.cmdline.lane import lane
 from everwrite.server.tools.cmdline.options import echo_line, output_option
+from everwrite.server.tools.cmdline.ownership import ownership
 from everwrite.server.tools.cmdline.preset import preset
 from everwrite.server.tools.cmdline.region import region
 from everwrite.server.tools.cmdline.repair import repair
@@ -148,6 +149,7 @@ cli.add_command(export)
 cli.add_command(health)
 cli.add_command(database)
 cli.add_command(home)
+cli.add_command(ownership)
 cli.add_command(import_)
 cli.add_command(repair)
 cli.add_command(repair_clock)

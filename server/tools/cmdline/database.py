@@ -13,9 +13,9 @@ from everwrite.server.tools.cmdline.node_api import call_node, node_option
 from everwrite.server.tools.cmdline.options import echo_line, output_option, shown_time
 from everwrite.util.quantities import plural
 
-__all__ = ["database"]
+__all__ = ["await_order", "database"]
 
-NUMBER = click.IntRange(1, 15)
+NUMBER = click.IntRange(0, 15)
 
 
 def instance_arguments(command: Callable[..., None]) -> Callable[..., None]:
@@ -41,7 +41,7 @@ def show(address: str, output: str) -> None:
     """Show where each region's instance is served."""
     from everwrite.server.tools.labs.view import columns
 
-    found = _call(address, "GET", "/v1/databases")
+    found = await_order(address, "GET", "/v1/databases")
     if output == "json":
         click.echo(json.dumps(found, indent=2))
     elif not found:
@@ -52,7 +52,9 @@ def show(address: str, output: str) -> None:
 
 @database.command("take-over")
 @instance_arguments
-@click.option("--as", "alias", type=NUMBER, required=True, help="An unused database number, for the workers.")
+@click.option(
+    "--as", "alias", type=click.IntRange(1, 15), required=True, help="An unused database number, for the workers."
+)
 @click.option("--to", metavar="REGION", help="The region that takes over. Default: that of --node.")
 @click.option("--force", is_flag=True, help="Also if REGION is reachable, or another region has more of its writes.")
 def take_over(number: int, region: str, address: str, output: str, alias: int, to: str | None, force: bool) -> None:
@@ -82,20 +84,21 @@ def unreplicated(number: int, region: str | None, address: str, output: str) -> 
     """List the writes that a takeover has left out.
 
     They arrive when the lost region returns. Give its name as REGION for a regional database, and none after the
-    failover or sealed move of a home. Each line has a key, and its values or elements that the takeover did not have.
-    With --output json, each line is a JSON object.
+    failover or sealed move of a home; NUMBER 0 then means all buckets. Each line has a key, and its values or elements
+    that the takeover did not have. With --output json, each line is a JSON object.
     """
     query: dict[str, Any] = {"database": number, "cursor": ""} | ({"region": region} if region else {})
     count = 0
     while query["cursor"] is not None:
-        page = _call(address, "GET", f"/v1/databases/unreplicated?{urlencode(query)}")
+        page = await_order(address, "GET", f"/v1/databases/unreplicated?{urlencode(query)}")
         query["cursor"], count = page["cursor"], count + len(page["writes"])
         for each in page["writes"]:
             if output == "json":
                 click.echo(json.dumps(each))
             else:
                 elements = ("=".join(map(_text, element.values())) for element in each["elements"])
-                echo_line(f"{_text(each['key'])} ({each['type']}): {' '.join(elements)}")
+                where = f" in database {each['database']}" if each.get("database", number) != number else ""
+                echo_line(f"{_text(each['key'])} ({each['type']}{where}): {' '.join(elements)}")
     away = f"; more may arrive from {', '.join(page['unreachable'])}" if page["unreachable"] else ""
     echo_line(f"{plural(count, 'key')} with unreplicated writes{away}", err=True)
 
@@ -104,23 +107,23 @@ def unreplicated(number: int, region: str | None, address: str, output: str) -> 
 @sealed_arguments
 @click.option("--force", is_flag=True, help="Also if more unreplicated writes may arrive.")
 def discard(number: int, region: str | None, address: str, output: str, force: bool) -> None:
-    """Delete what takeovers have sealed.
+    """Delete the unreplicated writes that were kept.
 
-    That is the database as it was before, with the unreplicated writes. The keys that clients see stay. REGION is as
-    for `unreplicated`.
+    The keys that clients see stay. NUMBER and REGION are as for `unreplicated`.
     """
     found = _post(address, "discard", database=number, region=region, force=force)
     click.echo(json.dumps(found, indent=2) if output == "json" else f"deleted {plural(found['keys'], 'sealed key')}")
 
 
-def _call(address: str, method: str, path: str, body: bytes | None = None) -> Any:
+def await_order(address: str, method: str, path: str, body: bytes | None = None) -> Any:
+    """The response to a request, which is repeated while its order is running."""
     while (found := call_node(address, method, path, body)) == {"running": True}:
         echo_line("still running", err=True)
     return found
 
 
 def _post(address: str, action: str, **body: object) -> Any:
-    return _call(address, "POST", f"/v1/databases/{action}", json.dumps(body).encode())
+    return await_order(address, "POST", f"/v1/databases/{action}", json.dumps(body).encode())
 
 
 def _tell_served(found: Any, output: str) -> None:
@@ -128,10 +131,7 @@ def _tell_served(found: Any, output: str) -> None:
         click.echo(json.dumps(found, indent=2))
         return
     number, region = found["database"], found["region"]
-    echo_line(
-        f"{found['served_by']} serves database {number} of {region} as database {found['served_as']}; "
-        f"{plural(found['keys'], 'key')} copied"
-    )
+    echo_line(f"{found['served_by']} serves database {number} of {region} as database {found['served_as']}")
     if found["sealed"]:
         echo_line(f"writes that had not replicated are kept: `everwrite database unreplicated {number} {region}`")
 

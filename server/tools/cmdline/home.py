@@ -39,7 +39,7 @@ def show(address: str, output: str) -> None:
 @click.option(
     "--seal",
     is_flag=True,
-    help="With --force and --database: never merge the old home's late writes; see `everwrite database unreplicated`.",
+    help="With --force: never merge the old home's late writes; see `everwrite database unreplicated`.",
 )
 @click.option(
     "--failover",
@@ -100,7 +100,7 @@ def _tell(homes: Any, output: str) -> None:
     for each in homes:
         since = "configured" if each["moved_ms"] is None else shown_time(each["moved_ms"])
         since = "not finished: move it again" if each["moving"] else since
-        since += ", being copied: writes wait" if each.get("sealing") else ""
+        since += ", being sealed: writes wait" if each.get("sealing") else ""
         name = f"database {each['database']}" if each.get("database") else each["prefix"]
         rows.append((name, each["region"] or "any region", since, each.get("failover", "manual")))
     click.echo(columns(rows))

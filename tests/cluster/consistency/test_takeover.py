@@ -135,7 +135,7 @@ def test_a_lost_region_is_drained_elsewhere_and_its_late_writes_stay_apart(lab: 
         eventually(lambda cause=cause, body=body: cause in refusal(lab, "us-east", "take-over", **body))
     version = json.loads(http_get(lab.port("us-east", "http"), "/v1/config")[1])["version"]
     result = done(lab, "eu-west", "take-over", alias=9, to="us-east")
-    assert (result["served_by"], result["served_as"], result["keys"]) == ("us-east", 9, len(replicated))
+    assert (result["served_by"], result["served_as"], result["keys"]) == ("us-east", 9, 0)
     holder = connect("us-east", 9)
     assert content(holder) == replicated
     assert (holder.client_info()["db"], holder.info("keyspace")["db9"]["keys"]) == (9, len(replicated))
@@ -195,12 +195,15 @@ def test_a_lost_region_is_drained_elsewhere_and_its_late_writes_stay_apart(lab: 
     assert "still use database 1 of apac as database 9" in refusal(lab, "apac", "hand-back")
     drained = content(holder)
     holder.connection_pool.disconnect()
-    assert len(done(lab, "us-east", "hand-back")["sealed"]) == 1
+    with client(lab.port("apac"), db=1, single_connection_client=True) as idle:
+        connection = idle.client_id()
+        assert len(done(lab, "us-east", "hand-back")["sealed"]) == 1
+        assert (idle.get("id"), idle.client_id()) == (b"4", connection)
     assert (content(connect("apac", 1)), holder.keys()) == (drained, [])
     isolate(lab, "apac")
     assert connect("apac", 1).lpop("jobs") == b"fourth"
     lab.heal()
-    assert done(lab, "eu-west", "discard")["keys"] == len(replicated)
+    assert done(lab, "eu-west", "discard")["keys"] == 4
     eventually(lambda: stored_keys(east) == len(drained) and not late())
 
 
@@ -224,7 +227,7 @@ def test_a_takeover_has_what_any_survivor_had_and_can_move_on(tmp_path, opened: 
     apac.rpush("jobs", "seen by eu-west", "also")
     eventually(lambda: stored_keys(west) == 1)
     lab.control("kill", "apac")
-    assert done(lab, "us-east", "take-over", alias=9)["keys"] == 1
+    done(lab, "us-east", "take-over", alias=9)
     with client(lab.port("us-east"), db=9) as holder:
         assert holder.lpop("jobs") == b"seen by eu-west"
         holder.execute_command("WAIT", 1, 20_000)
@@ -264,7 +267,7 @@ def test_a_planned_move_loses_no_write_in_regions_of_three_nodes(tmp_path, opene
 
     def push(stop: threading.Event) -> None:
         for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
-            with suppress(redis.RedisError):
+            with suppress(redis.ResponseError):
                 writer.rpush("numbers", number)
                 acknowledged.append(b"%d" % number)
 
@@ -285,7 +288,7 @@ def test_a_planned_move_loses_no_write_in_regions_of_three_nodes(tmp_path, opene
         pushing.result()
     numbers = writer.lrange("numbers", 0, -1)
     assert [each for each in numbers if each in {*acknowledged}] == acknowledged
-    eventually(lambda: stored_keys(writer) == writer.dbsize() == 9)
+    eventually(lambda: stored_keys(writer) == writer.dbsize() == 10)
 
 
 @pytest.mark.soak
@@ -332,7 +335,7 @@ def test_a_sharded_region_takes_over_and_pages_through_late_writes(tmp_path, ope
         assert holder.mget(keys) == [b"%d" % number for number in range(6000)]
         assert holder.delete(*keys) == len(keys)
         assert content(holder) == replicated
-    assert "deleted 6009 sealed keys" in command("database", "discard", "1", "apac").stdout
+    assert f"deleted {len(late)} sealed keys" in command("database", "discard", "1", "apac").stdout
     command("database", "hand-back", "1", "apac")
     with apac.client(db=1) as reader:
         assert content(reader) == replicated

@@ -1,4 +1,4 @@
-"""The seal of a database's former home, with real processes."""
+"""The fence against a former home, with real processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ import redis
 from tests.cluster.consistency.test_regional_databases import set_scope
 from tests.cluster.consistency.test_takeover import content, fill
 from tests.cluster.failover.test_homes import configure, home_at, links, move, nodes, reply_of
-from tests.cluster.links import Links
+from tests.cluster.leader_faults import leader_of
+from tests.cluster.links import Links, running_links
 from tests.cluster.processes import HOST, Node, Region, everwrite, http_get
 from tests.support import eventually
 
@@ -38,19 +39,15 @@ def late(node: Node, database: int) -> dict[str, list[str]]:
 
 
 def sealed(node: Node, database: int) -> list[str]:
-    """The former homes whose generations are kept."""
+    """The former homes whose late writes are kept."""
     listed = json.loads(http_get(node.http_port, "/v1/databases")[1])
     return [seal["written_by"] for each in listed if each["database"] == database for seal in each["sealed"]]
 
 
 def content_at(node: Node, database: int) -> Any:
-    """None if the node has changed the generation meanwhile."""
-    with node.client(db=database) as client, suppress(redis.ConnectionError, KeyError):
-        try:
-            return content(client)
-        except redis.ResponseError as error:
-            if "unknown cursor" not in str(error):
-                raise
+    """None if a repair has removed a key meanwhile."""
+    with node.client(db=database) as client, suppress(KeyError):
+        return content(client)
     return None
 
 
@@ -102,7 +99,7 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
     once = "EW.ONCE", b"0123456789abcdef", "INCRBY", "once", 7
     assert reply_of(a, *once, database=2) == 7
     replicated = filled(nodes, 2)
-    assert "only the forced move of a whole database" in run(b, "home", "move", "x:", "b", "--seal", check=False).stderr
+    assert "only a forced move" in run(b, "home", "move", "x:", "b", "--seal", check=False).stderr
     links.cut(a.name, b.name)
     links.cut(a.name, c.name)
     write_late(a, 2)
@@ -137,8 +134,54 @@ def test_a_sealed_move_keeps_the_late_writes_of_the_old_home_apart(
         opened.enter_context(c.client(db=2)).eval("return redis.call('flushdb')", 0)
     assert "database 2 is not empty" in configure(b, {"databases.2.home": None, "databases.2.scope": "regional"})
 
-    assert f"deleted {len(replicated)} sealed keys" in discard(c, 2)
+    assert "deleted 2 sealed keys" in discard(c, 2)
     assert (sealed(c, 2), reply_of(a, "LRANGE", "jobs", 0, -1, database=2)) == ([], [b"second", b"third"])
+
+
+@pytest.mark.parametrize("failover", ["manual", pytest.param("automatic", marks=pytest.mark.soak)])
+def test_a_bucket_fails_over_under_its_clients(
+    nodes: list[Node], links: Links, opened: ExitStack, failover: str
+) -> None:
+    a, b, c = nodes
+    prefix, queue = f"{failover}:", f"{failover}:queue"
+
+    def feed(query: str) -> list[Any]:
+        page = http_get(c.http_port, f"/v1/changes?follow=false&prefix={prefix}&{query}")[1]
+        return [*map(json.loads, page.splitlines())]
+
+    def row() -> Any:
+        return next(each for each in json.loads(http_get(c.http_port, "/v1/ownership")[1]) if each["prefix"] == prefix)
+
+    eventually(lambda: not run(a, "home", "move", prefix, "a", f"--failover={failover}", check=False).returncode)
+    reply_of(a, "RPUSH", queue, "first", "second")
+    eventually(lambda: reply_of(b, "LLEN", queue) == reply_of(c, "LLEN", queue) == 2)
+    client = opened.enter_context(c.client(single_connection_client=True))
+    connection, cursor = client.client_id(), feed("snapshot=initial")[-1]["cursor"]
+    links.cut(a.name, b.name)
+    links.cut(a.name, c.name)
+    with a.client() as old:
+        old.pipeline().lpop(queue).rpush(queue, "late").set(f"{prefix}lock", "late").execute()
+        old.set(f"login of {failover}", "kept")
+    if failover == "manual":
+        a.end()
+        move(b, prefix=prefix, region="b", force=True, seal=True)
+    eventually(lambda: home_at(c, prefix) != "a", seconds=60)
+    assert reply_of(c, "RPUSH", queue, "third") == 3
+    assert (row()["fenced"], row()["unreplicated_keys"]) == (["a"], 0)
+
+    links.heal()
+    if failover == "manual":
+        a.launch()
+    eventually(lambda: not row()["fenced"], seconds=60)
+    eventually(lambda: reply_of(a, "LRANGE", queue, 0, -1) == [b"first", b"second", b"third"])
+    assert late(c, 0) == {queue: ["late"], f"{prefix}lock": ["late"]}
+    assert (client.lpop(queue), client.mget(f"{prefix}lock", f"login of {failover}")) == (b"first", [None, b"kept"])
+    assert client.client_id() == connection
+    events = json.dumps(feed(f"cursor={cursor}"))
+    assert ('"third"' in events, '"late"' in events, '"rewind"' in events) == (True, False, False)
+    (line,) = (each.split() for each in run(c, "ownership").stdout.splitlines() if each.startswith(prefix))
+    assert (line[:6], line[-1]) == ([prefix, "homed", home_at(c, prefix), failover, "lww", "1"], "2")
+    assert ("deleted 2 sealed keys" in discard(c, 0), late(c, 0)) == (True, {})
 
 
 def test_strong_reads_at_the_old_home_never_show_the_sealed_keys(nodes: list[Node], links: Links) -> None:
@@ -196,7 +239,7 @@ def test_an_automatic_failover_seals_a_home_that_was_cut_off(nodes: list[Node], 
 
     eventually(lambda: missed() >= 3, seconds=60, what="the late writes count as the RPO")
 
-    # A planned move needs no seal, and stays in the generation.
+    # A planned move needs no seal.
     run(a, "home", "move", "--database", 3, "a")
     assert (reply_of(c, "INCR", "id", database=3), sealed(a, 3)) == (14, ["a"])
 
@@ -224,7 +267,7 @@ def test_a_sealed_database_is_restored_and_changes_its_scope(nodes: list[Node], 
     for node in (b, c):
         seal(node, 5)
         assert reply_of(a, *once, database=5) == 1
-    eventually(lambda: sealed(c, 5) == [], seconds=60, what="generations without late writes are deleted")
+    eventually(lambda: sealed(c, 5) == [], seconds=60, what="seals without late writes are deleted")
     assert reply_of(a, "INCR", "id", database=5) == 4
     run(a, "backup", tmp_path)
     assert reply_of(a, "FLUSHDB", database=5)
@@ -235,22 +278,6 @@ def test_a_sealed_database_is_restored_and_changes_its_scope(nodes: list[Node], 
     assert reply_of(a, "FLUSHDB", database=5)
     eventually(lambda: set_scope(a.http_port, 5, "regional")[0] == 200, seconds=60)
     assert [reply_of(node, "INCR", "id", database=5) for node in nodes] == [1, 1, 1]
-
-
-@pytest.mark.soak
-def test_a_seal_without_a_majority_is_refused_before_the_home_moves(nodes: list[Node]) -> None:
-    a, b, c = nodes
-    filled(nodes, 7)
-    eventually(lambda: run(b, "config", "lead", "b", check=False).returncode == 0, seconds=60)
-    a.end()
-    c.end()
-    eventually(lambda: b"everwrite_configuration_changeable 0" in http_get(b.http_port, "/metrics")[1], seconds=60)
-    refusal = run(b, "home", "move", "--database", 7, "b", "--force", "--seal", check=False).stderr
-    assert ("config lead b --force" in refusal, home_at(b, 7)) == (True, "a")
-    for node in (a, c):
-        node.launch()
-    for node in (a, c):
-        node.wait_ready()
 
 
 @pytest.mark.soak
@@ -272,7 +299,7 @@ def test_a_write_at_global_quorum_survives_the_seal(nodes: list[Node], links: Li
 @pytest.mark.soak
 def test_a_database_becomes_regional_only_after_its_seals_are_discarded(nodes: list[Node], links: Links) -> None:
     a, b, c = nodes
-    replicated = filled(nodes, 8)
+    filled(nodes, 8)
     links.cut(a.name, b.name)
     links.cut(a.name, c.name)
     write_late(a, 8)
@@ -286,12 +313,12 @@ def test_a_database_becomes_regional_only_after_its_seals_are_discarded(nodes: l
     assert configure(b, {"databases.8.home": None}) == ""
     assert reply_of(b, "FLUSHDB", database=8)
     eventually(lambda: "database discard 8` first" in configure(b, {"databases.8.scope": "regional"}), seconds=60)
-    assert f"deleted {len(replicated)} sealed keys" in discard(b, 8)
+    assert "deleted 2 sealed keys" in discard(b, 8)
     eventually(lambda: set_scope(b.http_port, 8, "regional")[0] == 200, seconds=60)
 
 
 @pytest.mark.soak
-def test_a_sharded_region_copies_every_key_while_a_node_bootstraps(tmp_path: Path, opened: ExitStack) -> None:
+def test_a_sharded_region_keeps_every_key_while_a_node_bootstraps(tmp_path: Path, opened: ExitStack) -> None:
     old = Region(tmp_path, 1, "--partitions=16", name="a")
     new = Region(tmp_path, 5, "--partitions=16", "--fill-bytes-per-second=65536", name="b", beside=[old])
     for region in (old, new):
@@ -324,6 +351,59 @@ def test_a_sharded_region_copies_every_key_while_a_node_bootstraps(tmp_path: Pat
 
     eventually(moves, seconds=60)
     assert reply_of(a, "DEL", "absent", database=2) == 0
-    eventually(lambda: json.loads(http_get(a.http_port, "/v1/databases")[1])[0]["generation"], seconds=60)
     copied = reply_of(a, "MGET", *values, database=2)
     assert sum(got == value for got, value in zip(copied, values.values(), strict=True)) == len(values)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("arrival", ["log", "resync"])
+def test_a_region_of_three_repairs_large_keys_through_a_change_of_leader(
+    tmp_path: Path, opened: ExitStack, arrival: str
+) -> None:
+    links = opened.enter_context(running_links())
+    old = Region(tmp_path, 1, "--log-keep-bytes=1048576", "--memtable-bytes=8388608", name="a", links=links)
+    new = Region(tmp_path, 3, name="b", links=links, beside=[old])
+    for region in (old, new):
+        opened.callback(region.end)
+    (a,), everyone = old.nodes, [*old.nodes, *new.nodes]
+    for node in everyone:
+        node.launch()
+    for node in everyone:
+        node.wait_ready()
+    new.wait_leaders()
+    assert configure(a, {"databases.2.home": "a"}) == ""
+    assert reply_of(a, "RPUSH", "jobs", *range(30_000), database=2) == 30_000
+    eventually(lambda: old.quiet() and new.quiet(), seconds=60)
+    for node in new.nodes:
+        links.cut(a.name, node.name)
+    with a.client(db=2) as client, client.pipeline(transaction=False) as pipeline:
+        for number in range(1500):
+            pipeline.lpop("jobs").rpush("jobs", "late").hset(f"job:{number}", "state", "late")
+        pipeline.execute()
+    for _ in range(90 if arrival == "resync" else 0):
+        reply_of(a, "SET", "ballast", bytes(1 << 20))
+    a.end()
+    leader = leader_of(new, "jobs")
+    b = next(node for node in new.nodes if node is not leader)
+    seal(b, 2)
+    assert reply_of(b, "LPOP", "jobs", database=2) == b"0"
+    links.heal()
+    a.launch()
+    eventually(lambda: late(b, 2), seconds=60)
+    leader.launch()
+
+    def is_closed() -> bool:
+        status, rows = http_get(b.http_port, "/v1/ownership")
+        return status == 200 and not any(row["fenced"] for row in json.loads(rows))
+
+    eventually(is_closed, seconds=60)
+    assert (len(listed := late(b, 2)), listed["jobs"]) == (1501, ["late"] * 1500)
+    assert ("full resync" in a.background.output()) == (arrival == "resync")
+
+    def shown(node: Node) -> Any:
+        with node.client(db=2, single_connection_client=True) as client:
+            client.execute_command("EW.CONSISTENCY", "ONE")
+            return client.keys(), client.llen("jobs"), client.lindex("jobs", 0), client.lindex("jobs", -1)
+
+    leader.wait_ready()
+    eventually(lambda: [*map(shown, everyone)] == [([b"jobs"], 29_999, b"1", b"29999")] * 4, seconds=60)

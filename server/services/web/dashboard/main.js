@@ -9,11 +9,12 @@ import { keys } from "./keys.js";
 import { dashboardOf } from "./lab.js";
 import { nodes } from "./nodes.js";
 import { overview } from "./overview.js";
+import { ownership } from "./ownership.js";
 import { workload } from "./workload.js";
 
 const POLL_MS = 1000;
 // A view may have open(parameters), render(state) for new cluster status, and refresh(state) for its own requests.
-const VIEWS = new Map(Object.entries({ overview, nodes, workload, keys, conflicts }));
+const VIEWS = new Map(Object.entries({ overview, nodes, ownership, workload, keys, conflicts }));
 
 // `lab` is undefined until the node has answered, and null outside a lab.
 const state = { cluster: null, lab: undefined, history: new History() };

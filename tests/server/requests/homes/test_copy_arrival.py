@@ -17,7 +17,8 @@ from everwrite.errors import Unavailable
 from everwrite.server.common.settings.global_settings import Settings, changed
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.homes.home_table import HomeTable, Move
+from everwrite.server.requests.homes.home_table import HomeTable
+from everwrite.server.requests.homes.moves import Move
 from everwrite.server.requests.homes.regional_databases import RegionalDatabases
 from everwrite.server.requests.quorum.rpc import Outcome
 from tests.support.stores import exchange, open_store
@@ -31,7 +32,8 @@ class Region:
     def __init__(self, home: str, *, restarted: bool = False) -> None:
         self.source = open_store(9)
         self.source[b"copied"] = b"1"
-        self.sealed = Instance(2, ALL_REGIONS, generation=1, sealed_ms=9).with_copy(self.source.applied)
+        copied = f"{self.source.origin:x}:{self.source.last_timestamp:x}"
+        self.sealed = Instance(2, ALL_REGIONS, generation=1, sealed_ms=9, copied=copied)
         self.settings = changed({}, self.sealed.changes())
         self.nodes: dict[str, Any] = {}
         for name in (*DATA_NODES, "api"):
@@ -41,7 +43,7 @@ class Region:
         store = open_store(len(self.nodes) + 1)
         node: Any = SimpleNamespace(
             store=store, arrivals=Arrivals(store), servers={}, ask=self._ask, key_map=KeyMap(),
-            clients=list, table=HomeTable(store, "b", {database_prefix(2): home}), assign=lambda _moves: None,
+            clients=list, table=HomeTable(store, "b", {database_prefix(2): home}), refresh=bool,
         )  # fmt: skip
         node.subject = RegionalDatabases(
             store, node, node, node, node.arrivals, place=("b", name), regions=lambda _kind: {},

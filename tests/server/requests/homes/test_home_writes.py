@@ -14,8 +14,8 @@ from everwrite.errors import Unavailable, WriteTimeout
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.replication.protocol.request_kinds import SESSION
 from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.homes.home_table import Move
 from everwrite.server.requests.homes.homes import Homes
+from everwrite.server.requests.homes.moves import Move
 from tests.simulation.global_world import World, WorldNode, run_in_virtual_time
 
 KEY = b"orders:1"

@@ -10,7 +10,8 @@ import pytest
 
 from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import Unavailable
-from everwrite.server.requests.homes.home_table import ARRIVING, HERE, HomeTable, Move
+from everwrite.server.requests.homes.home_table import ARRIVING, HERE, HomeTable
+from everwrite.server.requests.homes.moves import Move
 from everwrite.server.tools.cmdline import cli, home
 from tests.server.services.web.test_ring_routes import call
 from tests.support.fake_node import FakeNode

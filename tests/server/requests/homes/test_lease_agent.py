@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix
+from everwrite.crdt.database_keys import database_prefix
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.consistency import Level
 from everwrite.server.common.settings.global_settings import check
-from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.request_kinds import SESSION
 from everwrite.server.requests.homes.database_homes import move_databases
 from everwrite.server.requests.quorum.rpc import Outcome
@@ -73,14 +72,9 @@ def test_a_home_that_loses_its_local_majority_moves_and_the_settings_leave_it_th
         world.kill("a1", "a2")
         await settle(world, 9)
         (move,) = world.nodes["b0"].homes.table.served()
-        assert (world.writers(key), move.former) == ([], "a")
+        assert (world.writers(key), move.fences[0].region) == (["b0"], "a")
         world.start("a1", "a2")
-        sealed = Instance(2, ALL_REGIONS, generation=1, sealed_ms=move.seal_ms)
-        for node in world.nodes.values():
-            node.homes.table.generations = {2: sealed}
         await settle(world, 1)
-        assert world.writers(key) == []
-        key = database_prefix(sealed.id) + b"q"
         assert world.writers(key) == ["b0"]
         await move_databases(homes, settings, {"databases.2.home": "a"})
         await settle(world, 2)

@@ -1,25 +1,26 @@
-"""The parts of a home's seal that need no cluster."""
+"""Fences and generations in the ownership table, without a cluster."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import Any
 
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 
-from everwrite.crdt.database_keys import ALL_REGIONS, RECORD_MARK, database_prefix, instance_id
+from everwrite.crdt.database_keys import ALL_REGIONS, database_prefix, instance_id
 from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.global_settings import changed, check
 from everwrite.server.common.settings.instance_settings import Instance, database_ids, instances_in
 from everwrite.server.control.database_moves.early_states import EarlyStates
-from everwrite.server.control.database_moves.messages import Ahead, Copy
-from everwrite.server.replication.replicator.arrivals import Arrivals
-from everwrite.server.requests.homes.home_table import HomeTable, Move
+from everwrite.server.control.database_moves.messages import States
+from everwrite.server.requests.homes.home_table import HomeTable, Layout
+from everwrite.server.requests.homes.moves import Fence, Move, begin, complete
 from everwrite.server.requests.quorum.rpc import Outcome
 from tests.server.requests.homes.world import World, play
-from tests.support.stores import exchange, open_store
+from tests.support.stores import open_store
 
 PREFIX = database_prefix(2)
 
@@ -28,38 +29,35 @@ def key_in(generation: int, name: bytes = b"q") -> bytes:
     return database_prefix(instance_id(2, ALL_REGIONS, generation)) + name
 
 
+def lay_out(table: HomeTable, *instances: Instance) -> None:
+    table.lay_out(Layout({each: [database_prefix(each.id)] for each in instances}))
+    table.refresh()
+
+
 def test_a_sealed_database_survives_the_settings() -> None:
-    positions = {2**64 - 1: 2**63 + 1, 7: 9}
-    instance = Instance(2, ALL_REGIONS, generation=3, sealed_ms=1_800_000_000_001, previous=1).with_copy(positions)
+    copied = "7:9 ffffffffffffffff:8000000000000001"
+    instance = Instance(2, ALL_REGIONS, generation=3, sealed_ms=1_800_000_000_001, previous=1, copied=copied)
     settings = changed({}, instance.changes())
     check(settings, {}, regions=["a"], resolvers=[])
-    assert (instances_in(settings), instance.copy_positions) == ([instance], positions)
+    assert (instances_in(settings), instance.copy_positions) == ([instance], {2**64 - 1: 2**63 + 1, 7: 9})
     assert database_ids(settings, "a")[1:4] == [1, 2 + (3 << 24), 3]
 
 
-def test_only_the_selected_and_the_opened_generation_can_be_written() -> None:
-    def writable() -> list[int]:
-        table.refresh()
-        return [generation for generation in range(5) if table.home_of(key_in(generation)) is None]
-
+def test_a_move_of_release_0_3_waits_for_its_generation() -> None:
     table = HomeTable(open_store(1), "b", {b"jobs:": "c"})
-    table.take(Move(PREFIX, 7 << 16, 1, "a", {}))
-    table.take(move := table.with_seal(Move(PREFIX, 9 << 16, 1, "b", {})))
-    table.generations = {2: Instance(2, ALL_REGIONS, moving=True, opened=instance_id(2, ALL_REGIONS, 1))}
-    assert (writable(), move.seal_ms, move.former) == ([1], 9, "a")
-    assert "still copying the database" in table.obstacle([key_in(0)])
-    table.generations, table.copying = {2: Instance(2, ALL_REGIONS, generation=0, sealed_ms=9)}, {2}
-    assert writable() == []
-    table.generations, table.copying = {2: Instance(2, ALL_REGIONS, generation=1, sealed_ms=9)}, set()
-    assert (writable(), table.home_of(key_in(1, b"jobs:1"))) == ([1], None)
+    table.take(Move(PREFIX, 9 << 16, 1, "b", {}, seal_ms=9, former="a"))
+    table.take(table.complete(table.begin(PREFIX, "b", 0, fenced=False), {}))
+    assert table.home_of(key_in(0)) == "b"
+    lay_out(table, Instance(2, ALL_REGIONS, generation=1, sealed_ms=9))
+    assert table.home_of_all([key_in(1), key_in(1, b"jobs:1")]) is None
     table.take(Move(PREFIX, 10 << 16, 1, None, {}))
-    assert (writable(), table.home_of(key_in(1, b"jobs:1"))) == ([1], "c")
+    assert (table.home_of(key_in(1)), table.home_of(key_in(1, b"jobs:1"))) == (None, "c")
 
 
 def test_a_later_generation_is_written_only_under_the_lease() -> None:
     now = 0.0
     table = HomeTable(open_store(1), "b", {}, lambda: now)
-    table.generations = {2: Instance(2, ALL_REGIONS, generation=1, sealed_ms=9)}
+    lay_out(table, Instance(2, ALL_REGIONS, generation=1, sealed_ms=9))
     table.leases[PREFIX] = (move := Move(PREFIX, 9 << 16, 1, "b", {}, voters=("a", "b", "c"), seal_ms=9)).order, 4.5
     table.take(move)
     assert table.home_of(key_in(1)) is None
@@ -68,65 +66,89 @@ def test_a_later_generation_is_written_only_under_the_lease() -> None:
     assert "has no lease" in table.obstacle([key_in(1)])
 
 
-def test_later_moves_inherit_an_unfinished_seal_unless_they_are_forced() -> None:
-    async def main(world: World) -> None:
-        homes = world.nodes["b0"].homes
-        with pytest.raises(ConfigError, match="from one home to another"):
-            await homes.move(PREFIX, "b", force=True, seal=True)
-        await homes.move(PREFIX, "a")
-        await homes.move(PREFIX, "b", force=True, seal=True)
-        await homes.move(PREFIX, "c")
-        world.replicate()
-        await trio.sleep(1.1)
-        assert (world.writers(key_in(0)), homes.table.newest(PREFIX).former) == ([], "a")
-        with pytest.raises(Unavailable, match="is being copied"):
-            await homes.move(PREFIX, "")
-        await homes.move(PREFIX, "c", force=True)
-        world.replicate()
-        await trio.sleep(1.1)
-        assert world.writers(key_in(0)) == ["c0"]
-
-    play("a0 b0 c0", main)
+def test_an_instance_moves_with_all_its_stored_prefixes() -> None:
+    table, instance = HomeTable(open_store(1), "b", {}), Instance(0, "a")
+    keys = [instance.move_prefix + b"q", b"kept:q", b"global"]
+    table.lay_out(Layout({instance: [instance.move_prefix, b"kept:"]}))
+    table.take(move := table.complete(table.begin(instance.move_prefix, "c", 1, fenced=True), {}))
+    assert ([*map(table.home_of, keys)], move.fences, table.moves()) == (["c", "c", None], (Fence("a", 1, {}),), [])
+    table.take(move := table.complete(table.begin(instance.move_prefix, "a", 2, fenced=False), {}))
+    assert ([*map(table.home_of, keys)], move.fences) == (["a", "a", None], ())
+    table.take(Move(b"", 3, 1, "b", {}, drained="a"))
+    assert table.writer_of(move) == "b"
 
 
-def test_a_forced_move_keeps_a_seal_that_has_finished_elsewhere() -> None:
-    async def main(world: World) -> None:
-        homes = world.nodes["c0"].homes
-        await homes.move(PREFIX, "a")
-        await homes.move(PREFIX, "b", force=True, seal=True)
-        seal_ms = homes.table.newest(PREFIX).seal_ms
-
-        async def update_configuration(_at_once: bool) -> None:
-            homes.table.generations = {2: Instance(2, ALL_REGIONS, generation=1, sealed_ms=seal_ms)}
-
-        homes.check_sealing = update_configuration
-        await homes.move(PREFIX, "a", force=True)
-        world.replicate()
-        await trio.sleep(1.1)
-        # The new home has not heard of the new generation.
-        assert (world.writers(key_in(0)), homes.table.newest(PREFIX).seal_ms) == ([], seal_ms)
-
-    play("a0 b0 c0", main)
+def test_an_instance_is_written_only_under_the_move_that_the_configuration_names() -> None:
+    table, held = HomeTable(open_store(1), "b", {}), Instance(1, "a", holder="b", alias=9, sealed_ms=5)
+    lay_out(table, held)
+    homes = [table.home_of(held.move_prefix)]
+    for began_ms in (4, 5, 6):
+        table.take(Move(held.move_prefix, began_ms << 16, 1, "b", {}))
+        homes.append(table.home_of(held.move_prefix))
+    assert homes == ["b", "b", None, "b"]
 
 
-def test_a_copy_gets_the_states_that_a_witness_has_ahead_of_the_log() -> None:
-    lost, home, witness = (open_store(number) for number in (1, 2, 3))
-    lost[key_in(0, b"balance")] = b"0"
-    exchange(lost, home, witness)
-    keys = [key_in(0, b"balance"), key_in(0, b"new"), database_prefix(3) + b"other"]
-    keys += [RECORD_MARK + bytes(14) + key for key in keys[1:]]
-    for key in keys:
-        lost[key] = b"100"
-    witness.join_states(lost.answer(witness.question(keys)))
+def test_a_seal_after_an_interrupted_move_fences_the_last_writer() -> None:
+    table = HomeTable(open_store(1), "b", {b"x": "a"})
+    table.take(table.begin(b"x", "c", 1, fenced=False))
+    assert table.begin(b"x", "b", 2, fenced=True).fences == (Fence("a", 2),)
 
-    async def call(_node: str, _kind: int, payload: bytes, _seconds: float) -> Outcome:
+
+@pytest.mark.parametrize(("links", "complete"), [([], True), (["c0"], False), (["c0"], True)])
+def test_an_elected_home_adopts_the_states_of_a_majority(links: list[str], complete: bool) -> None:
+    async def call(node: str, *_: object) -> Outcome:
         return Outcome(
-            msgspec.msgpack.encode(await early_at(witness).answer(msgspec.msgpack.decode(payload, type=Ahead)))
+            msgspec.msgpack.encode(States([(b"x", node.encode()), (b"y", b"")], {}, complete or node == "b0"))
         )
 
-    def early_at(store: Any) -> EarlyStates:
-        coordination: Any = SimpleNamespace(partition_of=lambda _key: 0, living_neighbours=list)
-        return EarlyStates(store, coordination, Arrivals(store), call, region="b", regions=lambda: {"c": ["c/0"]})
+    store = open_store(1)
+    node = SimpleNamespace(node="b0", table=HomeTable(store, "b", {}))
+    node.table.take(move := Move(b"x", 1, 1, "b", {}, voters=("a", "b", "c"), fences=(Fence("a", 1, {}),)))
+    early = EarlyStates(store, node, node, call, region="b", regions=lambda: {"a": [], "c": links}, data_nodes=list)
+    with nullcontext() if links and complete else pytest.raises(Unavailable, match="no majority"):
+        assert trio.run(early.fetch, move) == {b"b0", b"c0"}
 
-    trio.run(early_at(home).fetch, Copy(2, 0, dict(witness.applied), False, frozenset([0]), ("c",)))
-    assert [home.get(key) for key in keys] == [b"100", b"100", None, b"100", None]
+
+def test_a_cut_stops_at_the_fences_that_it_inherits() -> None:
+    a, b, regions = 1 << 16, 2 << 16, {1: "a", 2: "b"}
+    first = complete(begin(Move(b"x", 0, 0, "a", {}), "b", 10, 2, (), "a", fenced=True), {a: 5, b: 1}, regions)
+    # The fenced region claims the keys, and loses the election.
+    claim = begin(first, "a", 20, 1, first.fences, "b", fenced=True)
+    second = complete(begin(claim, "c", 30, 3, claim.fences, "a", fenced=True), {a: 9, b: 7}, regions)
+    assert (second.cut, second.fences) == ({a: 5, b: 7}, (Fence("a", 10, {a: 5, b: 1}), Fence("b", 20, {a: 5, b: 7})))
+    assert complete(claim, {a: 9, b: 7}, regions).fences == (Fence("b", 20, {a: 9, b: 7}),)
+
+
+def test_fences_survive_a_relay_of_release_0_3() -> None:
+    table, move = HomeTable(open_store(1), "b", {}), Move(b"x", 1, 1, "b", {}, fences=(Fence("a", 1, {}),))
+    table.learn([replace(move, fences=()), move, replace(move, fences=())])
+    assert table.newest(b"x") == move
+
+
+def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
+    async def main(world: World) -> None:
+        homes = world.nodes["b0"].homes
+        for node in world.nodes.values():
+            node.adopts = False
+
+        async def writers() -> list[str]:
+            world.replicate()
+            await trio.sleep(1.1)
+            return world.writers()
+
+        with pytest.raises(ConfigError, match="from one home to another"):
+            await homes.move(PREFIX, "b", force=True, seal=True)
+        await homes.move(b"jobs:", "b", force=True, seal=True)
+        await homes.move(b"jobs:", "c")
+        (fence,) = (move := homes.table.newest(b"jobs:")).fences
+        assert (await writers(), fence.region) == ([], "a")
+        homes.table.mark(move, fence, "adopted", {})
+        assert await writers() == ["c0"]
+        for region in ("a", ""):
+            with pytest.raises(Unavailable, match="late writes of a may still arrive"):
+                await homes.move(b"jobs:", region)
+        homes.table.mark(move, fence, "closed", {})
+        await homes.move(b"jobs:", "a")
+        assert (await writers(), homes.table.newest(b"jobs:").fences) == (["a0"], ())
+
+    play("a0 b0 c0", main)

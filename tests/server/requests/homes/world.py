@@ -27,7 +27,7 @@ class Node:
     """One run of the node `name`, whose first letter is its region. `jobs:` is configured with the home `a`."""
 
     def __init__(self, world: World, name: str) -> None:
-        self.scope = trio.CancelScope()
+        self.scope, self.adopts = trio.CancelScope(), True
         self.servers: dict[int, Server] = {}
         store, region = world.stores[name], name[0]
         remote: Any = SimpleNamespace(servers=self.servers, ask=partial(world.ask, name))
@@ -59,6 +59,13 @@ class Node:
                 nursery.start_soon(self.homes.run)
                 nursery.start_soon(self.sync.run)
                 nursery.start_soon(self.leases.run)
+                # These stores have no keys to adopt.
+                while True:
+                    await trio.sleep(0.1)
+                    for move in self.homes.table.served() if self.adopts else ():
+                        for fence in move.fences if self.homes.table.lacks_seal(move) else ():
+                            self.homes.table.mark(move, fence, "adopted", {})
+                            self.homes.refresh()
 
 
 class World:

@@ -171,3 +171,5 @@ def test_the_dashboard_shows_the_workload_as_text(server):
         assert page.evaluate("document.documentElement.scrollWidth") <= 360
         page.locator("#big-keys a").first.click()
         expect(page.locator("#key-detail")).to_contain_text("xxxx")
+        page.get_by_role("link", name="Ownership").click()
+        expect(page.locator("#owners tbody tr").first).to_contain_text("database 0globalall regions")

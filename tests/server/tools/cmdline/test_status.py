@@ -115,3 +115,8 @@ def test_vital_signs_are_checked_unless_ignored(run, check, vitals, problem):
     assert code == bool(problem)
     assert (problem or "no problems") in out.splitlines()[-1]
     assert run([found], "--wait=0", "--strict", f"--ignore={check}")[0] == 0
+
+
+def test_a_plain_wait_fails_for_a_home_that_cannot_fail_over(run):
+    found = cluster(replace(WELL, failover_problems=["the home of jobs: cannot fail over"]))
+    assert [run([found], "--wait=0", *more)[0] for more in ([], ["--ignore=failover"])] == [1, 0]

@@ -1,0 +1,9 @@
+from collections.abc import Mapping
+
+from everwrite.replica.store import Store
+
+OVERRIDDEN_ELEMENTS_MAX: int
+
+def key_positions(store: Store, key: bytes) -> tuple[dict[int, int], dict[int, int]]: ...
+def override(store: Store, key: bytes, positions: dict[int, int], source: Store) -> None: ...
+def replay(scratch: Store, body: bytes, positions: Mapping[int, int] | None = None) -> None: ...

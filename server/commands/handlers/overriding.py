@@ -1,0 +1,124 @@
+"""EW.OVERRIDE: the new owner of a key cancels the late writes of a former one, and keeps them in a *late record*.
+
+The record is a hidden hash in the key's partition. Its fields are the late changes and states, named by their dots, and
+the owner's state and context from before the first override.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from everwrite.api.database import Database, open_database
+from everwrite.bindings import contents
+from everwrite.bindings.late_writes import written_after
+from everwrite.bindings.overrides import key_positions, override, replay
+from everwrite.crdt.clock import covers, merge
+from everwrite.crdt.content import KeyContent
+from everwrite.crdt.database_keys import LATE_MARK
+from everwrite.crdt.need import LateWrite
+from everwrite.errors import ClockDriftError, ReadOnlyError
+from everwrite.fs.memory_files import MemoryFiles
+from everwrite.server.commands.resp.arguments import SYNTAX, CommandError
+
+if TYPE_CHECKING:
+    from everwrite.replica.store import Store
+    from everwrite.server.commands.handlers.store_calls import StoreCall
+
+__all__ = ["Override", "late_values", "override_key", "run_override", "scratch_store"]
+
+KEPT_BYTES_MAX: Final = 32 << 20
+_BASE: Final = b"base"
+_CONTEXT: Final = b"context"
+_USER_SPACE: Final = b"\2"
+
+
+class Override(msgspec.Struct, array_like=True, frozen=True):
+    """Late `writes` of one key, beyond the fence's `cut`. Without the name of a `record`, they are not kept.
+
+    `ends`: how far the logs of their origins are known to reach. `adopts`: they are states, and take effect.
+    """
+
+    writes: list[LateWrite]
+    cut: dict[int, int]
+    record: bytes = b""
+    ends: dict[int, int] = {}
+    adopts: bool = False
+
+
+def run_override(call: StoreCall) -> object:
+    """EW.OVERRIDE key payload [ADOPT]. The reply is 1, or 0 if this store has merged the writes before."""
+    try:
+        asked = msgspec.msgpack.decode(call.args[2], type=Override)
+    except msgspec.DecodeError as error:
+        raise CommandError(f"ERR EW.OVERRIDE: the payload is malformed: {error}") from None
+    if call.args[3:] != [b"ADOPT"] * asked.adopts:
+        raise CommandError(SYNTAX)
+    keys = {write.key for write in asked.writes}
+    if len(keys) != 1 or not min(keys).endswith(call.args[1]) or not (asked.record or LATE_MARK).startswith(LATE_MARK):
+        raise CommandError("ERR EW.OVERRIDE: the payload is about another key")
+    if not all(0 < each < 1 << 64 for write in asked.writes for each in (write.origin, write.timestamp)):
+        raise CommandError("ERR EW.OVERRIDE: the payload has a write without a valid dot")
+    if not covers(call.store.applied_dict(), asked.cut):
+        raise CommandError("TRYAGAIN this node lacks writes from before the fence")
+    try:
+        return int(override_key(call.store, min(keys), asked))
+    except (ClockDriftError, ReadOnlyError) as error:
+        call.abort()
+        raise CommandError(f"TRYAGAIN {error}") from None
+
+
+def override_key(store: Store, key: bytes, asked: Override) -> bool:
+    """Carry out an `Override`. Idempotent. False: the key has merged the writes before."""
+    late = merge({}, *({write.origin: write.timestamp} for write in asked.writes))
+    context, seen = key_positions(store, key)
+    fields = {} if asked.adopts else {_field_of(write): write.body for write in asked.writes}
+    if not covers(seen, late):
+        if covers(context, late) and not asked.adopts:
+            return False
+        base = store.key_state(_USER_SPACE + key)
+        if asked.adopts:
+            with scratch_store(store) as scratch:
+                for state in (base, *(write.body for write in asked.writes)):
+                    replay(scratch, state)
+                override(store, key, late, scratch)
+                base, context = scratch.key_state(_USER_SPACE + key), merge(context, late)
+        else:
+            # A key with late writes in many batches is rewritten twice, not once for each.
+            again = [origin for origin in late if seen.get(origin, 0) > asked.cut.get(origin, 0)]
+            override(store, key, merge(late, {origin: asked.ends.get(origin, 0) for origin in again}), store)
+        fields |= {_BASE: base, _CONTEXT: msgspec.msgpack.encode(context)}
+    kept = tuple((name, value) for name, value in fields.items() if 0 < len(value) <= KEPT_BYTES_MAX)
+    if asked.record and kept:
+        contents.add_content(store, asked.record, KeyContent("map", kept))
+    return True
+
+
+def late_values(
+    key: bytes, fields: dict[bytes, bytes], cut: Mapping[int, int], scratch: Store
+) -> tuple[str, tuple[tuple[bytes, bytes], ...]]:
+    """A key's kind and `written_after` in the former owner's history, from the `fields` of its record.
+
+    `scratch` must lack the key.
+    """
+    base, context = fields.pop(_BASE, None), fields.pop(_CONTEXT, None)
+    dots = {name: {int.from_bytes(name[8:16]): int.from_bytes(name[:8])} for name in sorted(fields)}
+    history = merge(cut, *dots.values())
+    if base is not None:
+        replay(scratch, base, history)
+    for name, dot in dots.items():
+        if not covers(key_positions(scratch, key)[0], dot):
+            replay(scratch, fields[name], history)
+    owned = merge(cut, msgspec.msgpack.decode(context, type=dict[int, int]) if context else {})
+    return contents.read_content(scratch, key).kind, written_after(scratch, key, owned)
+
+
+def scratch_store(like: Store) -> Database:
+    """An empty store in memory, at the time of another."""
+    return open_database("/scratch", "os", files=MemoryFiles(), background=False, now_ms=like.wall_ms())
+
+
+def _field_of(write: LateWrite) -> bytes:
+    return write.timestamp.to_bytes(8) + write.origin.to_bytes(8) + bytes([write.is_state])

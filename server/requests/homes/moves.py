@@ -1,0 +1,124 @@
+"""The steps of a move of ownership. Sans-I/O; docs/internals/protocols/moves.md has the protocol.
+
+A planned move, an election, a takeover and a hand-back all `begin` a move, collect positions from the nodes that have
+stopped writing, and `complete` it. They differ in who has to answer.
+
+Invariants:
+- Nobody writes under a move without a cut, and the new owner only once it has applied the cut.
+- A fence is inherited until it is closed, or until its region is the owner again.
+- A cut never includes a write beyond a fence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from everwrite.crdt.database_keys import (
+    DATABASES,
+    database_number,
+    database_of,
+    database_prefix,
+    instance_id,
+    is_regional_id,
+    without_generation,
+)
+
+__all__ = ["Fence", "Move", "Order", "begin", "complete", "database_with", "is_of_instance", "name_of"]
+
+Order = tuple[int, int, bool]
+
+
+class Fence(msgspec.Struct, array_like=True, frozen=True):
+    """The move `epoch` has deposed `region` without its help, so its writes beyond `cut` are late."""
+
+    region: str
+    epoch: int
+    cut: dict[int, int] | None = None
+
+
+class Move(msgspec.Struct, array_like=True, frozen=True):
+    """The owner of the keys that begin with `prefix` is `region`, once it has applied `cut`.
+
+    An empty region: they have none; None: that of the next shorter prefix. `by`: the store that began the move, to
+    break ties. `drained`: a region; then the move is about all writes of its clients, the prefix is empty, and the
+    region None ends the drain. `voters`: the regions that grant its leases, if it is automatic. `acknowledged`: every
+    node has stopped writing under earlier moves. `seal_ms`: when release 0.3 last deposed the database's home `former`.
+    `last_writer`: the region that wrote under the last complete move before it.
+    """
+
+    prefix: bytes
+    epoch: int
+    by: int
+    region: str | None
+    cut: dict[int, int] | None = None
+    drained: str = ""
+    voters: tuple[str, ...] = ()
+    acknowledged: bool = False
+    seal_ms: int = 0
+    former: str = ""
+    fences: tuple[Fence, ...] = ()
+    last_writer: str = ""
+
+    @property
+    def order(self) -> Order:
+        """The highest one counts."""
+        return self.epoch, self.by, self.cut is not None
+
+    @property
+    def is_at_own_region(self) -> bool:
+        """Whether it gives a regional instance to the region that it belongs to."""
+        if not (self.region and is_of_instance(self.prefix)):
+            return False
+        database = database_of(self.prefix)
+        return instance_id(database_number(database), self.region) == without_generation(database)
+
+
+def begin(
+    before: Move, region: str | None, timestamp: int, by: int, fences: Collection[Fence], writer: str, *, fenced: bool
+) -> Move:
+    """The unfinished move that follows `before`, whose open `fences` it inherits.
+
+    `writer`: the region that writes under `before`. `fenced`: keep the late writes of the last writer apart.
+    """
+    epoch, last = max(timestamp, before.epoch + 1), writer if before.cut is not None else before.last_writer
+    if fenced and last and all(fence.region != last for fence in fences):
+        fences = [*fences, Fence(last, epoch)]
+    move = Move(before.prefix, epoch, by, region, fences=tuple(fences), last_writer=last)
+    return replace(move, seal_ms=before.seal_ms, former=before.former)
+
+
+def complete(move: Move, applied: Mapping[int, int], regions: Mapping[int, str]) -> Move:
+    """The move with a cut, from what the answering nodes have `applied`. `regions`: the region of each store id."""
+    kept = [fence for fence in move.fences if move.region and fence.region != move.region]
+    limits = {fence.region: fence.cut for fence in kept if fence.cut is not None}
+    cut = _within(applied, {o: limits.get(regions.get(o >> 16, ""), applied).get(o, 0) for o in applied})
+    # An earlier owner may never have reached its own cut.
+    fences = tuple(replace(each, cut=cut if each.cut is None else _within(each.cut, cut)) for each in kept)
+    return replace(move, cut=cut, fences=fences)
+
+
+def _within(vector: Mapping[int, int], limit: Mapping[int, int]) -> dict[int, int]:
+    return {origin: min(at, limit[origin]) for origin, at in vector.items() if limit.get(origin)}
+
+
+def database_with(prefix: bytes) -> int | None:
+    """The number of the global database whose moves have this prefix, if there is one."""
+    number = database_of(prefix)
+    return number if 0 < number < DATABASES and prefix == database_prefix(number) else None
+
+
+def is_of_instance(prefix: bytes) -> bool:
+    """Whether this is the prefix of a regional instance."""
+    database = database_of(prefix)
+    return is_regional_id(database) and prefix == database_prefix(database)
+
+
+def name_of(prefix: bytes) -> str:
+    """A prefix as messages name it: its text, or its database."""
+    number = database_number(database_of(prefix))
+    if is_of_instance(prefix):
+        return f"an instance of database {number}"
+    return f"database {number}" if database_with(prefix) else prefix.decode(errors="backslashreplace")

@@ -1,0 +1,40 @@
+// The ownership table: who writes each database and bucket.
+
+import { request } from "./api.js";
+import { byId, failure, h, pill, render, table } from "./dom.js";
+import { DASH, count, size } from "./format.js";
+
+// The node scans keys for each response.
+const REFRESH_MS = 10_000;
+
+let requestedAt = -Infinity;
+
+function cells(row) {
+  const more = row.complete ? "" : "+";
+  return [
+    [row.prefix ? h("code", { class: "wrap" }, row.prefix) : `database ${row.database}`, row.region && h("small", {}, `of ${row.region}`)],
+    row.scope,
+    [row.owner ?? "all regions", row.moving && pill("warn", "moving")],
+    row.failover ?? DASH,
+    row.policy,
+    count(row.keys) + more,
+    size(row.bytes) + more,
+    [size(row.limit_bytes), row.eviction && h("small", {}, row.eviction)],
+    [count(row.unreplicated_keys), row.fenced.length > 0 && h("small", {}, `awaiting ${row.fenced.join(", ")}`)],
+  ];
+}
+
+async function refresh() {
+  if (performance.now() < requestedAt + REFRESH_MS) return;
+  requestedAt = performance.now();
+  const headings = ["Name", "Scope", "Owner", "Failover", "Policy", ">Keys", ">Size", ">Limit", ">Unreplicated keys"];
+  const content = await request("v1/ownership").then((rows) => !rows.running && table(headings, rows.map(cells)), failure);
+  if (content) render(byId("owners"), content);
+}
+
+export const ownership = {
+  open() {
+    requestedAt = -Infinity;
+  },
+  refresh,
+};
