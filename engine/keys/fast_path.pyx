@@ -100,9 +100,7 @@ cdef int _find_plain(
     """Fill in what stands there. 1; WOULD_BLOCK: it isn't plain, that origin's, in memory, and to be written."""
     cdef Slice stored
     cdef int found
-    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY:
-        return Status.WOULD_BLOCK
-    if keys.delete_wins(key) or keys.evictions_win(key):
+    if keys.errors.failed or keys.errors.refused or key.size > SHORT_KEY or keys.delete_wins(key):
         return Status.WOULD_BLOCK
     room[0] = <uint8_t>SPACE_USER
     memcpy(&room[1], key.data, key.size)
@@ -158,6 +156,9 @@ cdef int set_quick(Keyspace keys, Slice key, uint64_t key_hash, Slice value) noe
     cdef Plain plain
     cdef int status = Status.WOULD_BLOCK
     cdef size_t i
+    # What may be a number needs a stamp. Other values may survive an eviction.
+    if keys.evictions_win(key) and value.size and c'+' <= value.data[0] <= c'9':
+        return Status.WOULD_BLOCK
     if value.size <= SHORT_VALUE and not keys.keeps_siblings(key):
         # It arrives while the key is looked for.
         for i in range(0, min(value.size, <size_t>AWAITED), 64):
@@ -210,6 +211,8 @@ cdef int increment_quick(Keyspace keys, Slice key, int64_t amount, int64_t* resu
     cdef size_t part_size = COUNTER_PART
     cdef Plain plain
     cdef Dot dot
+    if keys.evictions_win(key):
+        return Status.WOULD_BLOCK
     if _find_plain(keys, &plain, room, key, 0, keys.own_origin) != 1 or plain.form not in (PLAIN_COUNTER, 0):
         return Status.WOULD_BLOCK
     if (amount > 0 and plain.total > INT64_MAX - amount) or (amount < 0 and plain.total < INT64_MIN - amount):

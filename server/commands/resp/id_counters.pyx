@@ -10,6 +10,7 @@ cdef enum:
     ID_STREAK = 3
     ID_USED_WITHIN = 2000 << 16     # two seconds, as a difference of timestamps
     ID_NAME_BYTES_MAX = 128
+    ID_ANY_STEM = 1
 
 
 cdef inline bint _is_name_letter(uint8_t byte) noexcept nogil:
@@ -20,8 +21,8 @@ cdef bint _is_sequence_word(Slice word) noexcept nogil:
     return is_word(word, b"IDS") or is_word(word, b"SEQ") or is_word(word, b"SEQUENCE") or is_word(word, b"NEXTID")
 
 
-cdef bint _names_ids(Slice name) noexcept nogil:
-    """By its first or last word, as `seq:order`, `next_user_id` and `nextOrderId` do."""
+cdef int _streak_by_name(Slice name) noexcept nogil:
+    """A full one for `seq:order`, `user_id` and `nextOrderId`. `order:id` needs one use: `id` is also a country."""
     cdef size_t end = 0, start = name.size
     cdef Slice last
     while end < name.size and _is_name_letter(name.data[end]):
@@ -30,10 +31,12 @@ cdef bint _names_ids(Slice name) noexcept nogil:
         start -= 1
     last = slice_of(name.data + start, name.size - start)
     if last.size > 6 and is_word(slice_of(last.data, 4), b"NEXT"):
-        last = slice_of(last.data + last.size - 2, 2)
-    elif start and c'0' <= name.data[start - 1] <= c'9':
+        return ID_STREAK * is_word(slice_of(last.data + last.size - 2, 2), b"ID")
+    if start and c'0' <= name.data[start - 1] <= c'9':
         last.size = 0   # the end of a random token
-    return is_word(last, b"ID") or _is_sequence_word(last) or _is_sequence_word(slice_of(name.data, end))
+    if _is_sequence_word(last) or _is_sequence_word(slice_of(name.data, end)):
+        return ID_STREAK
+    return ID_STREAK - (start == 0 or name.data[start - 1] != c'_') if is_word(last, b"ID") else 0
 
 
 cdef bint note_increment(
@@ -41,7 +44,7 @@ cdef bint note_increment(
 ) noexcept nogil:
     cdef IdCounter* counter = &counters.by_cell[cell % ID_COUNTERS]
     if counter.cell != cell:
-        counter[0] = IdCounter(cell, 0, 0, 0, 0, ID_STREAK * _names_ids(name))
+        counter[0] = IdCounter(cell, 0, 0, 0, ID_ANY_STEM, _streak_by_name(name))
     elif counter.streak < ID_STREAK and (counter.used != counter.result or result <= counter.result):
         counter.streak = 0
     if counter.streak < ID_STREAK:
@@ -68,7 +71,7 @@ cdef const IdCounter* note_written_name(IdCounters* counters, Slice key, uint64_
             continue
         if timestamp <= counter.timestamp + ID_USED_WITHIN:
             stem = hash64(slice_of(key.data, start), 0)
-            counter.streak = counter.streak + 1 if stem == counter.stem else 1
+            counter.streak = counter.streak + 1 if counter.stem == stem or counter.stem == ID_ANY_STEM else 1
             counter.used, counter.stem = number, stem
             return counter if counter.streak >= ID_STREAK else NULL
     return NULL

@@ -26,6 +26,7 @@ from everwrite.server.common.settings.global_settings import (
     regional_prefixes,
     shared_prefixes_in,
 )
+from everwrite.server.common.settings.presets.catalog import catalog
 from everwrite.server.common.util.cadence import next_beat
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ ACTIVE_SECONDS: Final = 900.0
 # While so many groups are active, further prefixes are counted under the empty one.
 PREFIXES_MAX: Final = 32
 # Only the leading word, because anyone who may read metrics sees it, and the rest of a key may be a secret.
-_PREFIX: Final = re.compile(rb"(?::[0-9]:)?[A-Za-z_{}-]{0,24}[:./]?")
+_PREFIX: Final = re.compile(rb"(?::[0-9]:)?(?:[A-Za-z_{}-]{0,24}[:./]|_?[A-Za-z{}]{0,24}[_-]?)")
 # By kind: what the regions do, and what to know about the fix.
 _RACES: Final = {
     "pop": ("pop the same elements of", "A scheduler's keys need the home: in a regional scope it runs in each region"),
@@ -83,7 +84,13 @@ class Sharing(NamedTuple):
         if self.kind == "pop" and self.database:
             return f"empty it and {configure}, or {home}"
         if self.kind == "pop":
-            return f"run `everwrite config set {self.setting} buckets.{prefix}.keeper=REGION`, or {home}"
+            regional = f"run `everwrite config set {self.setting} buckets.{prefix}.keeper=REGION`"
+            presets = "".join(
+                f"for {preset.library} run `everwrite preset apply {name} --keeper REGION`; otherwise "
+                for name, preset in catalog().items()
+                if prefix.startswith(preset.prefixes)
+            )
+            return f"{presets}{regional}, or {home}, and do the same for all other prefixes of that queue"
         if self.kind == "revive":
             return configure
         return f"{home}, or {configure}" if self.database else home

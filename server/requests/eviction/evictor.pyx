@@ -113,7 +113,7 @@ cdef class Evictor(MemoryLimits):
             pool = usage.pools[i if i in own else SHARED_POOL]
             regrouped |= pool != usage.by_number[i]
             usage.by_number[i] = pool
-            evicting |= (pool != NULL and pool.ranking != Ranking.RANK_NONE) << i
+            evicting |= (pool != NULL and pool.limit != 0 and pool.ranking != Ranking.RANK_NONE) << i
         self.store.keyspace.evicting_databases = evicting
         self.active = bool(limits)
         self.call.memory = <void*>self if self.active else NULL
@@ -399,7 +399,7 @@ cdef class Evictor(MemoryLimits):
         cdef int64_t manual_ms = self.store.clock.manual_ms
         cdef KeySlot* slot
         cdef Slice key
-        cdef int status
+        cdef int status, evicting = self.store.keyspace.evicting_databases
         if (leased and not self.leaders.may_run()) or (<GuardedClock>self.store.clock).refuses_writes:
             return False
         if _is_outdated(self.usage, self.levels):
@@ -415,7 +415,11 @@ cdef class Evictor(MemoryLimits):
         if leased:
             # An ordered write, as in `Executor._call`.
             self.store.clock.manual_ms, self.store.clock.ordering = self.leaders.wall_ms, True
+        if self.levels.home_count and self.levels.homes.level(key):
+            # Only a later home writes concurrently, and this eviction must not win over that.
+            self.store.keyspace.evicting_databases = 0
         status = op_evict(self.store.keyspace, key)
+        self.store.keyspace.evicting_databases = evicting
         if leased:
             self.store.clock.manual_ms, self.store.clock.ordering = manual_ms, False
         if status >= 0 and not self.catch_up():

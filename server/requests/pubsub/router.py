@@ -292,7 +292,10 @@ class Router:
         self._emit(inlet.session, inlet.session.encode(message))
 
     def _take_subscriptions(self, outlet: _Outlet, message: Subscriptions) -> None:
-        if outlet.region != self._name:
+        if outlet.region != self._name and not outlet.remote_use:
+            # An earlier release does not report every change, and clients wait for as many answers as are counted.
+            self._set_far_counts(outlet.interest, [(kind, name, min(count, 1)) for kind, name, count in message.counts])
+        elif outlet.region != self._name:
             self._set_far_counts(outlet.interest, message.counts)
         else:
             for kind, name, count in message.counts:

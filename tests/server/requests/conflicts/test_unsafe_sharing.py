@@ -54,3 +54,14 @@ async def test_groups_that_have_ended_make_room(monkeypatch, mock_clock):
     assert " nx" in reports.after(*(f"{letter}:1 nx" for letter in ascii_letters[: PREFIXES_MAX + 1]))
     mock_clock.jump(ACTIVE_SECONDS + 1)
     assert reports.after("new:1 nx") == ["new: nx"]
+
+
+def test_a_known_queue_is_advised_its_preset():
+    assert "`everwrite preset apply celery --keeper REGION`" in str(Sharing(0, "celery", "pop"))
+    assert "preset" not in str(Sharing(0, "mine:", "pop"))
+
+
+@pytest.mark.trio
+async def test_a_prefix_shows_no_part_of_a_token(monkeypatch):
+    races = "reset_kQzX take", "reset_PabW take", "otp-AbCd take", "rate_limit:ada update"
+    assert Reports(monkeypatch).after(*races) == ["otp- take", "rate_limit: update", "reset_ take"]

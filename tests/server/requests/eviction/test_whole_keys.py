@@ -92,3 +92,14 @@ def test_beside_an_older_release_an_eviction_removes_what_it_has_seen(three):
     west.run("sadd set b")
     settle(*three)
     assert east("smembers", "set") == [b"b"]
+
+
+def test_the_late_eviction_of_a_former_home_spares_the_new_one(three):
+    east, west, _ = three
+    east.host.call(east.host.frontend.set_homes, {b"cart": 1})
+    east.run("sadd cart a")
+    settle(*three)
+    evict_all(east)
+    west.run("del cart / sadd cart b")
+    settle(*three)
+    assert west("smembers", "cart") == [b"b"]

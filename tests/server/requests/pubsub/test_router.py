@@ -241,7 +241,9 @@ def test_a_release_without_remote_use_is_sent_nothing_new(monkeypatch):
     monkeypatch.setattr(Node, "FEATURES", Feature.PUBSUB)
     network = Network(topology="hub: us")
     network.cut("eu", "ap")
-    _, eu, _ = (network.add(name, sorted({"us", "eu", "ap"} - {name})) for name in ("us", "eu", "ap"))
+    us, eu, _ = (network.add(name, sorted({"us", "eu", "ap"} - {name})) for name in ("us", "eu", "ap"))
+    us.subscribe(CHANNEL, b"c", 3)
     network.run(4)
+    assert counted_elsewhere(eu) == 1, "its count may be outdated, and must not be too high"
     eu.publish((USES, b"", b"keys"))
     assert messages(eu, WatchRoutes) == messages(eu, Published) == []
