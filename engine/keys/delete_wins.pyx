@@ -3,7 +3,7 @@
 from libc.stdint cimport uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, PART_REGISTER, Change, Part, dot_at, part_next, put_dot, put_stamp,
+    CHANGE_FULL_STATE, PART_REGISTER, Change, Part, dot_at, is_eviction, part_next, put_dot, put_stamp,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.state cimport (
@@ -61,10 +61,14 @@ cdef int stamp_delta(Keyspace keys, Dot dot) noexcept nogil:
     return put_stamp(&keys.delta, min(basis, dot.timestamp), deleted)
 
 
+cdef inline bint _journals_losers(Keyspace keys) noexcept nogil:
+    return keys.delete_wins(keys.loaded_key()) or keys.evictions_win(keys.loaded_key())
+
+
 cdef int _defeat_origin(Keyspace keys, Head* head, Row* row, Dot winner, bint journals) noexcept nogil:
     cdef int status = Status.OK
     if head.has_register and head.dot.origin == row.origin:
-        if journals and not head.tombstone and keys.delete_wins(keys.loaded_key()):
+        if journals and not head.tombstone and _journals_losers(keys):
             status = note_defeated_register(keys, head, winner)
         head.has_register = head.tombstone = False
         head.dot, head.rank, head.value.size = Dot(0, 0), 0, 0
@@ -96,6 +100,8 @@ cdef bint _missed_register(const Head* head, const Change* change) noexcept nogi
     """Whether the delete that a change makes or names is known not to have seen the register's write."""
     cdef Reader r = reader_of(change.parts)
     cdef Part part
+    if is_eviction(change):
+        part_next(&r, &part)    # its mark
     if _is_winning_delete(change) and part_next(&r, &part) == 1 and part.tag == PART_REGISTER:
         return dot_compare(head.dot, part.over) > 0
     return dot_compare(head.dot, change.deleted) > 0
@@ -128,7 +134,7 @@ cdef int defeat_after(Keyspace keys, const Change* change) noexcept nogil:
     cdef size_t i
     if keys.defeated.size:
         # An update that has overtaken the delete also removes the writes that the delete had seen.
-        keys.notes.wanted = wanted and (is_state or _is_winning_delete(change)) and keys.delete_wins(keys.loaded_key())
+        keys.notes.wanted = wanted and (is_state or _is_winning_delete(change)) and _journals_losers(keys)
         for i in range(keys.defeated.size // sizeof(Dot)):
             if status >= 0:
                 status = discard_writes(keys, Replacement(dot_at(keys.defeated.data, i), 0), ELEMENT_KINDS, RULE_DELETE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from everwrite.bindings import discarded
 from everwrite.bindings.races import take_races, watch_races
 from everwrite.bindings.siblings import set_peers
 from tests.server.requests.eviction.conftest import limit
@@ -103,3 +104,15 @@ def test_the_late_eviction_of_a_former_home_spares_the_new_one(three):
     west.run("del cart / sadd cart b")
     settle(*three)
     assert west("smembers", "cart") == [b"b"]
+
+
+def test_the_journal_has_the_writes_that_an_eviction_had_not_seen(three):
+    east, west, _ = three
+    discarded.keep_notes(west.store)
+    east.run("hset cart a 1 / hset idle a 1 / set number 1 / set still 1")
+    settle(*three)
+    west.run("hset cart b 2 / set number 2")
+    evict_all(east.after(west))
+    settle(*three)
+    lost = {note.key: note.loser_value or note.content for note in discarded.take_notes(west.store)[0]}
+    assert lost == {b"cart": ((b"b", b"2"),), b"number": b"2"}
