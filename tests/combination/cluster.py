@@ -18,11 +18,6 @@ from tests.combination.findings import HANG_SECONDS, Stuck, until
 from tests.combination.tables.data import POLICIES, RESOLVER, SCOPES
 
 FIRST_REGION = "r0"  # is never removed
-BUCKETS = [
-    f"--bucket={prefix}{name}:=+{policy}"
-    for prefix in sorted({scope.prefix for scope in SCOPES.values()})
-    for name, policy in POLICIES.items()
-]
 
 
 def _end(nodes):
@@ -37,10 +32,12 @@ class Cluster:
     A node keeps its data in `node.folder / "data"`. Nodes and tools run under the interpreter `python`.
     """
 
-    def __init__(self, folder, python, network, options):
+    def __init__(self, folder, python, network, options, policies):
         self.folder, self.python, self.network = folder, python, network
         self.nodes = []
-        self._common_options = options
+        prefixes = sorted({scope.prefix for scope in SCOPES.values()})
+        buckets = [f"--bucket={prefix}{name}:=+{POLICIES[name]}" for prefix in prefixes for name in policies]
+        self._common_options = [*buckets, *options]
         self._options = {}  # of every node that has ever been a member
         self._up = set()
         self._paths = count()
@@ -48,7 +45,7 @@ class Cluster:
         certs.add_token_key(folder / "certs")
         (folder / "combination_resolver.py").write_text(RESOLVER)
         self.reference = self._node("reference", "local")
-        self.reference.options = [*BUCKETS, "--durability=os"]
+        self.reference.options = [*buckets, "--durability=os"]
 
     def close(self):
         _end([self.reference, *self._options])
@@ -95,7 +92,7 @@ class Cluster:
             self._options[node] = [
                 *(f"--region={region}", f"--node={node.name}", f"--peer-address={self.network.address(node)}"),
                 *(f"--certs-ca={files.ca}", f"--certs-cert={files.cert}", f"--certs-key={files.key}"),
-                *(f"--token-keys={self.folder / 'certs' / 'tokens.key'}", *BUCKETS, *self._common_options, *options),
+                *(f"--token-keys={self.folder / 'certs' / 'tokens.key'}", *self._common_options, *options),
             ]
             self.nodes = [*self.nodes, node]
         return self.nodes[-nodes:]

@@ -56,6 +56,11 @@ class Plan:
         return (clusters.LAYOUTS[self.layout] + (1,) * count)[:count]
 
     @property
+    def policies(self):
+        """The conflict policies that every node's release has."""
+        return [name for name in data.POLICIES if name != "delete-wins" or self.release != "mixed"]
+
+    @property
     def needs_kafka(self):
         return self.transport == "kafka" or self.consumer == "sink"
 
@@ -108,7 +113,7 @@ def draw(seed, steps=STEPS):
         Lane(
             pick(f"scope {number}", scopes),
             pick(f"level {number}", levels),
-            pick(f"policy {number}", data.POLICIES),
+            pick(f"policy {number}", plan.policies),
             pick(f"names {number}", data.NAMES),
             pick(f"lifetime {number}", data.EVICTIONS if number == LANES - 1 else data.LIFETIMES),
         )

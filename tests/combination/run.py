@@ -122,7 +122,9 @@ class Run:
         options = ["--notify-keyspace-events=E$", "--moves-at-once=64"]
         options += [f"--kafka-brokers={broker.address}"] if plan.transport == "kafka" else []
         network = stack.enter_context(closing(Network(WIDE_AREA if plan.transport == "wide area" else None)))
-        cluster = self.cluster = stack.enter_context(closing(Cluster(self._folder, self._python, network, options)))
+        cluster = self.cluster = stack.enter_context(
+            closing(Cluster(self._folder, self._python, network, options, plan.policies))
+        )
         for size in plan.sizes:
             cluster.add(cluster.unused_region(), size)
         for node in cluster.nodes[1::2] if plan.release == "mixed" else []:
