@@ -106,6 +106,7 @@ class Node:
         conflicts.follow_policies()
         regions.configuration.followed_by(conflicts.policies, routing.coordination, failover.health, core.membership)
         self.intake = intake = assemble_intake(core, redis, messaging, routing, multi_node, regions)
+        self.sessions = intake  # its name up to release 0.3
         self.locator = assemble_discovery(core, redis, messaging, routing, failover, multi_node)
         self.eviction = assemble_eviction(core, redis, routing.remote, regions.configuration, messaging.pubsub)
         routing.configure_admission()

@@ -27,6 +27,7 @@ OWN_FLAGS = {
     "flush": "It deletes whole databases.",
     "script_body": "Its second word is a script.",
     "script_sha": "Its second word is the SHA-1 of a script.",
+    "function_call": "Its second word is the name of a function.",
     "no_touch": "Eviction does not count it as a use of its keys.",
     "quiet_at_zero": "With the reply 0 it has no keyspace event, even if it has written a new dot.",
     # Connections

@@ -18,12 +18,14 @@ import trio
 from msgspec.structs import replace
 
 from everwrite.crdt.clock import merge
+from everwrite.crdt.database_keys import database_number
 from everwrite.crdt.tokens import lack_of, positions_in
 from everwrite.errors import Behind, EverwriteError, Unavailable
 from everwrite.replica.read_repair import question_about
 from everwrite.server.commands.handlers.command_table import has_flag, is_write, keys_of, row_of
+from everwrite.server.commands.resp.arguments import CommandError
 from everwrite.server.commands.resp.resp import RespParser
-from everwrite.server.commands.scripting.catalog import Catalog
+from everwrite.server.commands.scripting.catalog import Catalog, sha_of
 from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
 from everwrite.server.requests.deferred.messages import Batch, Command, Done
 from everwrite.server.requests.quorum.error_replies import error_reply
@@ -96,7 +98,8 @@ class HomeRuns:
     ) -> Trace:
         """Get the declared keys, up to their `contexts` or else to `request.after`. Raises `Unavailable`."""
         trace = Trace(await self._await_log(request.after), self.homes.is_home)
-        if request.view and not request.writes_view:
+        own_view = self.frontend.key_map.view(self.frontend.databases[database_number(request.view)])
+        if request.view not in (0, own_view) and not request.writes_view:
             trace.is_foreign = self.frontend.key_map.instance_of
         keys = keys_in(commands) if contexts or trace.after else []
         if stale := [key for key in keys if key in contexts and lack_of(self._context([key]), contexts[key])]:
@@ -105,8 +108,24 @@ class HomeRuns:
             trace.lacking.update(key for key in keys if key not in contexts and not self.homes.is_home(key))
             if any("@keyspace" in row.categories and not row.keys for each in commands for row in undeclaring(each)):
                 trace.lacking.add(None)
+            if any(request.code.get(name) not in (None, b"", sha) for name, sha in self.code_of(commands).items()):
+                trace.lacking.add(None)  # only the log brings code
             await self.fetch(trace, deadline)
         return trace
+
+    def code_of(self, commands: list[list[bytes]]) -> dict[bytes, bytes]:
+        """The SHA-1 of each function's library and each queued script that commands name; empty if it is not here."""
+        catalog, found = Catalog(self.store), dict[bytes, bytes]()
+        for command in commands:
+            for words in (each for each in _queued(command) if len(each) > 1):
+                name = words[1].lower()
+                if words is not command and has_flag(words, "script_sha"):
+                    found[name] = b"" if catalog.script(name) is None else name
+                elif name not in found and has_flag(words, "function_call"):
+                    found[name] = b""
+                    with suppress(CommandError):
+                        found[name] = sha_of(catalog.library_of(name)[0])
+        return found
 
     async def _await_log(self, after: Mapping[int, int]) -> Mapping[int, int]:
         """Wait briefly for log positions, unless a backlog is known. Returns them if they are still missing."""
@@ -207,12 +226,17 @@ class HomeRuns:
         return Done(replies, {key: [] for key in trace.written} | states, needed)
 
 
-def undeclaring(words: Sequence[bytes]) -> list[Row]:
-    """The rows of a command, or of those in a transaction, that may use keys without naming them."""
-    rows = [row_of(words)]
-    if rows[0] is not None and rows[0].sent_as == "exec":
+def _queued(words: list[bytes]) -> list[list[bytes]]:
+    """The commands of a transaction, or else the command itself."""
+    if (row := row_of(words)) is not None and row.sent_as == "exec":
         with suppress(EverwriteError):  # the transaction reports it
-            rows = [*map(row_of, RespParser().feed(words[rows[0].commands_at]))]
+            return RespParser().feed(words[row.commands_at])
+    return [words]
+
+
+def undeclaring(words: list[bytes]) -> list[Row]:
+    """The rows of a command, or of those in a transaction, that may use keys without naming them."""
+    rows = map(row_of, _queued(words))
     return [row for row in rows if row is not None and ("routed" in row.flags or "listing" in row.flags)]
 
 

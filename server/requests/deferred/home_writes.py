@@ -65,7 +65,8 @@ class HomeWrites:
         nodes = [self._coordination.node] if self._follows_log(words, command.view) else []
         after = merge(command.after, await homes.log_positions(nodes, seconds_until(deadline)))
         contexts = {key: positions_in(homes.question([key])) for key in shared}
-        sent = replace(command, question=homes.question(keys), contexts=contexts, after=after)
+        code = self._runs.code_of([words]) if after else {}
+        sent = replace(command, question=homes.question(keys), contexts=contexts, after=after, code=code)
         payload = msgspec.msgpack.encode(replace(sent, writes_view=self._writes_view(command)))
         data = await homes.write(keys, SESSION, payload, level, seconds_until(deadline))
         answer = msgspec.msgpack.decode(data, type=Answer)
@@ -107,7 +108,10 @@ class HomeWrites:
         if len(commands) == 1 or (after := await self._log_positions(commands, first, deadline)) is None:
             return b""
         homes.round_trips[home] += 1
-        batch = Batch(commands, level, first.protocol, first.user, False, after, first.view, self._writes_view(first))
+        code = self._runs.code_of(commands) if after else {}
+        batch = Batch(
+            commands, level, first.protocol, first.user, False, after, first.view, self._writes_view(first), code
+        )
         done = await self._runs.send(batch, self._remote.choice.in_order(began, nodes, key), deadline)
         writes = {at: words for at, words in enumerate(commands[: len(done.replies)]) if is_write(words)}
         homes.writes[home] += len(writes)

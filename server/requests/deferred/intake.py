@@ -136,7 +136,7 @@ class Intake:
             relay=True, user=client.user, database=database, view=view if is_regional_id(view) else 0,
         )  # fmt: skip
         waits = command.positions is not None or within_ms or self._waits(args, level)
-        if not waits and (split := self._split(command)):
+        if not waits and (split := self._split(command, isolate=True)):
             self._scatter(client, split, level, deadline)
         else:
             # A command that another node has passed on must not queue behind those that may be waiting for it.
@@ -223,13 +223,17 @@ class Intake:
     def _waits(self, words: Sequence[bytes], level: Level) -> bool:
         return level.of_regions or has_flag(words, "resolves") or self.home_of(words) is not None
 
-    def _split(self, command: Command) -> Split | None:
-        """Split by node and home; a key without a node fails alone. None: the command is not divisible."""
+    def _split(self, command: Command, *, isolate: bool = False) -> Split | None:
+        """Split by node and home. None: the command is not divisible.
+
+        Keys without a node stay together, as they may be waiting for one leader. With `isolate` each fails alone.
+        """
         if (row := row_of(command.words)) is None or row.split is None:
             return None
         keys, home_of = keys_of(command.words), self._stages.homes.home_of
         targets = zip(keys, self._frontend.targets(keys, command.level.routed_as), strict=True)
-        return Split(command.words, [key if to < 0 else (to, row.writes and home_of(key)) for key, to in targets])
+        places = [key if isolate and to < 0 else (to, row.writes and home_of(key)) for key, to in targets]
+        return Split(command.words, places)
 
     async def _route(self, command: Command, deadline: float) -> Answer:
         if command.level is Level.SERIAL and (refusal := refusal_of(command.words, keys_of(command.words))):

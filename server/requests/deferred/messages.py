@@ -27,6 +27,7 @@ class Command(msgspec.Struct, array_like=True, frozen=True):
     after: dict[int, int] = {}
     view: int = 0  # the client's `KeyMap.view` if its database has regional keys, for the undeclared ones
     writes_view: bool = False  # the home also writes these regional keys, as after a drain
+    code: dict[bytes, bytes] = {}  # `HomeRuns.code_of` at the sender
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
@@ -53,6 +54,7 @@ class Batch(msgspec.Struct, array_like=True, frozen=True, tag_field="kind", tag=
     after: dict[int, int] = {}  # as in `Command`, but also for declared keys
     view: int = 0
     writes_view: bool = False
+    code: dict[bytes, bytes] = {}
 
 
 class Done(msgspec.Struct, array_like=True):

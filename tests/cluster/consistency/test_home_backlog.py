@@ -17,6 +17,7 @@ from tests.support import eventually
 pytestmark = pytest.mark.slow
 
 OPTIONS = ("--bucket=orders:=@home", "--durability=os", "--request-timeout-ms=10000")
+LIBRARY = "#!lua name=lib\nredis.register_function('version', function() return %d end)"
 COPY = "redis.call('INCR', KEYS[1]) return redis.call('GET', redis.call('GET', ARGV[1]) or '')"
 
 
@@ -36,6 +37,8 @@ def away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
             assert configure(region.nodes[0], {"buckets.jobs:.scope": "regional"}) == ""
             # Until both regions have the setting, the key is the same.
             eventually(lambda: there.set("jobs:0", 1) and there.wait(1, 100) and not client.exists("jobs:0"))
+            client.function_load(LIBRARY % 1)
+            eventually(there.function_list)
             for number in range(200):
                 client.set(f"ballast:{number}", random.Random(number).randbytes(100_000))
             yield region.nodes[0]
@@ -79,6 +82,18 @@ def test_a_script_reads_its_clients_regional_keys_and_cannot_write_them(client: 
             pipeline.eval("return redis.call(ARGV[1], 'jobs:0')", 1, "orders:regional", command)
         assert [expected in str(reply) for reply in pipeline.execute(raise_on_error=False)] == [True] * depth
     assert client.get("jobs:0") == b"7"
+
+
+def test_code_that_is_in_the_backlog_is_waited_for(client: redis.Redis) -> None:
+    assert client.fcall("version", 1, "orders:code") == 1
+    client.function_load(LIBRARY % 2, replace=True)
+    transaction = client.pipeline().incr("orders:code").evalsha(client.script_load("return 3"), 1, "orders:code")
+    client.execute_command("EW.DEADLINE", 400, "EACH")
+    for run in (lambda: client.fcall("version", 1, "orders:code"), transaction.execute):
+        with pytest.raises(redis.ResponseError, match=r"UNAVAILABLE|WRITETIMEOUT|OVERLOADED"):
+            run()
+    client.connection_pool.disconnect()
+    assert client.incr("orders:code") == 1
 
 
 def test_a_script_that_lists_keys_needs_the_whole_log(client: redis.Redis) -> None:

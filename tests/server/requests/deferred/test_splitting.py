@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from everwrite import errors
 from everwrite.client.replies import Remedy, error_of
 from everwrite.server.commands.resp.resp import encode
+from everwrite.server.common.settings.consistency import Level
 from everwrite.server.requests.deferred.intake import Intake
+from everwrite.server.requests.deferred.messages import Answer
 from everwrite.server.requests.deferred.splitting import Split, failure_of
 
 DONE, NOT, UNKNOWN = (
@@ -70,3 +72,11 @@ async def test_a_wait_knows_which_nodes_have_run_a_command_that_was_divided() ->
     Intake(stages, 1.0)(client, [b"DEL", b"a1", b"c1", b"c2"])
     stages.frontend.reply.assert_called_once_with(7, b":2\r\n")
     assert client.wrote_at == 0b1101
+
+
+@pytest.mark.trio
+async def test_a_command_stays_whole_during_an_election() -> None:
+    stages, words = MagicMock(run=AsyncMock(return_value=Answer(b":2\r\n", {}))), [b"DEL", b"a", b"b"]
+    stages.frontend.targets = lambda keys, _: [-1] * len(keys)
+    await Intake(stages, 1.0).execute(words, Level.GLOBAL_QUORUM, None)
+    assert [call.args[0].words for call in stages.run.await_args_list] == [words]
