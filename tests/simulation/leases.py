@@ -49,6 +49,7 @@ class LeasePlan(ShardPlan):
 
     rates: tuple[float, ...] = ()
     old: int = 0
+    sessions: bool = False  # a part of the commands on each key share a session
 
 
 class SealedHolder(Holder):
@@ -113,7 +114,14 @@ class LeaseNode(ShardNode):
 
     def submit(self, command: Command) -> None:
         """A command of a client of this node."""
-        self.path.send(self.commands_for(command), self.settings.request_timeout, partial(self._finish, command))
+        commands, scenario = self.commands_for(command), self.scenario
+        in_session = scenario.plan.sessions and len(commands) == 1 and command.number % 4 == 0
+        if in_session and command.writes:
+            scenario.tokens[command.key] = {}  # a new session: the oracle does not model a write's dependency record
+        # The final reads must not wait for a token whose writes were lost.
+        in_session &= self.world.now < scenario.plan.seconds
+        token = scenario.tokens.setdefault(command.key, {}) if in_session else None
+        self.path.send(commands, self.settings.request_timeout, partial(self._finish, command), token)
 
     def commands_for(self, command: Command) -> list[list[bytes]]:
         return [probe(command.key, command.number, writes=command.writes)]
@@ -226,6 +234,7 @@ class LeaseScenario(ShardScenario):
         super().__init__(seed, make_disk, tell)
         self.durability = self.plan.durability[0]
         self.acknowledged = {}
+        self.tokens: dict[bytes, dict[int, int]] = {}
         self.keys = self.history.effects.keys()
         self.judge = LeaseJudge(self.world, self.history)
         # What happens to the next node that acknowledges a write of a key.
@@ -264,6 +273,7 @@ class LeaseScenario(ShardScenario):
             ambushes=random.choice((1, 2, 3)),
             rates=tuple(1.0 + random.choice((-spread, 0.0, spread)) for _ in range(nodes)),
             old=random.choice((0, 0, 0, 1, members)) if upgrades else 0,
+            sessions=upgrades,
         )
 
     def make_node(self, disk: Disk) -> Node:

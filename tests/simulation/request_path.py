@@ -31,8 +31,10 @@ from everwrite.server.replication.protocol.request_flags import RELAY
 from everwrite.server.replication.protocol.request_kinds import COMMANDS, HOLD
 from everwrite.server.replication.replicator.arrivals import Arrivals
 from everwrite.server.requests.connections.connection import set_monotonic_ns
+from everwrite.server.requests.homes.homes import Homes
 from everwrite.server.requests.quorum.remote import request_of
 from everwrite.server.requests.reactor.frontend import Frontend
+from everwrite.server.runtime.subsystems.deferred import assemble_intake
 from everwrite.server.runtime.subsystems.routing import Routing
 from tests.simulation.guest_loop import GuestLoop
 from tests.simulation.node import Node
@@ -42,7 +44,7 @@ BOOT_NS: Final = 1_000_000_000
 SYNC_SECONDS: Final = (0.0, 0.0, 0.002, 0.01)
 ERRORS: Final = {
     "UNAVAILABLE": "unavailable", "LOADING": "loading", "READTIMEOUT": "read timeouts",
-    "WRITETIMEOUT": "write timeouts",
+    "WRITETIMEOUT": "write timeouts", "BEHIND": "sessions behind",
 }  # fmt: skip
 _PROBED: Final = {TABLE.index(row): row.run for row in (BY_NAME["json.get"], BY_NAME["ew.batch"])}
 _open: list[RequestPath] = []
@@ -73,6 +75,10 @@ class ServingNode(Node):
     def released(self, reply: int) -> None:
         """The reply of a probe, or of a transaction that ends with one, leaves for a client or another node."""
         raise NotImplementedError
+
+    def expects(self, code: str) -> bool:
+        """Whether the faults of this run explain an error code that is not in `ERRORS`."""
+        return code == "MISCONF" or (code == "CROSSSLOT" and "ring changes" in self.world.counts)
 
     def told(self, effect: Effect) -> None:
         """The request path is about to get an effect."""
@@ -107,7 +113,7 @@ class RequestPath:
         self.subscribers: dict[type, Callable[[Any], object]] = {}
         store, settings = node.store.database, node.settings
         self.arrivals = Arrivals(store, self._admits_states)
-        self.frontend = Frontend(store, lambda *_: b"-ERR the simulator defers no commands\r\n")
+        self.frontend = Frontend(store, lambda client, args: self._intake(client, args))
         self._poller = select.poll()
         self._poller.register(self.frontend, select.POLLIN)
         if self.frontend.syncer is not None:
@@ -127,9 +133,16 @@ class RequestPath:
         )
         pubsub = SimpleNamespace(leaders_changed=lambda _: None)
         with self._entered():
-            self.routing = Routing(core, self, SimpleNamespace(transport=self, arrivals=self.arrivals, pubsub=pubsub))
-            self.routing.subscribe(self)
-            for part in filter(None, (self.routing.coordination, self.routing.remote, self.routing.recovery)):
+            messaging = SimpleNamespace(transport=self, arrivals=self.arrivals, pubsub=pubsub)
+            self.routing = routing = Routing(core, self, messaging)
+            routing.subscribe(self)
+            homes = Homes(
+                store, self.arrivals, routing.coordination, routing.remote, region=config.region, configured={},
+                regions=dict, neighbours=list, changed=self.frontend.set_homes, joined=self.local_write,
+            )  # fmt: skip
+            others = SimpleNamespace(watermarks=None, homes=homes)
+            self._intake = assemble_intake(core, self, messaging, routing, others, others)
+            for part in filter(None, (routing.coordination, routing.remote, routing.recovery, self._intake)):
                 self._loop.start_soon(part.run)
             self._loop.step()
 
@@ -138,21 +151,41 @@ class RequestPath:
         """Whether no command is under way here."""
         return not (self._pending or self._served)
 
-    def send(self, commands: Sequence[Sequence[bytes]], seconds: float, done: Callable[[Any], object]) -> None:
-        """Run a client's commands at LOCAL_QUORUM. `done` gets the last reply, decoded."""
+    def send(
+        self,
+        commands: Sequence[Sequence[bytes]],
+        seconds: float,
+        done: Callable[[Any], object],
+        token: dict[int, int] | None = None,
+    ) -> None:
+        """Run a client's commands at LOCAL_QUORUM. `done` gets the last reply, decoded.
+
+        With a session's `token`, which it advances, one command takes the deferred path.
+        """
 
         def finish(data: bytes) -> None:
             self._pending -= 1
             replies = self._release(data)
             assert len(replies) == len(commands), f"{commands} got {replies}"
             if isinstance(replies[-1], hiredis.ReplyError):
-                self._world.count(ERRORS.get(str(replies[-1]).split()[0], "other errors"))
+                code = str(replies[-1]).split()[0]
+                assert code in ERRORS or self._node.expects(code), f"{commands} got {replies[-1]}"
+                self._world.count(ERRORS.get(code, "other errors"))
             done(replies[-1])
 
         def answered(data: bytes, _wrote_at: int) -> None:
             self._outputs.append(partial(finish, data))
 
+        async def defer(positions: dict[int, int]) -> None:
+            result = await self._intake.execute(*commands, Level.LOCAL_QUORUM, positions)
+            token.update(result.positions)
+            answered(result.reply, 0)
+
         self._pending += 1
+        if token is not None:
+            self._world.count("deferred commands")
+            self.run(partial(self._loop.start_soon, partial(defer, dict(token))))
+            return
         text = b"".join(map(request_of, commands))
         self.run(partial(self.routing.remote.run_commands, text, Level.LOCAL_QUORUM, 2, seconds, answered))
 

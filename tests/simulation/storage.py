@@ -87,6 +87,9 @@ class StorageNode(LeaseNode):
         self.tenures.void_writes.keep = self._keep
         self.world.count("damaged tails", self.store.damaged_origin == self.store.origin - 1)
 
+    def expects(self, code: str) -> bool:
+        return super().expects(code) or any(node.bad_disk for node in self.scenario.nodes)
+
     def _keep(self, _rule: str, notes: Iterable[Discarded]) -> None:
         self.journal += notes
 

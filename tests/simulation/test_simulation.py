@@ -46,7 +46,7 @@ REGIONS_SEEDS = sized(16, 60)
 QUICK_POLICIES_SEEDS = 20
 POLICIES_SEEDS = 1000
 # Those before it see nothing.
-SHARDED_CANARY_SEED = 9
+SHARDED_CANARY_SEED = 6
 
 
 def in_parts(seeds: int, quick: int = QUICK_SEEDS) -> list[Any]:

@@ -83,10 +83,16 @@ class TransactionNode(LeaseNode):
         self._reached = dict.fromkeys(TAKEOVER_STEPS, 0)
 
     def commands_for(self, command: Command) -> list[list[bytes]]:
-        """Its commands or script in one transaction, between two probes."""
+        """Its commands in one transaction, or its script, between two probes."""
         pipeline = self.scenario.judge.requests[command].pipeline
         queued = [[str(word).encode() for word in each] for each in pipeline if each[0] not in ("MULTI", "EXEC")]
         first, last = (probe(command.key, number, writes=False) for number in (command.number, END))
+        if pipeline[-1][0] == "EVAL":
+            ((name, script, *arguments),) = queued
+            begin = b"redis.call('%b', '%b', table.remove(ARGV))" % (first[0], first[1])
+            end = b"redis.call('%b')" % b"', '".join(last)
+            body = b"return {%b, (function() %b end)(), %b}" % (begin, script, end)
+            return [[name, body, *arguments, first[-1]]]
         return [[b"MULTI"], first, *queued, last, [b"EXEC"]]
 
     def probed(self, number: int) -> int:
