@@ -105,7 +105,7 @@ class Stages:
                 await self.sessions.reach(tokens_of(self.store).decode(words[2]), keys, deadline)
         if command.within_ms:
             ages = await self.watermarks.reach(command.within_ms / 1000, seconds_until(deadline))
-        if (command.positions or command.within_ms) and not writes:
+        if (command.positions is not None or command.within_ms) and not writes:
             await self._check_generation(keys, seconds_until(deadline))
         return ages
 
