@@ -22,6 +22,7 @@ __all__ = [
     "is_instance",
     "is_regional_id",
     "recorded_key",
+    "region_tag",
     "reserved_range_end",
     "without_generation",
 ]
@@ -72,6 +73,11 @@ def instance_id(number: int, region: str, generation: int = 0) -> int:
 def without_generation(database: int) -> int:
     """The id of the same instance in generation 0."""
     return database & (1 << _GENERATION_SHIFT) - 1
+
+
+def region_tag(database: int) -> int:
+    """The bits of an id that name its region, which equal `instance_id(0, region)`; 0 for a global database."""
+    return without_generation(database) - database_number(database)
 
 
 def instances_prefix(number: int) -> bytes:

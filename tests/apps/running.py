@@ -40,7 +40,7 @@ def installed(name: str) -> Path:
 def programs_of(library: str, folder: Path) -> tuple[Command, list[Command]]:
     """A job queue's producer and two workers.
 
-    Except with RQ, these variables apply. JOBS: the producer only enqueues so many. JOB_SECONDS: how long a job takes.
+    The variable JOB_SECONDS is how long a job takes. Except with RQ, JOBS: the producer only enqueues so many.
     QUEUE: the queue's name, and a suffix of the hash `runs`.
     """
     if library == "sidekiq":

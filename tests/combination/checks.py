@@ -67,9 +67,9 @@ def _inspect(run):
     run.count_failovers()
     for place in run.places():
         first, *others = run.cluster.up(place.region)
-        values = contents[place] = read_database(first, place.database)
+        values = contents[place] = place.share(read_database(first, place.database))
         for node in [first, *others] if others else []:
-            wrong = differences(read_database(node, place.database, "ONE"), values)
+            wrong = differences(place.share(read_database(node, place.database, "ONE")), values)
             problems += [("replicas converge", f"{place}, {node.name} and {first.region}", text) for text in wrong]
         problems += _lost_writes(run, place, values)
         problems += [("the feed replays", str(place), text) for text in run.feeds[place].differences(values)]

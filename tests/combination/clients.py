@@ -98,7 +98,7 @@ class Writer(Client):
         return f"{{{self._index}.{self.region}.{next(self._numbers)}}}"
 
     def _expect(self, key, expectation, place=None):
-        self.run.ledger.expect(place or self.place, key, expectation, self.lane)
+        self.run.ledger.expect(Place.of((place or self.place).database, self.region, key), key, expectation, self.lane)
 
     def _write(self, outcomes, send, kind="string"):
         """Send a write. `outcomes` has the values of each (place, key) without it and with it."""
@@ -120,7 +120,7 @@ class Writer(Client):
     def run_case(self):
         """Run a case here and at the reference node, and compare replies and values."""
         lane, case, name, connection = self.lane, next(self._cases), self._new_name(), self.connection
-        outside = self.rng.choice(["", "a", "b"])  # this key is not in the bucket that has a home
+        outside = self.rng.choice(["", "a", "b"])  # this key is not in the lane's bucket
         keys = [lane.key(name + letter, in_bucket=letter != outside) for letter in "ab"]
         commands = list(case.commands)
         if lane.level != "ONE" and lane.lifetime == "ttl":
@@ -166,7 +166,8 @@ class Writer(Client):
         return values
 
     def _update(self, kind, command, key, argument):
-        connection, updates = self.connection, self.run.ledger.updates(self.place, key, kind, self.lane)
+        place = Place.of(self.lane.database, self.region, key)
+        connection, updates = self.connection, self.run.ledger.updates(place, key, kind, self.lane)
         if kind is Sum and len(updates.unknown) >= Sum.UNKNOWN_MAX:
             return
         updates.unknown.append(argument)

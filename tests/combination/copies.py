@@ -7,6 +7,7 @@ from tests.combination.clients import words_of
 from tests.combination.connection import Connection
 from tests.combination.contents import differences, read_database
 from tests.combination.tables.commands import TYPES
+from tests.combination.tables.data import REGIONAL_DATABASES
 
 REDIS_TYPES = ("string", "map", "set", "sequence", "sorted set", "stream", "json")
 
@@ -23,7 +24,7 @@ def _empty_reference(run):
 
 def compare(run, tool, place, before, copy):
     """A copy that was made between two checkpoints must have every key that is the same in both."""
-    after = run.ledger.settled[place]
+    after, copy = run.ledger.settled[place], place.share(copy)
     stable = {key: value for key, value in before.items() if after.get(key) == value}
     compared = copy if before is after else {key: copy[key] for key in stable.keys() & copy.keys()}
     for text in differences(compared, stable):
@@ -32,7 +33,9 @@ def compare(run, tool, place, before, copy):
 
 def check_backup(run, path, region, before):
     reference = _empty_reference(run)
-    if scopes := [f"databases.{place.database}.scope=regional" for place in run.places(region) if place.region]:
+    regional = [f"databases.{each.database}" for each in run.places(region) if each.database in REGIONAL_DATABASES]
+    regional += [f"buckets.{prefix}" for prefix in run.plan.regional_prefixes]
+    if scopes := [f"{each}.scope=regional" for each in regional]:
         run.cluster.must("config", "set", *scopes, at=reference)
     run.cluster.must("restore", path, "--no-config", f"--from-region={region}", "--existing=replace", at=reference)
     for place in run.places(region):
@@ -71,4 +74,5 @@ def make_dump(run, region):
             for name in REDIS_TYPES:
                 connection.call(*words_of(TYPES[name][0], lane, [lane.key(f"{path.name}.{index}.{name}")]))
     run.cluster.must("export", path, f"--from={url(reference)}")
-    return path, {lane.place(region): read_database(reference, lane.database) for lane in lanes}
+    places = {lane.place(region) for lane in lanes}
+    return path, {place: place.share(read_database(reference, place.database)) for place in places}

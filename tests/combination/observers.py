@@ -47,7 +47,7 @@ class Replay:
             key: _comparable(Value(kind, content, days_until(at_ms)))
             for key, (kind, content, at_ms) in self.mirror.content(time.time() * 1000).items()
         }
-        return differences(copy, {key: _comparable(value) for key, value in values.items()})
+        return differences(self._place.share(copy), {key: _comparable(value) for key, value in values.items()})
 
 
 class Feed(Worker):

@@ -64,6 +64,10 @@ class Plan:
     def needs_kafka(self):
         return self.transport == "kafka" or self.consumer == "sink"
 
+    @property
+    def regional_prefixes(self):
+        return sorted({lane.bucket for lane in self.lanes if lane.scope in data.PREFIX_SCOPES})
+
     def final_shape(self):
         """The shape after the last step; None if a step's precondition does not hold."""
         shape = clusters.Shape(
@@ -108,6 +112,7 @@ def draw(seed, steps=STEPS):
     )
     direct = plan.transport != "kafka"
     scopes = [name for name, scope in data.SCOPES.items() if scope.regions_min <= count] if direct else ["global"]
+    scopes = [name for name in scopes if plan.release != "mixed" or name not in data.PREFIX_SCOPES]
     levels = [level for level in data.LEVELS if direct or level not in data.GLOBAL_LEVELS]
     lanes = [
         Lane(

@@ -19,7 +19,7 @@ from tests.combination.network import WIDE_AREA, Network
 from tests.combination.observers import Feed, Probe, Subscriber
 from tests.combination.sink import Sink
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
-from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, MOVE_DATABASE, SWAP_DATABASES, Place
+from tests.combination.tables.data import CACHE_BYTES, GLOBAL_LEVELS, MOVE_DATABASE, SCOPES, SWAP_DATABASES, Place
 from tests.combination.tables.faults import FAULTS, TARGETS
 from tests.combination.tables.operations import OPERATIONS
 from tests.support.kafka import running_broker
@@ -73,7 +73,8 @@ class Run:
         """The places that a region's clients can select, or all."""
         regions = [region] if region else self.cluster.regions
         swapped = SWAP_DATABASES if any(step.operation == "swap" for step in self.plan.steps) else ()
-        fixed = map(Place, (0, MOVE_DATABASE, *swapped))
+        fixed = [*map(Place, (0, MOVE_DATABASE, *swapped))]
+        fixed += [Place(MOVE_DATABASE, each) for each in regions if self.plan.regional_prefixes]
         return sorted({*fixed, *(lane.place(each) for lane in self.plan.lanes for each in regions)})
 
     def follow_regions(self):
@@ -140,16 +141,25 @@ class Run:
         cluster, lanes, settings = self.cluster, self.plan.lanes, set()
         home = rng.choice(cluster.regions)
         for lane in lanes:
-            values = {"scope": "regional"} if lane.is_regional else {}
+            values = {"scope": "regional"} if lane.is_regional and not lane.bucket else {}
             values |= {"home": home, "failover": lane.failover} if lane.failover and not lane.bucket else {}
             values |= {"maxmemory": CACHE_BYTES, "maxmemory-policy": lane.lifetime} if lane.is_cache else {}
             settings |= {f"databases.{lane.database}.{name}={value}" for name, value in values.items()}
+        settings |= {f"buckets.{prefix}.scope=regional" for prefix in self.plan.regional_prefixes}
+        for lane in lanes:
+            if lane.bucket == SCOPES["converted prefix"].prefix:
+                cluster.command(home, lane.database, "SET", lane.key("kept"), "x")
+                self.ledger.expect(lane.place(home), lane.key("kept"), OneOf(string(b"x")), lane)
+                settings.add(f"buckets.{lane.bucket}.keeper={home}")
         settings.add(f"replication.topology={TOPOLOGIES[self.plan.topology]}")
         cluster.must("config", "set", *sorted(settings), at=FIRST_REGION)
-        for bucket, failover in sorted({(lane.bucket, lane.failover) for lane in lanes if lane.bucket}):
+        for bucket, failover in sorted(
+            {(lane.bucket, lane.failover) for lane in lanes if lane.bucket and lane.failover}
+        ):
             cluster.move_home(bucket, home, f"--failover={failover}")
         for place, lane in {lane.place(home): lane for lane in lanes if not lane.is_cache}.items():
-            ballast = {b"ballast:%d" % number: rng.randbytes(BALLAST_BYTES) for number in range(BALLAST_KEYS)}
+            stem = lane.bucket.encode() * lane.is_regional
+            ballast = {stem + b"ballast:%d" % number: rng.randbytes(BALLAST_BYTES) for number in range(BALLAST_KEYS)}
             cluster.command(home, place.database, "MSET", *chain(*ballast.items()))
             for key, value in ballast.items():
                 self.ledger.expect(place, key, OneOf(string(value)), lane)

@@ -20,6 +20,7 @@ SCHEDULES = Path(__file__).parent / "schedules"
     [
         (1643, []),  # undoing a flush beside another region's regional database
         (4769, ["restart", "final backup"]),  # a leader's crash
+        pytest.param(7001, [], marks=pytest.mark.soak),  # regional prefixes through a takeover, a flush and a drain
         pytest.param(634, [], marks=pytest.mark.soak),  # strong reads at a deposed home
         pytest.param(2551, [], marks=pytest.mark.soak),  # a homed and a global key together; a replaced region's vote
     ],

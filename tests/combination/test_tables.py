@@ -44,6 +44,7 @@ def test_every_command_that_moves_data_is_an_operation(group):
     ("setting", "rows"),
     [
         ("databases.scope", {scope.setting for scope in data.SCOPES.values()}),
+        ("buckets.scope", {scope.setting for scope in data.SCOPES.values() if scope.prefix}),
         ("databases.failover", {scope.failover for scope in data.SCOPES.values()} - {""}),
         ("databases.maxmemory-policy", set(data.EVICTIONS)),
         ("buckets.consistency", set(data.LEVELS) - {"session"}),

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from everwrite.bindings.access import system_get, system_items, system_set
+from everwrite.crdt.database_keys import region_tag
 from everwrite.errors import EverwriteError
 from everwrite.replica.store import Store, take_timestamp
 
@@ -24,24 +25,29 @@ class Flush(msgspec.Struct, frozen=True):
 
     A cluster client flushes each shard separately; `shard` is then the lowest partition of that shard.
     `databases`: the ids that a FLUSHALL has emptied, which depend on its region. Earlier releases do not record them.
+    `region`: the `region_tag` of the region whose regional prefixes it has emptied; 0 if there were none.
     """
 
     at_ms: int
     database: int | None = None
     shard: int | None = None
     databases: tuple[int, ...] = ()
+    region: int = 0
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(list[Flush])
 
 
-def record_flush(store: Store, databases: Sequence[int], shard: int | None = None) -> None:
-    """Record that a flush is about to delete the keys with these database ids; several make it a FLUSHALL."""
+def record_flush(store: Store, databases: Sequence[int], shard: int | None = None, view: int = 0) -> None:
+    """Record that a flush is about to delete the keys with these database ids; several make it a FLUSHALL.
+
+    `view`: `KeyMap.view(0)` in the region of the flush.
+    """
     database, emptied = (databases[0], ()) if len(databases) == 1 else (None, tuple(databases))
     name = _PREFIX + f"{store.store_id:012x}/{'all' if database is None else database}".encode()
     with suppress(EverwriteError):  # the deletes report a store that refuses writes
         flushes = _DECODER.decode(record) if (record := system_get(store, name)) else []
-        flushes.append(Flush(take_timestamp(store) >> 16, database, shard, emptied))
+        flushes.append(Flush(take_timestamp(store) >> 16, database, shard, emptied, region_tag(view)))
         system_set(store, name, msgspec.msgpack.encode(flushes[-_KEPT:]))
 
 

@@ -20,7 +20,7 @@ from everwrite.server.commands.handlers.once_commands cimport run_once
 from everwrite.server.commands.handlers.reply_sizes cimport least_reply_bytes, may_outgrow
 from everwrite.server.commands.resp.dispatch cimport (
     Call, Command, Family, KeyWalk, check_call, command_of, keys_begin, keys_next, put_stored_key, require_types,
-    run_nested,
+    run_nested, selected_id,
 )
 from everwrite.server.commands.resp.memory_limits cimport MemoryLimits, oom_error
 from everwrite.server.commands.resp.replies cimport is_word, reply_error_about, reply_status, reply_syntax_error
@@ -183,7 +183,7 @@ cdef int database_after(const Command* command, const Call* call, int database) 
     cdef int64_t number = 0
     cdef const Slice* args = call.args
     if command.run == NULL and call.count == 2 and is_word(args[0], b"SELECT") and parse_integer(args[1], &number):
-        return call.databases.ids[number] if 0 <= number < DATABASES else database
+        return selected_id(call.databases, database, <int>number) if 0 <= number < DATABASES else database
     return database
 
 

@@ -7,7 +7,7 @@ from everwrite.crdt.databases cimport (
     DATABASES, INSTANCE_PREFIX_BYTES, database_number, database_of, is_instance, reserved_range_of, without_database,
 )
 from everwrite.crdt.digest cimport LEAF_BITS
-from everwrite.crdt.key_map cimport KeyTable, listed_id, lists_key, mixes_scopes, owning_instance, stored_id
+from everwrite.crdt.key_map cimport KeyTable, listed_id, lists_key, mixes_scopes, owning_instance, stored_id, view_of
 from everwrite.keys.expired_tally cimport TALLY_STEP, tally_advance
 from everwrite.keys.generic cimport op_delete, op_type
 from everwrite.keys.scans cimport Keys, key_scan_close, key_scan_next, key_scan_open
@@ -17,7 +17,9 @@ from everwrite.server.commands.handlers.key_commands cimport delete_key, is_type
 from everwrite.server.commands.handlers.once_commands cimport MARK_BYTES, record_end
 from everwrite.server.commands.handlers.replacing cimport end_replacement
 from everwrite.server.commands.resp.cursors cimport cursors_add, cursors_find
-from everwrite.server.commands.resp.dispatch cimport KEY_BYTES_MAX, Call, client_key, put_stored_key, require_types
+from everwrite.server.commands.resp.dispatch cimport (
+    KEY_BYTES_MAX, Call, client_key, put_stored_key, require_types, selected_id,
+)
 from everwrite.server.commands.resp.glob cimport glob_literal_prefix, glob_match
 from everwrite.server.commands.resp.replies cimport is_word, reply_not_integer, reply_status, reply_syntax_error
 from everwrite.server.commands.resp.resp cimport (
@@ -31,7 +33,6 @@ from everwrite.util.coding cimport (
 from everwrite.util.decimals cimport parse_integer, write_decimal
 from everwrite.util.status cimport Status
 
-from everwrite.crdt.database_keys import database_prefix
 from everwrite.server.commands.handlers.flush_history import record_flush
 
 # What one call of SCAN may do, whatever its COUNT and pattern say.
@@ -641,13 +642,17 @@ cdef int _delete_listed(Store store, Call* call, int database, bint expired) noe
     return status
 
 
-cdef void _record_flush(Store store, const int* databases, int count) noexcept with gil:
-    record_flush(store, [database for database in databases[:count]])
+cdef void _record_flush(Store store, const int* databases, int count, int view) noexcept with gil:
+    record_flush(store, [database for database in databases[:count]], view=view)
 
 
 cdef bint _refuses_home(Call* call, int database) noexcept with gil:
     """Whether this node may not write a database, because of its home. True: the error was replied."""
-    home = (<object>call.host).intake.home_of([b"del", database_prefix(database)])
+    key_map = (<object>call.host).frontend.key_map
+    stems = [stem for stem in [key_map.stored(database, prefix) for prefix in (b"", *key_map.prefixes)] if stem]
+    if not stems:
+        return False
+    home = (<object>call.host).intake.home_of([b"del", *stems])
     if home is None:
         return False
     error = (
@@ -666,11 +671,11 @@ cdef void _flush(Store store, Call* call, const int* databases, int count) noexc
     if not _has_all_keys(call):
         return
     for i in range(count if call.host != NULL else 0):
-        if databases[i] and keys_in(store.keyspace, databases[i]) and _refuses_home(call, databases[i]):
+        if keys_in(store.keyspace, databases[i]) and _refuses_home(call, databases[i]):
             return
     database = databases[0] if count == 1 else <int>ALL_DATABASES
     if keys_in(store.keyspace, database):
-        _record_flush(store, databases, count)
+        _record_flush(store, databases, count, view_of(call.databases, 0))
     for i in range(count):
         database = databases[i]
         if status >= 0:
@@ -825,14 +830,19 @@ cdef void run_copy(Store store, Call* call) noexcept nogil:
     cdef int database, number = -1
     cdef bint replaces
     if _copy_options(call.reply, call.args, call.count, &number, &replaces):
-        database = call.database if number < 0 else call.databases.ids[number]
+        database = call.database if number < 0 else selected_id(call.databases, call.database, number)
+        if call.depth == 0:
+            # The client's node has chosen the target.
+            database = owning_instance(call.databases, call.args[2]) or database
         _transfer_to(store, call, database, without_database(call.args[2]), replaces, False)
 
 
 cdef void run_move(Store store, Call* call) noexcept nogil:
     cdef int number = _database_argument(call.reply, call.args[2])
     if number >= 0:
-        _transfer_to(store, call, call.databases.ids[number], without_database(call.args[1]), False, True)
+        _transfer_to(
+            store, call, selected_id(call.databases, call.database, number), without_database(call.args[1]), False, True
+        )
 
 
 cdef void run_ew_move(Store store, Call* call) noexcept nogil:

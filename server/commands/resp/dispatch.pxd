@@ -7,8 +7,8 @@ exactly one reply; a command without a handler goes up to Python.
 from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 
-from everwrite.crdt.databases cimport database_number_of, put_database_prefix, without_database
-from everwrite.crdt.key_map cimport KeyTable, stored_id
+from everwrite.crdt.databases cimport REGION_TAG_MASK, database_number_of, put_database_prefix, without_database
+from everwrite.crdt.key_map cimport KeyTable, mixes_scopes, stored_id
 from everwrite.replica.store cimport Store
 from everwrite.server.commands.resp.cursors cimport Cursors
 from everwrite.server.commands.resp.replies cimport reply_status
@@ -211,6 +211,17 @@ cdef inline Slice client_key(const Call* call, Slice key) noexcept nogil:
     if call.database or (call.databases != NULL and database_number_of(key) == 0):
         return without_database(key)
     return key
+
+
+cdef inline int selected_id(const KeyTable* table, int database, int number) noexcept nogil:
+    """The id that a number selects for a command of `database`, which this region may be running for another."""
+    cdef int each, tag = database & REGION_TAG_MASK
+    if tag == 0 or tag == table.own[0] & REGION_TAG_MASK or not mixes_scopes(table, number):
+        return table.ids[number]
+    for each in table.ids:
+        if each == database:    # taken over, and so selected by this region's clients
+            return table.ids[number]
+    return tag | number
 
 
 cdef inline bint maps_keys(

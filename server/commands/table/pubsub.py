@@ -38,7 +38,7 @@ def _publish(call: StoreCall) -> object:
     shard = len(name) > len("publish")
     if channel == SWITCH_MASTER and not shard:
         raise CommandError("ERR the channel +switch-master is reserved for the node's own Sentinel events")
-    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, regional=_is_regional(call, channel))
+    return call.host.pubsub.publish(check_length(channel), payload, shard=shard, database=call.database)
 
 
 def _is_shard(call: StoreCall) -> bool:

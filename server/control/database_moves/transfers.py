@@ -16,7 +16,8 @@ import trio
 
 from everwrite.crdt.database_keys import ALL_REGIONS, DATABASE_ID_MAX, DATABASES, database_of
 from everwrite.errors import ConfigError, EverwriteError, Unavailable, VersionError
-from everwrite.server.common.settings.instance_settings import Instance, database_ids, instance_in, instances_in
+from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
+from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import Wish, refused
 from everwrite.server.control.database_moves.messages import Clear, Current, Discard, LateKey, ListLate, News, Transfer
 from everwrite.server.control.database_moves.seals import Seal
@@ -202,13 +203,14 @@ class Transfers:
         for other in instances_in(settings) if takes_over else ():
             if (other.holder, other.alias) == (order.to, order.alias):
                 raise ConfigError(f"{order.to} serves {other} as database {order.alias}: choose another number")
-        shadowed = database_ids(settings, self._region)[order.alias]
-        findings = await self._databases.survey(before.id, *[shadowed] * takes_over)
+        key_map = key_map_of(settings, self._region)
+        shadowed = key_map.listed_ids(key_map.ids[order.alias]) if takes_over else []
+        findings = await self._databases.survey(before.id, *shadowed)
 
         def nodes(found: list[tuple[int, str]], database: int, region: str) -> list[str]:
             return [node for each, node in found if each == database and node.startswith(f"{region}/")]
 
-        if nodes(findings.stored, shadowed, order.to):
+        if any(nodes(findings.stored, each, order.to) for each in shadowed):
             raise ConfigError(f"database {order.alias} is not empty in {order.to}: choose another number")
         if order.force:
             return

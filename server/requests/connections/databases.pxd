@@ -7,7 +7,7 @@ connection without contexts carries stored keys: those of database 0, or those t
 from libc.stdint cimport int64_t
 
 from everwrite.crdt.databases cimport REGION_TAG_MASK, database_number, database_of, is_database_id
-from everwrite.crdt.key_map cimport KeyTable, may_have_prefix
+from everwrite.crdt.key_map cimport KeyTable, stored_id
 from everwrite.server.commands.resp.dispatch cimport Command
 from everwrite.server.commands.resp.resp cimport Parser
 from everwrite.server.requests.connections.connection cimport FLAG_CONTEXT, Connection
@@ -58,7 +58,7 @@ cdef inline const char* store_keys(
         return NULL
     # MOVE and COPY are atomic.
     if database <= 0 and not found.atomic and 0 < <size_t>found.only_key < parsed.count:
-        if database_of(parsed.args[found.only_key]) == 0 and not may_have_prefix(table, parsed.args[found.only_key]):
+        if database_of(parsed.args[found.only_key]) == 0 and stored_id(table, 0, parsed.args[found.only_key]) == 0:
             return NULL
     return rewrite_keys(parsed, database, table, command)
 

@@ -45,6 +45,8 @@ cdef const char* rewrite_keys(
             maps = maps or stored_id(table, database, walk.key) != 0
         room += INSTANCE_PREFIX_BYTES + walk.key.size
     target = _target_database(command[0], parsed)
+    if database < 0 <= target and command[0].run == run_copy and database_number(database_of(parsed.args[2])) == target:
+        return NULL     # named by the client's node, which may be in another region
     if not maps and target < 0:
         return NULL
     if not _reserve(parsed, room if target < 0 else 2 * room):

@@ -8,7 +8,7 @@ from functools import cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from everwrite.crdt.database_keys import database_number, database_of, database_prefix
+from everwrite.crdt.database_keys import database_number, database_of, database_prefix, region_tag
 from everwrite.crdt.key_map import KeyMap
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.handlers.rows import Row
@@ -113,8 +113,15 @@ class Notifications:
         key_map = self._key_map()
         if (number := key_map.number_of(stored)) is None:
             number = database_number(database)
-        if key_map.is_regional(key_map.ids[number], key):
+        selected = key_map.ids[number]
+        if key_map.is_regional(selected, key):
+            if kind == CHANNEL and database_number(selected) != number:
+                # The instance is taken over, and its own region's clients know it by its own number.
+                yield from self._announcements(CHANNEL | region_tag(selected), database_number(selected), event, key)
             kind = REGIONAL
+        yield from self._announcements(kind, number, event, key)
+
+    def _announcements(self, kind: int, number: int, event: str, key: bytes) -> Iterator[Publication]:
         if "K" in self._classes:
             yield kind, b"__keyspace@%d__:%b" % (number, key), event.encode()
         if "E" in self._classes:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from everwrite.crdt.database_keys import instance_id
 from everwrite.errors import PeerError
 from everwrite.server.replication.protocol.effects import Effect, PubSubReceived, SendFrame
 from everwrite.server.replication.protocol.features import Feature
@@ -156,6 +157,13 @@ class Router:
                 for region in self._hubs():
                     if region not in gateways:
                         self._relay(crossing, region, 0)
+        return self.flush()
+
+    def publish_to(self, tag: int, messages: Sequence[Publication]) -> list[Effect]:
+        """Send messages only to the subscribers in the other region with this `region_tag`."""
+        for region in {*self._gateways(), *self._hubs()}:
+            if instance_id(0, region) == tag:
+                self._relay(messages, region, 0)
         return self.flush()
 
     def recover(self, leader: int, messages: list[Publication]) -> list[Effect]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from everwrite.crdt.database_keys import DATABASES, instance_id, region_tag
 from everwrite.server.commands.handlers.command_table import TABLE
 from everwrite.server.commands.resp.arguments import LATER
 from everwrite.server.commands.resp.glob import matches
@@ -83,7 +84,7 @@ class PubSub:
         self.tracking = Tracking(frontend, router, self.pushes, self._confirm, config.tracking_table_max_keys)
         subscribing = {name: partial(self._chain, run) for name, run in self.channels.commands.items()}
         self.commands = subscribing | self.tracking.commands
-        self._frontend = frontend
+        self._frontend, self._region_tag = frontend, instance_id(0, config.region)
         self._events = frontend.events
         self._perform = perform
         self._data_nodes = data_nodes
@@ -109,10 +110,17 @@ class PubSub:
 
     # -- for command handlers
 
-    def publish(self, channel: bytes, payload: bytes, *, shard: bool = False, regional: bool = False) -> int:
-        """Stage a message of the running command; a `regional` one stays here. Returns how many receive it."""
+    def publish(self, channel: bytes, payload: bytes, *, shard: bool = False, database: int = 0) -> int:
+        """Stage a message of the running command, which has this database id. Returns how many receive it."""
+        key_map = self._frontend.key_map
+        regional = key_map.is_regional(database, channel)
         kind = (REGIONAL_SHARD if shard else REGIONAL) if regional else (SHARD if shard else CHANNEL)
         self._published += 1
+        if regional and (tag := region_tag(database)) not in (0, self._region_tag):
+            # This region writes for another one, after a takeover or a drain.
+            self._events.stage((tag | (SHARD if shard else CHANNEL), channel, payload))
+            if database not in key_map.ids:
+                return 0
         self._events.stage((kind, channel, payload))
         return sum([each.receivers(kind, channel) for each in self._reached(regional)])
 
@@ -198,6 +206,11 @@ class PubSub:
         if self._script_reads:
             # First, so that no report of a later change overtakes them.
             messages, self._script_reads = [*self._script_reads, *messages], []
+        if tags := {region_tag(each[0]) for each in messages if each[0] >= DATABASES}:
+            for tag in sorted(tags):
+                theirs = [(kind - tag, name, payload) for kind, name, payload in messages if region_tag(kind) == tag]
+                self._perform(self.router.publish_to(tag, theirs))
+            messages = [each for each in messages if each[0] < DATABASES]
         if messages:
             self._perform(self.router.publish(messages))
             self._deliver_here(messages)

@@ -42,7 +42,7 @@ USES: Final = 8
 
 # Kind and name.
 Topic = tuple[int, bytes]
-# Kind, channel and payload.
+# Kind, channel and payload. Until it leaves its node, a message for another region has that `region_tag` in its kind.
 Publication = tuple[int, bytes, bytes]
 
 

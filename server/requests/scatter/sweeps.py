@@ -50,8 +50,8 @@ class Sweeps:
         self._frontend = frontend
         self._remote = remote
         self._timeout_seconds = timeout_seconds
-        # Awaited before a flush deletes its first key, with its database ids and its shard (None: all).
-        self.before_flush: list[Callable[[list[int], int | None], Awaitable[None]]] = []
+        # Awaited before a flush deletes its first key, with the arguments of `record_flush`.
+        self.before_flush: list[Callable[[list[int], int | None, int], Awaitable[None]]] = []
         # The partitions that a client's sweeps cover, or None for all; and the partition of a stored key.
         self.scope: Callable[[Client], frozenset[int] | None] = lambda _client: None
         self.partition_of: Callable[[bytes], int] = lambda _key: 0
@@ -113,11 +113,11 @@ class Sweeps:
         return b"".join([b"*%d\r\n" % len(seen), *pieces])
 
     async def _flush(self, scopes: list[_Scope]) -> bytes:
-        hooks = iter(self.before_flush)
+        hooks, view = iter(self.before_flush), self._frontend.key_map.view(0)
 
         async def delete(scope: _Scope, keys: list[bytes]) -> None:
             for hook in hooks:
-                await hook([each.database for each in scopes], min(scope.partitions or (), default=None))
+                await hook([each.database for each in scopes], min(scope.partitions or (), default=None), view)
             await self._delete(scope, keys)
 
         try:

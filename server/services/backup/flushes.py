@@ -29,12 +29,13 @@ async def announce_flush(
     drift_ms: int,
     databases: list[int],
     shard: int | None,
+    view: int = 0,
 ) -> None:
     """Record a flush whose deletes other nodes will run, and wait until their clocks have passed its time.
 
     That is so once they have the record, and at the latest after the maximum clock drift.
     """
-    record_flush(store, databases, shard)
+    record_flush(store, databases, shard, view)
     recorded = store.newest_timestamp
     replicate()
     with trio.move_on_after(drift_ms / 1000):

@@ -49,6 +49,8 @@ class Scope:
     databases: Sequence[int]
     prefix: bytes = b""
     region: str = ""
+    # Prefixes that are left out.
+    spared: tuple[bytes, ...] = ()
 
 
 @dataclass
@@ -72,7 +74,7 @@ class KeyWriter:
     def first_existing(self) -> tuple[int, bytes] | None:
         """The database and name of a key that the cluster has within the scope, if there is one."""
         for database in self._scope.databases:
-            for key in self._client_of(database).keys(self._scope.prefix):
+            for key in self._existing(database):
                 return database, key
         return None
 
@@ -83,14 +85,14 @@ class KeyWriter:
 
     def preview(self, image: Image, existing: Existing) -> None:
         """Set `counts` as `write` would, without writing."""
-        counts, prefix = self.counts, self._scope.prefix
+        counts = self.counts
         for database in self._scope.databases:
             for store, key, _ in self._keys(image, database):
                 live = _is_live(store, key)
                 counts.restored += live
                 counts.expired += not live
             had = self._had(image, database)
-            for key in self._client_of(database).keys(prefix) if existing in ("keep", "replace") else ():
+            for key in self._existing(database) if existing in ("keep", "replace") else ():
                 live = had(key)
                 counts.kept += live and existing == "keep"
                 counts.deleted += not live and existing == "replace"
@@ -107,7 +109,12 @@ class KeyWriter:
                 self._delete_others(image, database)
 
     def _keys(self, image: Image, database: int) -> Iterator[tuple[Database, bytes, str]]:
-        return image.keys_of(database, self._scope.region, self._scope.prefix)
+        keys, spared = image.keys_of(database, self._scope.region, self._scope.prefix), self._scope.spared
+        return (each for each in keys if not client_key(each[1]).startswith(spared)) if spared else keys
+
+    def _existing(self, database: int) -> Iterator[bytes]:
+        keys = self._client_of(database).keys(self._scope.prefix)
+        return (key for key in keys if not key.startswith(self._scope.spared))
 
     def _had(self, image: Image, database: int) -> Callable[[bytes], bool]:
         """A test for whether the image has a client's key, unexpired."""
@@ -169,7 +176,7 @@ class KeyWriter:
 
     def _delete_others(self, image: Image, database: int) -> None:
         client, had = self._client_of(database), self._had(image, database)
-        others = (key for key in client.keys(self._scope.prefix) if not had(key))
+        others = (key for key in self._existing(database) if not had(key))
         for keys in _batched(others):
             self.counts.deleted += sum(run_retried(client, [("DEL", key) for key in keys]))
 

@@ -10,7 +10,8 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from everwrite.crdt.database_keys import without_generation
+from everwrite.crdt.database_keys import database_number, is_regional_id
+from everwrite.crdt.key_map import KeyMap
 from everwrite.errors import CursorExpiredError, EverwriteError, Unavailable
 from everwrite.feed.cursor import Selection, Shard, SnapshotMode
 from everwrite.feed.events import Change
@@ -42,9 +43,10 @@ class Page(NamedTuple):
     caught_up: bool
 
 
-def _is_of_another_generation(shard: Shard, selection: Selection) -> bool:
-    read, selected = shard.database, selection.database
-    return read is not None and read != selected and without_generation(read) == without_generation(selected)
+def _has_read_other_keys(shard: Shard, selected: int) -> bool:
+    """Whether a cursor comes from another generation of its database, or from another region's instance."""
+    read = shard.database
+    return read is not None and read != selected and database_number(read) == database_number(selected)
 
 
 class RegionFeed:
@@ -57,8 +59,9 @@ class RegionFeed:
         neighbours: Callable[[], Sequence[str]],
         call: Call,
         timeout_seconds: float,
+        key_map: Callable[[], KeyMap] = KeyMap,
     ) -> None:
-        self._source = source
+        self._source, self._key_map = source, key_map
         self._membership = membership
         self._neighbours = neighbours
         self._call = call
@@ -72,11 +75,12 @@ class RegionFeed:
 
         Raises `CursorError`, `CursorExpiredError` and `Unavailable`.
         """
-        if any(_is_of_another_generation(shard, selection) for shard in shards):
-            # The cursor has passed over this generation's changes, and may have delivered writes that it lacks.
+        database = self._id_of(selection)
+        if any(_has_read_other_keys(shard, database) for shard in shards):
+            # The cursor has passed over these keys' changes, and may have delivered writes that they lack.
             if snapshot != "when_needed":
                 scan = b"" if snapshot == "initial" or in_snapshot(shards) else None
-                after = [replace(shard, scan=scan, remainders=(), database=selection.database) for shard in shards]
+                after = [replace(shard, scan=scan, remainders=(), database=database) for shard in shards]
                 return Page([Change("rewind")], after, False)
         elif shards:
             try:
@@ -89,7 +93,12 @@ class RegionFeed:
                     return page
         return (await self._advance([starting_shard(snapshot=snapshot != "never")], selection, 0.0))[0]
 
+    def _id_of(self, selection: Selection) -> int:
+        """The id that a cursor records: that of the region's instance, if the selection has keys in it."""
+        return max(self._key_map().listed_ids(selection.database, selection.prefix), key=is_regional_id)
+
     async def _advance(self, shards: Sequence[Shard], selection: Selection, wait_seconds: float) -> tuple[Page, bool]:
+        database = self._id_of(selection)
         failures: dict[str, Expired | str] = {}
         while True:
             plan = self._plan(shards, failures)
@@ -97,7 +106,7 @@ class RegionFeed:
             pages = await self._read_all({node: Read(shard, selection, wait) for node, shard in plan.items()}, failures)
             if len(pages) == len(plan):
                 break
-        after = [replace(page.shard, database=selection.database) for page in pages]
+        after = [replace(page.shard, database=database) for page in pages]
         rewind = any(page.rewind for page in pages)
         events = with_markers(shards, after, [event for page in pages for event in page.events], rewind=rewind)
         caught_up = not any(page.has_more for page in pages)

@@ -42,5 +42,5 @@ class Feed:
             store, membership, arrivals, neighbours, remote.ask, ready_reasons, timeout_seconds, remote.commits, key_map
         )
         remote.servers[FEED] = self.source.serve
-        region = RegionFeed(self.source, membership, neighbours, remote.ask, timeout_seconds)
+        region = RegionFeed(self.source, membership, neighbours, remote.ask, timeout_seconds, key_map)
         self.subscriptions = Subscriptions(region, directory)

@@ -137,7 +137,7 @@ def routes_of(node: HttpNode) -> list[BaseRoute]:
         *region_routes(node.regions, node.health),
         *home_routes(node.homes),
         *database_routes(node.standby),
-        *conflict_routes(node.policies, node.journal, node.configuration),
+        *conflict_routes(node.policies, node.journal, node.configuration, lambda: node.frontend.key_map),
         *config_routes(node.configuration),
         *backup_routes(node),
         *cluster_routes(node),

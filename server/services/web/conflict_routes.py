@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Annotated, Any, Protocol
 
@@ -15,6 +15,8 @@ from starlette.routing import Route
 
 from everwrite.bindings.contents import RESTORABLE_KINDS
 from everwrite.bindings.discarded import RULE_NAMES, VOID_RULES
+from everwrite.crdt.database_keys import database_number
+from everwrite.crdt.key_map import KeyMap
 from everwrite.server.common.settings.global_settings import NO_POLICY, taken
 from everwrite.server.common.settings.node_config import PREFIX_CHARACTERS_MAX
 from everwrite.server.common.settings.policies import Policy
@@ -86,7 +88,12 @@ _FILTERS = (
 )
 
 
-def conflict_routes(policies: PoliciesHost, journal: JournalHost, configuration: ConfigurationHost) -> list[Route]:
+def conflict_routes(
+    policies: PoliciesHost,
+    journal: JournalHost,
+    configuration: ConfigurationHost,
+    key_map: Callable[[], KeyMap] = KeyMap,
+) -> list[Route]:
     """The routes of /v1/buckets and /v1/conflicts."""
 
     async def buckets(_request: Request) -> Response:
@@ -117,7 +124,10 @@ def conflict_routes(policies: PoliciesHost, journal: JournalHost, configuration:
         found = journal.get(request.path_params["id"])
         if found is None:
             return error_response(404, "not_found", "no conflict with this id is in the journal of this node")
-        return json_response(_presentable(journal.shown(found, whole=True), whole=True))
+        shown, instance = _presentable(journal.shown(found, whole=True), whole=True), key_map().instance_of(found.key)
+        if instance and key_map().is_mixed(instance) and key_map().number_of(found.key) != database_number(instance):
+            shown["other_region"] = True  # here its name means another key
+        return json_response(shown)
 
     return [
         Route("/v1/buckets", buckets),

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from everwrite.crdt.database_keys import database_number
+from everwrite.crdt.database_keys import database_number, instance_id
 from everwrite.errors import BackupError, CorruptionError, EverwriteError
 from everwrite.server.common.util.addresses import normalize_address
 from everwrite.server.tools.cmdline.login import login_options
@@ -352,7 +352,7 @@ def restore(
             raise click.UsageError(f"{path} holds backups of a running cluster: restore them into one with --node")
         _tell_offline(everwrite.restore(path, ctx.params["to"]), to, output)
         return
-    from everwrite.server.common.settings.global_settings import regional_in
+    from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
     from everwrite.server.services.backup.config_writer import settings_of
     from everwrite.server.services.backup.key_writer import Scope
     from everwrite.server.services.backup.nodes import Nodes
@@ -385,7 +385,11 @@ def restore(
                 _warn_of_instances(
                     [*flushes][-1], spared if databases else [], scope.region, target.regions, at_ms, reporter
                 )
-            scope = Scope(sorted({*databases}) or scope.databases, scope.prefix, scope.region)
+            unflushed: tuple[bytes, ...] = ()
+            if in_place and (tag := [*flushes][-1].region) not in (0, instance_id(0, scope.region)):
+                unflushed = tuple(regional_prefixes(settings_of(nodes)))
+                _warn_of_prefixes(unflushed, tag, target.regions, at_ms, reporter)
+            scope = Scope(sorted({*databases}) or scope.databases, scope.prefix, scope.region, unflushed)
         elif at_ms is None and backup_id is None:
             at_ms = _latest_time(catalog, flushes, existing, reporter)
         entry, at_ms = choose(catalog, backup_id, at_ms)
@@ -448,6 +452,20 @@ def _warn_of_instances(
         reporter.warning(
             f"regional database {number} is left out, because an earlier release did not record the region of the "
             f"flush: restore it with --at {iso_time(at_ms)} --database {number} at a node of that region"
+        )
+
+
+def _warn_of_prefixes(
+    prefixes: tuple[bytes, ...], tag: int, regions: list[str], at_ms: int, reporter: _Reporter
+) -> None:
+    """Name the regional prefixes that were flushed in another region, which has this `region_tag`."""
+    from everwrite.server.services.backup.restoring import iso_time
+
+    region = next((each for each in regions if instance_id(0, each) == tag), "a former region")
+    for prefix in map(bytes.decode, prefixes):
+        reporter.warning(
+            f"the regional prefix {prefix} is left out, because the flush emptied that of {region}: restore it with "
+            f"--at {iso_time(at_ms)} --prefix {prefix} at a node of {region}"
         )
 
 

@@ -182,6 +182,8 @@ def restore(names: tuple[str, ...], address: str) -> None:
         value = found["loser"]["value"]
         path = f"/v1/keys/{quote(key, safe='')}"
         replaces = found["rule"] in WHOLE_KEY_RULES
+        if found.get("other_region"):
+            raise ServerError(f"{address}: the key of {found['id']} belongs to another region: restore it there")
         if found["value_left_out"] and (replaces or found["type"] == "string" or _is_json_path(found)):
             raise ServerError(f"{address}: the value of {found['id']} was too large to be kept")
         if 0 < found.get("expiry_ms", 0) <= time.time() * 1000:

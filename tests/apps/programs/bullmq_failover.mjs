@@ -4,9 +4,9 @@ import { setTimeout } from "node:timers/promises";
 import { Queue, QueueEvents, Worker } from "bullmq";
 import Redis from "ioredis";
 
-const { REDIS_URLS: url, QUEUE, JOBS, JOB_SECONDS } = process.env;
+const { REDIS_URLS: url, QUEUE, JOBS, JOB_SECONDS, CLUSTER } = process.env;
 const name = QUEUE ?? "jobs";
-const connection = { url };
+const connection = CLUSTER ? new Redis.Cluster([url]) : { url };
 const client = new Redis(url).on("error", assert.ifError);
 
 async function square({ data: { n } }) {
@@ -33,6 +33,7 @@ if (process.argv[2] === "work") {
   }
   const counts = await queue.getJobCounts("completed", "failed", "active", "wait");
   assert.deepEqual(counts, { completed: produced, failed: 0, active: 0, wait: 0 });
-  await client.set("produced", produced);
+  await client.set(`produced${QUEUE ?? ""}`, produced);
   await Promise.all([events.close(), queue.close(), client.quit()]);
+  if (CLUSTER) await connection.quit();
 }

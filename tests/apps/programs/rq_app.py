@@ -1,5 +1,7 @@
 """RQ: two queues, results, dependencies, failures and scheduled jobs. Also the workers' configuration."""
 
+import os
+import time
 from datetime import timedelta
 
 import redis
@@ -7,10 +9,11 @@ from rq import Queue, Retry, Worker
 from scenario import HANG_SECONDS, URLS, square_until_stopped, wait_for
 
 REDIS_URL = URLS[0]
-client = redis.Redis.from_url(REDIS_URL)
+client = redis.Redis.from_url(REDIS_URL, socket_timeout=2 * HANG_SECONDS)
 
 
 def square(number):
+    time.sleep(float(os.environ.get("JOB_SECONDS", "0")))
     client.hincrby("runs", number)
     client.sadd("workers", URLS[0])
     return number * number

@@ -31,4 +31,4 @@ def square_until_stopped(client, enqueue, result_of):
         produced += len(jobs)
         for number, job in jobs.items():
             assert result_of(job) == number * number
-    client.set("produced", produced)
+    client.set(f"produced{os.environ.get('QUEUE', '')}", produced)

@@ -1,6 +1,7 @@
 """Regional prefixes with real processes: queues per region and global keys share database 0."""
 
 import json
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -10,7 +11,10 @@ import pytest
 import redis
 
 from tests.cluster.configuration.test_configuration import post_to
-from tests.cluster.processes import HOST, REGIONS, everwrite, http_get, running_node, running_region
+from tests.cluster.consistency.test_takeover import done
+from tests.cluster.processes import HOST, REGIONS, client, everwrite, http_get, running_node, running_region
+from tests.combination.cluster import Cluster
+from tests.combination.network import Network
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow
@@ -90,6 +94,16 @@ def test_http_serves_the_keys_of_its_region(lab, clients):
         assert [event["value"] for event in map(json.loads, lines) if event.get("key")] == [region]
 
 
+def test_a_feed_cursor_rewinds_in_another_region_if_it_covers_regional_keys(clients):
+    east, west, _ = clients
+    for prefix, rewinds in (("", True), ("jobs:", True), ("login:", False)):
+        options = "EW.CHANGES", "PREFIX", prefix, "FORMAT", "MSGPACK"
+        cursor = east.execute_command(*options)[0]
+        replicate(clients)
+        resumed = [each.execute_command(*options, "CURSOR", cursor)[1] for each in (east, west)]
+        assert [b"rewind" in events for events in resumed] == [False, rewinds]
+
+
 def test_channels_and_notifications_with_the_prefix_stay_in_their_region(clients):
     east, west, _ = clients
     east.config_set("notify-keyspace-events", "E$")
@@ -137,6 +151,76 @@ def test_a_prefix_is_converted_while_its_keeper_writes(lab, clients):
     eventually(lambda: [each.get("old:id") for each in clients] == [counting.result()] * 3)
 
 
+def test_clients_of_a_taken_over_region_keep_their_keys_and_messages(lab, clients):
+    east, west, apac = clients
+    make_regional(lab.port("us-east", "http"), "theirs:", keeper="apac")
+    east.config_set("notify-keyspace-events", "El")
+    apac.mset({"jobs:id": 1, "theirs:id": 1, "login": 1})
+    done(lab, "us-east", "take-over", database=0, alias=9, force=True)
+    with client(lab.port("us-east"), db=9) as holder, apac.pubsub() as subscriber:
+        assert holder.pipeline().incr("jobs:id").incr("theirs:id").get("login").execute() == [2, 2, b"1"]
+        subscriber.subscribe("jobs:done", "__keyevent@0__:rpush", "news")
+        eventually(lambda: east.pubsub_numsub("news") == [(b"news", 1)])
+        with pytest.raises(redis.ResponseError, match="whose home is us-east"):
+            apac.pipeline().flushdb().execute()
+        apac.pipeline().eval(ENQUEUE, 1, "jobs:wait", "theirs:", "x").publish("jobs:done", "yes").execute()
+        assert [subscriber.get_message(timeout=20)["data"] for _ in range(5)][3:] == [b"jobs:wait", b"yes"]
+        assert (holder.lpop("jobs:wait"), holder.get("theirs:3")) == (b"3", b"x")
+    east.config_set("notify-keyspace-events", "")
+    done(lab, "apac", "hand-back", database=0)
+    assert [each.incr("theirs:id") for each in (east, west, apac)] == [1, 1, 4]
+
+
+@pytest.mark.soak
+def test_a_script_that_runs_in_another_region_finds_its_own_keys(lab, clients):
+    def tool(*words):
+        return everwrite(*words, f"--node={HOST}:{lab.port('us-east', 'http')}", cwd=lab.folder, check=False)
+
+    east, west, _ = clients
+    assert "cannot have a home" in tool("home", "move", "jobs:x", "apac").stderr
+    eventually(lambda: tool("home", "move", "homed:", "us-east").returncode == 0)
+    assert "the bucket homed: has a home region" in set_scope(lab.port("us-east", "http"), "hom")
+    west.set("jobs:id", 7)
+    assert west.eval("return redis.call('incrby', KEYS[1], redis.call('get', 'jobs:id'))", 1, "homed:sum") == 7
+    with pytest.raises(redis.ResponseError, match="cannot write a regional key"):
+        west.eval(ENQUEUE, 1, "homed:wait", "jobs:", "x")
+    eventually(lambda: tool("region", "drain", "eu-west", "--to=us-east").returncode == 0)
+    west.eval(ENQUEUE, 1, "wait", "jobs:", "x")
+    assert west.copy("wait", "jobs:copy", destination_db=2)
+    west.pipeline().select(2).set("jobs:queued", 1).select(0).execute()
+    assert tool("region", "restore", "eu-west").returncode == 0
+    assert (west.get("jobs:8"), east.keys("jobs:*")) == (b"x", [])
+    with client(lab.port("eu-west"), db=2) as other:
+        assert other.keys() == [b"jobs:copy", b"jobs:queued"]
+
+
+@pytest.mark.soak
+def test_a_conflict_of_a_kept_key_is_restored_only_at_its_keeper(lab, clients):
+    (east, west, _), ports = clients, [lab.port(region, "http") for region in REGIONS[:2]]
+    lab.cut_all()
+    east.set("lost:a", "east"), west.set("lost:a", "west")
+    lab.heal()
+    replicate(clients)
+    make_regional(ports[0], "lost:", keeper="us-east")
+    for port, refused in zip(ports, (False, True), strict=True):
+        [found] = eventually(lambda port=port: json.loads(send(port, "GET", "/v1/conflicts?prefix=lost:")))
+        said = everwrite("conflicts", "restore", found["id"], f"--node={HOST}:{port}", cwd=lab.folder, check=False)
+        assert ("belongs to another region" in said.stderr, bool(said.returncode)) == (refused, refused)
+    assert not west.exists("lost:a")
+
+
+@pytest.mark.soak
+def test_a_region_that_is_added_later_starts_with_its_own_keys(tmp_path):
+    with closing(Network()) as network, closing(Cluster(tmp_path, sys.executable, network, [], {})) as cluster:
+        cluster.start(cluster.add("r0", 1))
+        cluster.command("r0", 0, "MSET", "jobs:id", 7, "login", 1)
+        make_regional(cluster.nodes[0].http_port, "jobs:", keeper="r0")
+        cluster.start(cluster.add("r1", 1))
+        cluster.wait_ready()
+        eventually(lambda: cluster.command("r1", 0, "EXISTS", "login"))
+        assert [cluster.command(region, 0, "INCR", "jobs:id") for region in ("r1", "r0")] == [1, 8]
+
+
 @pytest.mark.soak
 def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
     def run(port, *words, check=True):
@@ -158,6 +242,13 @@ def test_a_backup_has_the_keys_of_every_region(lab, clients, tmp_path):
         assert "the prefix jobs: is regional in the backup" in run(*restore, "--no-config", check=False)
         run(*restore)
         assert (restored.mget(keys), restored.dbsize()) == ([b"east"] * 2, 3)
+
+    east.flushdb()
+    west.set("jobs:a", "newest")
+    replicate(clients)
+    said = run(lab.port("eu-west", "http"), "restore", "backups", "--before-flush", "--existing=replace")
+    assert "the regional prefix jobs: is left out, because the flush emptied that of us-east" in said
+    assert west.mget(keys) == [b"newest", b"west"]
 
 
 @pytest.mark.soak

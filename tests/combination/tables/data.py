@@ -13,7 +13,7 @@ CACHE_OFFSET, MOVE_DATABASE, ALIAS_DATABASE, SWAP_DATABASES, PROBE_DATABASE = 4,
 class Scope(NamedTuple):
     database: int
     prefix: str = ""
-    setting: str = "global"  # databases.N.scope
+    setting: str = "global"  # the scope of its prefix, or else of its database
     failover: str = ""  # of its home, if it has one
     regions_min: int = 1
 
@@ -21,11 +21,16 @@ class Scope(NamedTuple):
 SCOPES = {
     "global": Scope(0),
     "regional": Scope(1, setting="regional"),
+    "regional prefix": Scope(0, "regional:", setting="regional"),
+    "converted prefix": Scope(0, "converted:", setting="regional"),  # has keys before it is regional
     "homed bucket": Scope(0, "homed:", failover="manual", regions_min=2),
     "homed database": Scope(2, failover="manual", regions_min=2),
     "automatic bucket": Scope(0, "automatic:", failover="automatic", regions_min=3),
     "automatic database": Scope(3, failover="automatic", regions_min=3),
 }
+PREFIX_SCOPES = [name for name, scope in SCOPES.items() if scope.prefix and scope.setting == "regional"]
+REGIONAL_PREFIXES = tuple(SCOPES[name].prefix.encode() for name in PREFIX_SCOPES)
+REGIONAL_DATABASES = SCOPES["regional"].database, SCOPES["regional"].database + CACHE_OFFSET
 GLOBAL_LEVELS = ("GLOBAL_QUORUM", "SERIAL")
 LEVELS = ("ONE", "LOCAL_QUORUM", "ALL", "session", *GLOBAL_LEVELS)
 POLICIES = {
@@ -50,10 +55,19 @@ LIFETIMES = ("permanent", "ttl", "expiring")
 
 
 class Place(NamedTuple):
-    """A database, or one region's instance of a regional database."""
+    """The global keys of a database, or one region's regional keys in it."""
 
     database: int
     region: str = ""
+
+    @classmethod
+    def of(cls, database, region, key):
+        """The place of a key that a client in `region` names."""
+        return cls(database, region if database in REGIONAL_DATABASES or key.startswith(REGIONAL_PREFIXES) else "")
+
+    def share(self, values):
+        """Its part of the values that a client has read from its database."""
+        return {key: value for key, value in values.items() if Place.of(self.database, self.region or "?", key) == self}
 
     def is_visible_in(self, region):
         return self.region in ("", region)

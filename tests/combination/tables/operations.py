@@ -15,7 +15,7 @@ from tests.combination.connection import Connection
 from tests.combination.contents import read_database, string
 from tests.combination.findings import until
 from tests.combination.tables.clusters import REPLICAS, TOPOLOGIES
-from tests.combination.tables.data import ALIAS_DATABASE, SCOPES, SWAP_DATABASES, Place
+from tests.combination.tables.data import ALIAS_DATABASE, SWAP_DATABASES, Place
 
 LIBRARY = "#!lua name=combination\nredis.register_function('one', function() return 1 end)"
 
@@ -230,7 +230,8 @@ def _can_take_over(shape):
 def take_over(run, rng, fault, disturbed):
     """Take an instance over and hand it back. Its region is down meanwhile, if the others are a majority."""
     cluster = run.cluster
-    place = Place(SCOPES["regional"].database, rng.choice(cluster.regions[1:]))
+    region = rng.choice(cluster.regions[1:])
+    place = rng.choice([lane for lane in run.plan.lanes if lane.is_regional and not lane.is_cache]).place(region)
     lost = cluster.up(place.region) if len(cluster.regions) > 2 else []
     before = run.ledger.settled[place]
     cluster.must("config", "lead", FIRST_REGION, at=FIRST_REGION)
