@@ -89,8 +89,8 @@ def _lost_writes(run, place, values):
         yield "eviction keeps the limit", str(place), f"{size} bytes, with a limit of {CACHE_BYTES}"
 
     @cache
-    def unreplicated():
-        subjects = {(place.database, *filter(None, [place.region])), (0,)}
+    def unreplicated(of_buckets):
+        subjects = {(place.database, *filter(None, [place.region])), *[(0,)] * of_buckets}
         return "".join(run.cluster.tool("database", "unreplicated", *each, at=FIRST_REGION)[1] for each in subjects)
 
     for key, expectation, lane in run.ledger.violations(place, values):
@@ -99,7 +99,7 @@ def _lost_writes(run, place, values):
             continue
         if not (lane and run.may_lose(lane, place)):
             yield "acknowledged writes survive", str(lane or place), text
-        elif key not in values and copies.printable_start(key) not in unreplicated():
+        elif key not in values and copies.printable_start(key) not in unreplicated(lane.scope == "automatic bucket"):
             yield "unreachable data is reported", str(lane), text
         elif key in values and values[key].ttl_days == 0:
             yield "keys expire", str(lane), text

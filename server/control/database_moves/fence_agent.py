@@ -82,6 +82,7 @@ class FenceAgent:
         self._busy: set[tuple[bytes, int]] = set()
         # By prefix, since when its owner has given no verdict.
         self._silent_since: dict[bytes, float] = {}
+        self._causes: dict[bytes, str] = {}
         homes.followers.append(self._enforce)
         self._enforce()
 
@@ -99,6 +100,14 @@ class FenceAgent:
                 pause = POLL_SECONDS if any(map(self._table.lacks_seal, due)) else CLOSE_SECONDS
                 with trio.move_on_at(beat_after(pause) if due else math.inf):
                     await self._homes.table_changed()
+
+    def problems(self) -> list[str]:
+        """The late writes that have held up their log for long."""
+        return [
+            f"replication from a former owner of {name_of(prefix)} waits for a repair: {self._causes.get(prefix, '')}"
+            for prefix, since in self._silent_since.items()
+            if self._fences.pending and trio.current_time() > since + PATIENCE_SECONDS
+        ]
 
     async def check_replica(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` unless this node's state of a key is in the owner's history within half of `seconds`."""
@@ -161,6 +170,7 @@ class FenceAgent:
                 return msgspec.msgpack.decode(reply, type=set[bytes])
         except EverwriteError as error:
             if owner == self._region or trio.current_time() < since + PATIENCE_SECONDS:
+                self._causes[move.prefix] = str(error)
                 raise
             cause = str(error)
         logger.warning("late writes to %s are merged here: %s [event=late_writes_merged]", name_of(move.prefix), cause)

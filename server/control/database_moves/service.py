@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +24,7 @@ from everwrite.crdt.database_keys import (
 from everwrite.errors import ConfigError, EverwriteError
 from everwrite.server.common.settings.global_settings import regional_in, regional_prefixes
 from everwrite.server.common.settings.instance_settings import Instance, instance_in, instances_in
+from everwrite.server.common.settings.scope_settings import key_map_of
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import (
     REQUESTS,
@@ -32,6 +34,7 @@ from everwrite.server.control.database_moves.messages import (
     Discard,
     Job,
     Late,
+    Measure,
     News,
     Order,
     Outcome,
@@ -129,7 +132,7 @@ class Standby:
     def problems(self) -> list[str]:
         """What an operator still has to do after takeovers and failovers."""
         instances = instances_in(self._configuration.document.settings)
-        return [text for each in instances if (text := each.problem())] + [
+        return [*self._fences.problems(), *filter(None, map(Instance.problem, instances))] + [
             f"{name_of(seal.prefix) if seal.epoch else each} has sealed keys of its former home {seal.writer}: see "
             f"`everwrite database unreplicated {each.number}`, then run `everwrite database discard {each.number}`"
             for each in self._sealed_databases()
@@ -202,12 +205,15 @@ class Standby:
         if isinstance(order, ShowLate):
             return await self._late_page(order)
         if isinstance(order, Discard):
-            keys = await self._transfers.discard(order)
+            keys: int | None = await self._transfers.discard(order)
         elif order.to not in (self.region, order.region):
             raise ConfigError(f"{order.to} was expelled")
         else:
             await self._transfers.transfer(order)
-            keys = 0
+            stored = key_map_of(settings, self.region).stored_prefixes(self._instance(order.number, order.region).id)
+            keys = None
+            with suppress(EverwriteError):  # the move has succeeded
+                keys = sum(each.sizes[0][0] for each in await self._jobs.run_everywhere(Measure([(*stored,)], 1 << 62)))
         return {**self._shown(order.number, order.region), "keys": keys}
 
     def _check(self, order: Transfer | Discard | ShowLate, known: Sequence[str]) -> None:
@@ -254,6 +260,8 @@ class Standby:
         page["writes"] = [
             {
                 "generation": seal.generation,
+                "written_by": seal.writer,
+                "at_ms": seal.at_ms,
                 "database": database_number(database_of(recorded_key(each.key))),
                 "key": shown_bytes(client_key(recorded_key(each.key)), whole=True),
                 "type": _TYPES.get(each.kind, each.kind),

@@ -29,9 +29,18 @@ from everwrite.errors import Unavailable
 from everwrite.server.common.settings.instance_settings import Instance
 from everwrite.server.replication.protocol.replicated_store import ReplicatedStore
 from everwrite.server.replication.protocol.reports import origin_names
-from everwrite.server.requests.homes.moves import Fence, Move, Order, begin, complete, database_with, is_of_instance
+from everwrite.server.requests.homes.moves import (
+    Fence,
+    Move,
+    Order,
+    begin,
+    complete,
+    database_with,
+    is_of_instance,
+    name_of,
+)
 
-__all__ = ["ARRIVING", "HERE", "HomeTable", "Layout"]
+__all__ = ["ARRIVING", "HERE", "HomeTable", "Layout", "Move", "Order", "database_with", "name_of"]
 
 _ENTRIES: Final = b"home/"
 _DRAINS: Final = b"drain/"
@@ -159,7 +168,11 @@ class HomeTable:
         """The next move of a prefix, unfinished. `fenced`: keep the current owner's late writes apart."""
         before = self.newest(prefix)
         fences, writer = self.open_fences(before), self.writer_of(before)
-        return begin(before, region, timestamp, self._store.store_id, fences, writer, fenced=fenced)
+        move = begin(before, region, timestamp, self._store.store_id, fences, writer, fenced=fenced)
+        if fenced and before.region and before.region != writer:
+            # A region that was drained by force may be writing beside its stand-in. Fences are named by their epochs.
+            return msgspec.structs.replace(move, fences=(*move.fences, Fence(before.region, move.epoch + 1)))
+        return move
 
     def complete(self, move: Move, applied: Mapping[int, int]) -> Move:
         """The move with a cut, from what the answering nodes have `applied`."""

@@ -11,6 +11,7 @@ writes go to another one.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections import Counter, defaultdict
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
     from everwrite.server.requests.quorum.remote import Remote
 
 __all__ = ["Homes", "not_shown"]
+
+logger = logging.getLogger("everwrite.homes")
 
 # Of the time that is left, what the home region gets: it can say more than that it hasn't answered.
 THERE_PART: Final = 0.9
@@ -427,6 +430,8 @@ class Homes:
                 f"late writes of {fenced()[0]} may still arrive: wait until its nodes are up and have replicated, or "
                 "add --force"
             )
+        for name in fenced():
+            logger.warning("late writes of %s to %s may merge [event=late_writes_merged]", name, name_of(prefix))
 
     def check_fences(self, region: str) -> None:
         """Raise `Unavailable` unless a region can keep a former owner's late writes apart."""

@@ -135,7 +135,7 @@ def test_a_lost_region_is_drained_elsewhere_and_its_late_writes_stay_apart(lab: 
         eventually(lambda cause=cause, body=body: cause in refusal(lab, "us-east", "take-over", **body))
     version = json.loads(http_get(lab.port("us-east", "http"), "/v1/config")[1])["version"]
     result = done(lab, "eu-west", "take-over", alias=9, to="us-east")
-    assert (result["served_by"], result["served_as"], result["keys"]) == ("us-east", 9, 0)
+    assert (result["served_by"], result["served_as"], result["keys"]) == ("us-east", 9, len(replicated))
     holder = connect("us-east", 9)
     assert content(holder) == replicated
     assert (holder.client_info()["db"], holder.info("keyspace")["db9"]["keys"]) == (9, len(replicated))
@@ -227,7 +227,7 @@ def test_a_takeover_has_what_any_survivor_had_and_can_move_on(tmp_path, opened: 
     apac.rpush("jobs", "seen by eu-west", "also")
     eventually(lambda: stored_keys(west) == 1)
     lab.control("kill", "apac")
-    done(lab, "us-east", "take-over", alias=9)
+    assert done(lab, "us-east", "take-over", alias=9)["keys"] == 1
     with client(lab.port("us-east"), db=9) as holder:
         assert holder.lpop("jobs") == b"seen by eu-west"
         holder.execute_command("WAIT", 1, 20_000)

@@ -199,6 +199,7 @@ def test_strong_reads_at_the_old_home_never_show_the_sealed_keys(nodes: list[Nod
     eventually(lambda: run(b, "config", "lead", "b", check=False).returncode == 0, seconds=60)
     links.cut(a.name, b.name)
     links.cut(a.name, c.name)
+    assert reply_of(a, "SET", "session", "late", database=9)
     a.end()
     seal(b, 9)
     for key, level in levels.items():
@@ -209,12 +210,14 @@ def test_strong_reads_at_the_old_home_never_show_the_sealed_keys(nodes: list[Nod
     a.launch()
     reads: list[Any] = [(level, ("GET", key)) for key, level in levels.items()]
     reads.append([("EW.FRESH", 500, "GET", "SERIAL")])
-    with ThreadPoolExecutor(len(reads)) as pool:
+    with ThreadPoolExecutor(len(reads) + 1) as pool:
         firsts = [pool.submit(eventually, partial(ask, a, *each), seconds=60) for each in reads]
         a.wait_started()
-        wait(firsts, timeout=1.5)
+        eventually(lambda: home_at(a, 9) == "b", seconds=60)
+        session = pool.submit(eventually, partial(ask, a, ("EW.TOKEN", ""), ("GET", "session")), seconds=60)
+        wait([*firsts, session], timeout=1.5)
         links.heal()
-        assert [each.result()[-1] for each in firsts] == [b"new"] * 3
+        assert [each.result()[-1] for each in (*firsts, session)] == [b"new"] * 3 + [None]
     a.wait_ready()
 
 

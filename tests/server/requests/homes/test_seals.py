@@ -76,6 +76,7 @@ def test_an_instance_moves_with_all_its_stored_prefixes() -> None:
     assert ([*map(table.home_of, keys)], move.fences) == (["a", "a", None], ())
     table.take(Move(b"", 3, 1, "b", {}, drained="a"))
     assert table.writer_of(move) == "b"
+    assert table.begin(instance.move_prefix, "c", 4, fenced=True).fences == (Fence("b", 4), Fence("a", 5))
 
 
 def test_an_instance_is_written_only_under_the_move_that_the_configuration_names() -> None:
