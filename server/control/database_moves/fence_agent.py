@@ -109,6 +109,11 @@ class FenceAgent:
             if self._fences.pending and trio.current_time() > since + PATIENCE_SECONDS
         ]
 
+    async def await_older(self, prefix: bytes, region: str, *, force: bool) -> None:
+        """Wait for the repair of a region on release 0.3, which would copy its late writes. Raises `Unavailable`."""
+        if self._homes.older_nodes(region):
+            await self._homes.await_repair(prefix, region, force=force)
+
     async def check_replica(self, key: bytes, seconds: float) -> None:
         """Raise `Unavailable` unless this node's state of a key is in the owner's history within half of `seconds`."""
         deadline = trio.current_time() + seconds / 2

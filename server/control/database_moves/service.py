@@ -162,6 +162,8 @@ class Standby:
         if not self._stores():
             return await self._relay(order, self.region, self._neighbours())
         if isinstance(order, Transfer) and order.to in self._regions():
+            prefix = self._instance(order.number, order.region).move_prefix
+            await self._fences.await_older(prefix, order.to, force=order.force)
             return await self._relay(order, order.to, self._regions()[order.to])
         if (task := self._tasks.get(order)) is None:
             task = self._tasks[order] = _Task()
