@@ -41,7 +41,6 @@ from tests.simulation.node import Node
 
 # The reactor takes the time 0 for "never".
 BOOT_NS: Final = 1_000_000_000
-SYNC_SECONDS: Final = (0.0, 0.0, 0.002, 0.01)
 ERRORS: Final = {
     "UNAVAILABLE": "unavailable", "LOADING": "loading", "READTIMEOUT": "read timeouts",
     "WRITETIMEOUT": "write timeouts", "BEHIND": "sessions behind",
@@ -59,6 +58,7 @@ class ServingNode(Node):
     """A node with a request path."""
 
     path: RequestPath
+    sync_seconds: tuple[float, ...] = (0.0, 0.0, 0.002, 0.01)
 
     @property
     def leaders(self) -> LeadersChanged:
@@ -75,6 +75,10 @@ class ServingNode(Node):
     def released(self, reply: int) -> None:
         """The reply of a probe, or of a transaction that ends with one, leaves for a client or another node."""
         raise NotImplementedError
+
+    def commit_unsynced(self) -> None:
+        """Commit a probe's write to a store whose replies wait for no fsync."""
+        self.store.commit()
 
     def expects(self, code: str) -> bool:
         """Whether the faults of this run explain an error code that is not in `ERRORS`."""
@@ -244,7 +248,7 @@ class RequestPath:
             world.after(delay, self.run)
         if frontend.syncer is not None and frontend.syncer.requested and not self._syncing:
             self._syncing = True
-            world.after(world.random.choice(SYNC_SECONDS), self.run, self._sync)
+            world.after(world.random.choice(node.sync_seconds), self.run, self._sync)
 
     def _sync(self) -> None:
         self._syncing = False
@@ -267,7 +271,7 @@ class RequestPath:
 
     def _probe(self, call: StoreCall) -> int:
         if self.frontend.syncer is None:
-            self._outputs.append(self._node.store.commit)
+            self._outputs.append(self._node.commit_unsynced)
         try:
             return self._node.probed(int(call.args[2]))
         except Exception as error:

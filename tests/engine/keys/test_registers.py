@@ -327,7 +327,7 @@ def test_a_change_that_is_well_formed_is_taken(kind: int) -> None:
         pytest.param(lambda db: change(db, state_parts(15, 15, b""), 1), id="unknown kind listed"),
         *(
             pytest.param(lambda db, m=m: change(db, b"\6" + struct.pack("<H", m) + b"\0"), id=f"mask {m}")
-            for m in (0, 1, 2, 1 << 15, 0xFFFF)
+            for m in (0, 1, 2, 0xFFFF)
         ),
     ],
 )

@@ -7,14 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 from random import Random
-from typing import Any
 
-import msgspec
 import pytest
 
-from everwrite.errors import StorageError
-from everwrite.server.replication.protocol.effects import RegionChanged
-from tests.reference.vocabulary import Reply, Request
 from tests.simulation.disks import Disk, EngineDisk
 from tests.simulation.engine_store import EngineStore
 from tests.simulation.node import Node
@@ -23,8 +18,8 @@ from tests.simulation.scenario import Plan
 from tests.support.sampling import seed_range
 
 
-class LateSyncStore(EngineStore):
-    """A store of durability `always` as a server drives it: client writes are durable only after `commit`."""
+class UnsyncedStore(EngineStore):
+    """A planted bug: the store claims to be durable, but replies do not wait for its fsync."""
 
     durability = "always"
 
@@ -37,18 +32,23 @@ class LateSyncStore(EngineStore):
             self.commit()
 
 
-class LateSyncDisk(EngineDisk):
+class UnsyncedDisk(EngineDisk):
     def __init__(self, number: int, random: Random, durability: str) -> None:
         super().__init__(number, random, "os")
 
     def open(self, now_ms: int) -> EngineStore:
-        return LateSyncStore(super().open(now_ms).database)
+        return UnsyncedStore(super().open(now_ms).database)
+
+
+class DurableDisk(EngineDisk):
+    def __init__(self, number: int, random: Random, durability: str) -> None:
+        super().__init__(number, random, "always")
 
 
 class LateSyncNode(RegionNode):
-    """Counts its own copy of a write toward the quorum when its fsync has finished."""
+    """Has slow fsyncs, and often crashes during one."""
 
-    synced = 0
+    sync_seconds = (0.001, 0.05, 0.5)
     issued = 0, 0  # the origin and last timestamp of the process that crashed
 
     def begin(self) -> None:
@@ -57,7 +57,6 @@ class LateSyncNode(RegionNode):
         holders = (peer for peer in self.peers if peer.up)
         held = min(timestamp, max((peer.store.applied.get(origin, 0) for peer in holders), default=0))
         self.world.count("lost tails that a peer holds", self.store.applied.get(origin, 0) < held)
-        self.synced = 0
 
     def note_durable(self) -> None:
         """Without the own origin: a hello names what was written here, durable or not, so that it is not echoed."""
@@ -68,28 +67,10 @@ class LateSyncNode(RegionNode):
         self.issued = self.store.origin, self.store.last_timestamp
         super().crash()
 
-    def execute(self, request: Request) -> Reply:
-        reply = super().execute(request)
-        self.world.after(self.world.random.choice((0.001, 0.05, 0.5)), self._sync, self.life)
+    def probed(self, number: int) -> int:
         if self.world.random.random() < 0.05:
             self.world.after(self.world.random.choice((0.0, 0.003, 0.04)), self.scenario.crash_one, self, 0.1)
-        return reply
-
-    def _sync(self, life: int) -> None:
-        if not self._lives(life):
-            return
-        try:
-            self.store.commit()
-        except StorageError as error:
-            self.fail(error)
-            return
-        self.synced = self.store.last_timestamp
-        self.acknowledge()
-
-    def acknowledge(self) -> None:
-        view: RegionChanged = self.view
-        self.view = msgspec.structs.replace(view, acked=(self.synced, *view.acked[1:]))
-        super().acknowledge()
+        return super().probed(number)
 
 
 class LateSyncScenario(QuorumScenario):
@@ -116,10 +97,10 @@ class LateSyncScenario(QuorumScenario):
             self.world.after(self.random.random() * 4.0, self.look, self.random.choice(self.nodes), key)
 
 
-def run_seeds(count: int) -> Counter[str]:
+def run_seeds(count: int, disk=DurableDisk) -> Counter[str]:
     counts: Counter[str] = Counter()
     for seed in seed_range(count):
-        counts.update(LateSyncScenario(seed, LateSyncDisk).run())
+        counts.update(LateSyncScenario(seed, disk).run())
     return counts
 
 
@@ -132,9 +113,6 @@ def test_a_power_loss_takes_no_acknowledged_write(count: int) -> None:
 
 @pytest.mark.slow
 def test_counting_the_own_copy_before_its_fsync_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def acknowledge(self: Any) -> None:
-        RegionNode.acknowledge(self)
-
-    monkeypatch.setattr(LateSyncNode, "acknowledge", acknowledge)
+    monkeypatch.setattr(LateSyncNode, "commit_unsynced", lambda self: None)
     with pytest.raises(AssertionError, match="acknowledged"):
-        run_seeds(300)  # about one seed in 25 finds it, which ends the run
+        run_seeds(300, UnsyncedDisk)  # the first finding ends the run
