@@ -7,6 +7,7 @@ owner that only waited for log positions would leave out a write that must survi
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -17,7 +18,10 @@ from msgspec.structs import replace
 from everwrite.bindings.overrides import key_positions
 from everwrite.crdt.clock import covers, merge
 from everwrite.crdt.database_keys import database_of, database_prefix, recorded_key
+from everwrite.crdt.need import LateWrite
+from everwrite.errors import WriteTimeout
 from everwrite.replica.updated_keys import logged_keys, updated_keys
+from everwrite.server.common.settings.consistency import Level
 from everwrite.server.control.config_sync.config_agent import refused
 from everwrite.server.control.database_moves.messages import Ahead, States
 from everwrite.server.replication.protocol.reports import origin_names
@@ -33,6 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ["EarlyStates"]
 
+MERGE_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 60.0
 # The position of the origins whose writes are not asked for.
 _UNLIMITED: Final = 1 << 62
@@ -79,6 +84,13 @@ class EarlyStates:
         if heard < needed:
             raise refused("no majority of the regions has told its writes at GLOBAL_QUORUM and SERIAL")
         return states
+
+    async def merge(self, writes: Sequence[LateWrite]) -> None:
+        """Join those states that this node stores, and offer them to their keys' leaders."""
+        if own := [write for write in writes if self._coordination.stores(write.key)]:
+            # Replicas that enforce the fence refuse them, and get them when the former owner's log merges.
+            with suppress(WriteTimeout):
+                await self._homes.show([w.key for w in own], [w.body for w in own], Level.LOCAL_QUORUM, MERGE_SECONDS)
 
     def _keys_of(self, move: Move, keys: Sequence[bytes]) -> set[bytes]:
         moves = self._homes.table.moves_of(map(recorded_key, keys))

@@ -243,7 +243,9 @@ class FenceAgent:
             return
         for _, fence, writes in self._by_fence(late):
             if fence is not None:
-                await self._override(move, fence, writes, {}, adopts=True)
+                adopted = set(await self._override(move, fence, writes, {}, adopts=True))
+                self._fences.decide(left := [each for each in writes if each.key not in adopted], overridden=False)
+                await self._early.merge(left)
         for fence in self._table.open_fences(move):
             self._seals.add(Seal.of(move, fence))
         for fence in move.fences:

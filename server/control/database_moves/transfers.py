@@ -22,13 +22,13 @@ from everwrite.server.control.config_sync.config_agent import Wish, refused
 from everwrite.server.control.database_moves.messages import Clear, Current, Discard, LateKey, ListLate, News, Transfer
 from everwrite.server.control.database_moves.seals import Seal
 from everwrite.server.replication.protocol.request_kinds import INSTANCES
+from everwrite.server.requests.homes.moves import Fence, Move
 
 if TYPE_CHECKING:
     from everwrite.server.control.config_sync.config_agent import ConfigAgent
     from everwrite.server.control.database_moves.key_jobs import KeyJobs
     from everwrite.server.control.database_moves.seals import Seals
     from everwrite.server.requests.homes.homes import Homes
-    from everwrite.server.requests.homes.moves import Move
     from everwrite.server.requests.homes.regional_databases import Findings, RegionalDatabases
 
 __all__ = ["Transfers"]
@@ -83,8 +83,8 @@ class Transfers:
         if before._replace(moving=False) != after:
             await self._check(before, order)
         await self._homes.await_repair(before.move_prefix, order.to, force=order.force)
-        if order.to in self._expelled():
-            await self._clear(Clear(before.id))
+        if order.to in self._expelled() and not before.moving:
+            await self._clear_unused(before)
         # A higher epoch makes the compare and set of an earlier coordinator fail, and voids its move.
         began_ms = max(self._now_ms(), max(before.epoch, self._table.newest(before.move_prefix).epoch) // 65536 + 1)
         moving = before._replace(moving=True, sealed_ms=began_ms, previous=before.generation)
@@ -101,6 +101,7 @@ class Transfers:
         await self._replace(moving, after._replace(sealed_ms=began_ms, previous=before.generation))
         await self._databases.survey()
         logger.warning("%s is served by %s now [event=instance_moved]", after, after.writer)
+        await self._clear_copy(before)
 
     async def _catch_up(self, paused: Instance, order: Transfer) -> Move:
         """The complete move of a paused instance, once this region has applied its cut."""
@@ -136,13 +137,27 @@ class Transfers:
                     self._configuration.learn(document)
 
     async def waive_copy(self, move: Move) -> None:
-        """Let a move of release 0.3 take effect without its new generation. The former home's late writes merge."""
+        """Let a move of release 0.3 take effect behind a fence, instead of in a new generation."""
         # The former home can still look reachable, and a request to it would wait for the link's timeout.
         await self._change(Wish(), suspect=move.former)
         before = self._instance(database_of(move.prefix), ALL_REGIONS)
         if before.sealed_ms < move.seal_ms:
+            if move.former not in ("", move.region, *(fence.region for fence in move.fences)):
+                fences = (*move.fences, Fence(move.former, move.epoch + 1, move.cut))
+                await self._homes.announce(msgspec.structs.replace(move, epoch=move.epoch + 1, fences=fences))
             await self._replace(before, before._replace(sealed_ms=move.seal_ms, moving=False, opened=0))
-            logger.warning("%s has moved during an upgrade, so late writes merge [event=late_writes_merged]", before)
+            await self._clear_copy(before)
+
+    async def _clear_copy(self, interrupted: Instance) -> None:
+        """Delete the partial copy that release 0.3 was making."""
+        if interrupted.moving and interrupted.latest != interrupted.generation:
+            await self._clear_unused(interrupted._replace(generation=interrupted.latest))
+
+    async def _clear_unused(self, instance: Instance) -> None:
+        try:
+            await self._clear(Clear(instance.id))
+        except EverwriteError as error:
+            logger.warning("unused keys of %s stay stored: %s [event=keys_kept]", instance, error)
 
     async def list_late(self, seal: Seal, start: bytes) -> tuple[list[LateKey], bytes | None]:
         """A page of a seal's late writes from the stored key `start` on, and the start of the next page."""

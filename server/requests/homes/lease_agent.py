@@ -167,7 +167,8 @@ class LeaseAgent:
         living = sorted({node, *self._living()})
         if 2 * len(living) > len(self._data_nodes()) and not self._store.read_only_because:
             reachable.add(region)
-        return Standing(reachable, region not in self._homes.table.drained(), living.index(node))
+        eligible = region not in self._homes.table.drained()
+        return Standing(reachable, eligible, living.index(node), bool(self._homes.older_nodes(region)))
 
     async def _ask(self, sent: Round, region: str, payload: bytes) -> None:
         if (answers := await self._broadcast.ask(region, LEASES, payload, ROUND_SECONDS)) is None:

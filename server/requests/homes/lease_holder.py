@@ -42,11 +42,13 @@ class Standing(NamedTuple):
     """`reachable`: the regions that a node reaches, with its own only if that can execute writes.
 
     `eligible`: its region may become a home. `rank`: its turn among the nodes of its region, from 0.
+    `upgrading`: its region has nodes that cannot enforce a fence.
     """
 
     reachable: Collection[str]
     eligible: bool = True
     rank: int = 0
+    upgrading: bool = False
 
 
 @dataclass(slots=True)
@@ -164,7 +166,7 @@ class HomeHolder:
             {*standing.reachable} & {*move.voters}, key=lambda region: (region in fenced, region == move.region, region)
         )
         delay = turns.index(self._region) * STAGGER_SECONDS + min(standing.rank, 2) * TICK_SECONDS
-        return delay + (self._region in fenced) * ROUND_SECONDS
+        return delay + (self._region in fenced or standing.upgrading) * ROUND_SECONDS
 
 
 def with_next_voters(move: Move, regions: Collection[str], by: int) -> Move:

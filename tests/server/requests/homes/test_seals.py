@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -15,7 +16,8 @@ from everwrite.errors import ConfigError, Unavailable
 from everwrite.server.common.settings.global_settings import changed, check
 from everwrite.server.common.settings.instance_settings import Instance, database_ids, instances_in
 from everwrite.server.control.database_moves.early_states import EarlyStates
-from everwrite.server.control.database_moves.messages import States
+from everwrite.server.control.database_moves.messages import Clear, States
+from everwrite.server.control.database_moves.transfers import Transfers
 from everwrite.server.requests.homes.home_table import HomeTable, Layout
 from everwrite.server.requests.homes.moves import Fence, Move, begin, complete
 from everwrite.server.requests.quorum.rpc import Outcome
@@ -153,3 +155,13 @@ def test_a_fenced_region_becomes_the_home_again_only_after_its_repair() -> None:
         assert (await writers(), homes.table.newest(b"jobs:").fences) == (["a0"], ())
 
     play("a0 b0 c0", main)
+
+
+def test_an_interrupted_copy_of_release_0_3_becomes_a_fence_and_is_deleted() -> None:
+    node, copying = AsyncMock(), Instance(2, ALL_REGIONS, generation=1, latest=2, moving=True)
+    node.document = SimpleNamespace(settings=changed({}, copying.changes()), leader="b", version=1)
+    node.run_everywhere.return_value = []
+    transfers = Transfers(node, node, node, node, node, region="b", regions=dict, expelled=list, now_ms=int)
+    trio.run(transfers.waive_copy, Move(PREFIX, 7, 1, "b", {1: 5}, seal_ms=9, former="a"))
+    assert node.announce.call_args.args[0].fences == (Fence("a", 8, {1: 5}),)
+    node.run_everywhere.assert_awaited_once_with(Clear(instance_id(2, ALL_REGIONS, 2)))
