@@ -302,6 +302,11 @@ cdef int put_eviction(Keyspace keys) noexcept nogil:
         if keys.head.has_register and not keys.head.tombstone:
             status |= put_register(&keys.delta, REGISTER_TOMBSTONE | REGISTER_EXPIRED, keys.head.dot, empty_slice())
         status = status or put_resets(keys)
+        if has_parts and head_deadline(&keys.head) and keys.uses_merge_rules(keys.loaded_key()):
+            # A concurrent writer undoes the eviction. It reads the floor in a state, and a clear's vector in a delta.
+            status = status or _put_lifetime_floor(keys)
+            if not head_live_kinds(&keys.head):
+                status = status or _put_clears(keys, 1 << Kind.KIND_BITS, False)
     status = status or delta_end(keys)
     return status if status < 0 else 1
 

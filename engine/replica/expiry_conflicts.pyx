@@ -3,8 +3,8 @@
 from libc.stdint cimport INT64_MAX, int64_t, uint64_t
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_BOUNDED_EXPIRY, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD, Change, Part,
-    change_parse, part_next,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, PART_BOUNDED_EXPIRY, PART_CLEAR, PART_DEADLINE_OVER, PART_ELEMENT, PART_HEAD,
+    Change, Part, change_parse, dot_at, is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport Dot, dot_compare, vector_covers
 from everwrite.crdt.field_expiry cimport field_deadline, fields_due
@@ -32,6 +32,15 @@ from everwrite.errors import ReadOnlyError, TooLargeError
 cdef enum:
     QUIET_MS = 10000             # a repair stops waiting for an origin that has sent nothing for so long
     WATCHED_MAX = 10000          # bounds the memory of a store that never raises its horizon
+
+
+cdef class _EvictedContent(Extension):
+    """Writes back what an eviction removed without knowing this store's updates of the key."""
+
+    cdef int run(self, Keyspace keys) except -1:
+        if head_deadline(&keys.head) and not head_kind(&keys.head):
+            self.content = {}   # the rest has gone, too
+        return Extension.run(self, keys)
 
 
 cdef class ExpiryConflicts:
@@ -76,11 +85,13 @@ cdef class ExpiryConflicts:
                 status = merge_change(self.keys, &change)
                 return status if status < 0 or not head_kind(&self.keys.head) else self._queue_leftovers(ended)
         elif change.flags & CHANGE_FULL_STATE:
-            if _has_own_ttl(self.keys) and _state_missed_ttl(self.keys, &change, &ended):
+            if _state_missed_update(self.keys, &change, &ended):
                 return self._merge_extended(&change, ended)
         elif _ended_by(&change, &ended):
             if self.watching or (_has_own_ttl(self.keys) and dot_compare(ended, self.keys.head.expiry_dot) < 0):
                 return self._merge_extended(&change, ended)
+        elif _eviction_missed_update(self.keys, &change):
+            return self._merge_extended(&change, Dot(0, 0))
         elif self.watching and self._forget_removed(&change) < 0:
             return Status.ERR_FAILED
         return self._merge_watching_deletes(&change)
@@ -139,20 +150,26 @@ cdef class ExpiryConflicts:
         """Merge a change that ends a lifetime, and keep what it removes if this store has extended that lifetime.
 
         `ended`: of a delta, the update that set the ended TTL; of a state, the floor that marks the end.
+        It is zero for an eviction that has missed an update of this store.
         """
         cdef Keyspace keys = self.keys
         cdef Extension repair
         cdef bint state = change.flags & CHANGE_FULL_STATE
-        cdef bint restores = True
+        cdef bint restores = True, evicted = ended.timestamp == 0 or (state and not _has_own_ttl(keys))
         cdef int64_t deadline = head_deadline(&keys.head)
         cdef int status
         try:
             repair = self.watched.get(copied(keys.loaded_key()))
-            if repair is None or repair.is_replaced(keys) or not (state or dot_compare(ended, repair.ttl) < 0):
+            if evicted:
+                if not head_kind(&keys.head):
+                    return merge_change(keys, change)
+                if repair is None or repair.is_replaced(keys) or repair.kind != head_kind(&keys.head):
+                    repair = _begin_extension(keys, _EvictedContent())
+            elif repair is None or repair.is_replaced(keys) or not (state or dot_compare(ended, repair.ttl) < 0):
                 newer = state or dot_compare(ended, keys.head.expiry_dot) < 0
                 if not (newer and _has_own_ttl(keys) and head_kind(&keys.head)):
                     return merge_change(keys, change)
-                repair = _new_extension(keys)
+                repair = _begin_extension(keys, Extension())
                 # If the lifetime has ended here, too, only the TTL is at stake.
                 restores = state or not _has_ended(&keys.head, ended)
             before = []
@@ -346,8 +363,7 @@ cdef class ExpiryConflicts:
         return abs(now - self.progress[origin][1]) >= QUIET_MS
 
 
-cdef Extension _new_extension(Keyspace keys):
-    cdef Extension repair = Extension()
+cdef Extension _begin_extension(Keyspace keys, Extension repair):
     repair.key = copied(keys.loaded_key())
     repair.kind = head_kind(&keys.head)
     repair.ttl = keys.head.expiry_dot
@@ -391,6 +407,34 @@ cdef bint _ended_by(const Change* change, Dot* ended) noexcept nogil:
         if part.tag == PART_DEADLINE_OVER:
             ended[0] = part.over
             return True
+    return False
+
+
+cdef bint _eviction_missed_update(Keyspace keys, const Change* change) noexcept nogil:
+    """Whether a delta is an eviction that is no winning delete, and has not seen one of this store's updates."""
+    cdef Reader r = reader_of(change.parts)
+    cdef Part part
+    cdef size_t i
+    if not is_eviction(change) or not keys.uses_merge_rules(keys.loaded_key()):
+        return False
+    if change.basis and dot_compare(change.deleted, change.dot) == 0:
+        return False
+    while part_next(&r, &part) == 1:
+        for i in range(keys.head.size if part.tag == PART_CLEAR else 0):
+            if _is_own_unstable(keys, &keys.head.rows[i]) and not _clear_covers(&part, &keys.head.rows[i]):
+                return True
+    return False
+
+
+cdef inline bint _is_own_unstable(Keyspace keys, const Row* row) noexcept nogil:
+    return row.context != 0 and is_own(keys, row.origin) and not vector_covers(&keys.horizon, row.origin, row.context)
+
+
+cdef bint _clear_covers(const Part* clear, const Row* row) noexcept nogil:
+    cdef size_t i
+    for i in range(clear.dot_count):
+        if dot_at(clear.dots, i).origin == row.origin:
+            return dot_at(clear.dots, i).timestamp >= row.context
     return False
 
 
@@ -438,16 +482,19 @@ cdef bint _is_reset(const Head* mine, const Row* theirs) noexcept nogil:
     return not row_live(theirs) or (row != NULL and row_live(row))
 
 
-cdef bint _state_missed_ttl(Keyspace keys, const Change* change, Dot* floor) noexcept nogil:
-    """Whether a full state shows that a replica ended the key's lifetime without seeing this store's TTL.
+cdef bint _state_missed_update(Keyspace keys, const Change* change, Dot* floor) noexcept nogil:
+    """Whether a full state shows that a replica ended the key's lifetime without seeing this store's TTL, or evicted
+    the key without seeing one of this store's updates.
 
-    A state does not say why content is missing, but only SET, DEL and the end of a lifetime raise a floor. *floor is
-    the newest floor that is new here.
+    A state does not say why content is missing, but only SET, DEL, an eviction and the end of a lifetime raise a
+    floor. *floor is the newest floor that is new here.
     """
     cdef const Head* theirs = &keys.theirs
     cdef Dot ttl = keys.head.expiry_dot
     cdef size_t i
-    if not _load_theirs(keys, change) or not theirs.has_expiry:
+    cdef const Row* row
+    cdef bint extended = _has_own_ttl(keys), evicts = keys.evictions_win(keys.loaded_key())
+    if not (extended or evicts) or not _load_theirs(keys, change) or not theirs.has_expiry:
         return False
     if theirs.has_register and keys.key_context(theirs.dot.origin) < theirs.dot.timestamp:
         return False
@@ -455,8 +502,16 @@ cdef bint _state_missed_ttl(Keyspace keys, const Change* change, Dot* floor) noe
     for i in range(theirs.size):
         if theirs.rows[i].floor > floor.timestamp and _is_reset(&keys.head, &theirs.rows[i]):
             floor.origin, floor.timestamp = theirs.rows[i].origin, theirs.rows[i].floor
-    # The sender may have merged the TTL after the end.
-    return floor.timestamp != 0 and min(floor.timestamp, head_context(theirs, ttl.origin)) < ttl.timestamp
+    if floor.timestamp == 0:
+        return False
+    # The sender may have merged the update after the end.
+    if extended and min(floor.timestamp, head_context(theirs, ttl.origin)) < ttl.timestamp:
+        return True
+    for i in range(keys.head.size if evicts and head_deadline(theirs) else 0):
+        row = &keys.head.rows[i]
+        if _is_own_unstable(keys, row) and head_context(theirs, row.origin) < row.context:
+            return True
+    return False
 
 
 cdef bint _began_by(Keyspace keys, list entries, uint64_t timestamp) except -1:

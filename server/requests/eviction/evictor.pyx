@@ -415,8 +415,8 @@ cdef class Evictor(MemoryLimits):
         if leased:
             # An ordered write, as in `Executor._call`.
             self.store.clock.manual_ms, self.store.clock.ordering = self.leaders.wall_ms, True
-        if self.levels.home_count and self.levels.homes.level(key):
-            # Only a later home writes concurrently, and this eviction must not win over that.
+        if pool.needs_ttl or (self.levels.home_count and self.levels.homes.level(key)):
+            # This eviction must not win: the key may have no TTL in another region, or have a later home.
             self.store.keyspace.evicting_databases = 0
         status = op_evict(self.store.keyspace, key)
         self.store.keyspace.evicting_databases = evicting

@@ -10,7 +10,7 @@ from everwrite.bindings.siblings import set_peers
 from tests.server.requests.eviction.conftest import limit
 from tests.support import eventually
 from tests.support.regions import regions
-from tests.support.stores import exchange
+from tests.support.stores import exchange, join_state, send_changes
 
 CREATE = """
     hset hash user ada seen 0 / hset counts a 1 b 2 / sadd set a / rpush list a / zadd ranks 1 a / xadd stream 1 f v
@@ -23,6 +23,10 @@ UPDATE = """
     json.set json $.b 2 / pfadd sketch b / incr counter / incr number / setbit bits 99 1
     set text new / append edited er / setrange patched 1 d
 """
+READ = """
+    hgetall hash / hgetall counts / smembers set / lrange list 0 -1 / zrange ranks 0 -1 withscores / xrange stream - +
+    json.get json / pfcount sketch / mget counter number bits text edited patched
+"""
 
 
 @pytest.fixture
@@ -34,10 +38,25 @@ def three(tmp_path):
         yield every
 
 
-def evict_all(region):
-    limit(region, 1, "allkeys-lru")
+@pytest.fixture
+def volatile(three):
+    """Regions under a volatile policy, with the keys of CREATE and a TTL on each."""
+    for region in three:
+        limit(region, "1gb", "volatile-lru")
+    three[0].run(CREATE)
+    for_each_key(three[0], "expire", 1000)
+    settle(*three)
+    return three
+
+
+def for_each_key(region, command, *args):
+    return region.pipeline([(command, key, *args) for key in region("keys", "*")])
+
+
+def evict_all(region, policy="allkeys-lru"):
+    limit(region, 1, policy)
     eventually(lambda: region("dbsize") == 0)
-    limit(region, "1gb", "allkeys-lru")
+    limit(region, "1gb", policy)
 
 
 def settle(*order):
@@ -45,6 +64,15 @@ def settle(*order):
         exchange(one.store, other.store)
         other.store.repair_expiry(100)
     assert len({region.store.digest() for region in order}) == 1
+
+
+def heal(*every):
+    """Exchange changes, and the repairs that they cause."""
+    for _ in range(2):
+        exchange(*(region.store for region in every))
+        for region in every:
+            region.store.repair_expiry(100, wait=False)
+    settle(*every)
 
 
 @pytest.mark.parametrize("ttl", [False, True])
@@ -116,3 +144,77 @@ def test_the_journal_has_the_writes_that_an_eviction_had_not_seen(three):
     settle(*three)
     lost = {note.key: note.loser_value or note.content for note in discarded.take_notes(west.store)[0]}
     assert lost == {b"cart": ((b"b", b"2"),), b"number": b"2"}
+
+
+@pytest.mark.parametrize("by_state", [False, True])
+@pytest.mark.parametrize("evicts_first", [False, True])
+@pytest.mark.parametrize("command", ["del", "persist"])
+def test_a_volatile_policy_spares_a_key_that_has_no_ttl_elsewhere(volatile, command, evicts_first, by_state):
+    east, west, third = volatile
+    if evicts_first:
+        evict_all(east, "volatile-lru")
+    for_each_key(west.after(east), command)
+    if command == "del":
+        west.run(CREATE)
+    west.run(UPDATE)
+    expected = west.run(READ)
+    if not evicts_first:
+        evict_all(east.after(west), "volatile-lru")
+    for key in west("keys", "*") if by_state else ():
+        join_state(east.store, west.store, key)
+    heal(east, third, west)
+    for region in volatile:
+        assert region.run(READ) == expected
+        assert for_each_key(region, "ttl") == [-1] * 14
+
+
+def test_a_persistent_key_outlasts_two_evictions(volatile):
+    east, west, third = volatile
+    for_each_key(west, "persist")
+    expected = west.run(READ)
+    for region in (east, third):
+        evict_all(region, "volatile-lru")
+        heal(region, west)
+    heal(*volatile)
+    assert [region.run(READ) for region in volatile] == [expected] * 3
+
+
+def test_a_persistent_key_keeps_the_updates_of_a_third_region(volatile):
+    east, west, third = volatile
+    west.run("persist set / persist counter")
+    third.run("sadd set b / incr counter")
+    evict_all(east, "volatile-lru")
+    heal(east, third)
+    heal(*volatile)
+    assert [region.run("smembers set / get counter") for region in volatile] == [[[b"a", b"b"], b"6"]] * 3
+
+
+@pytest.mark.parametrize("by_state", [False, True])
+def test_a_concurrent_update_undoes_a_volatile_eviction(volatile, by_state):
+    east, west, _ = volatile
+    west.run(UPDATE)
+    expected = west.run(READ)
+    evict_all(east, "volatile-lru")
+    for key in west("keys", "*") if by_state else ():
+        join_state(east.store, west.store, key)
+    heal(*volatile)
+    for region in volatile:
+        assert region.run(READ) == expected
+        assert min(region.run("ttl hash / ttl counter / ttl number / ttl bits")) > 0
+
+
+def test_a_volatile_eviction_that_has_seen_all_updates_stands(volatile):
+    evict_all(volatile[1], "volatile-lru")
+    heal(*volatile)
+    assert [region("dbsize") for region in volatile] == [0] * 3
+
+
+def test_nothing_is_written_back_after_a_delete_or_a_second_eviction(volatile):
+    east, west, _ = volatile
+    west.run("persist hash / sadd set b")
+    evict_all(east, "volatile-lru")
+    east.after(west).run("del hash")
+    send_changes(east.store, west.store)
+    evict_all(west, "volatile-lru")
+    heal(*volatile)
+    assert [region("dbsize") for region in volatile] == [0] * 3
