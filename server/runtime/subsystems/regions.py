@@ -11,6 +11,7 @@ from everwrite.server.common.settings.instance_settings import instance_in
 from everwrite.server.control.config_sync.preset_agent import PresetAgent
 from everwrite.server.control.database_moves.early_states import EarlyStates
 from everwrite.server.control.database_moves.fence_agent import FenceAgent
+from everwrite.server.control.database_moves.first_settings import FirstSettings
 from everwrite.server.control.database_moves.key_jobs import KeyJobs
 from everwrite.server.control.database_moves.seals import Seals
 from everwrite.server.control.database_moves.service import Standby
@@ -163,6 +164,11 @@ class Regions:
         configuration.before_change.append(partial(move_databases, self.homes))
         configuration.after_change.append(databases.confirm)
         core.replicator.hello_checks.append(lambda hello: check_peer(hello, configuration.document.settings))
+        self.first_settings = FirstSettings(
+            configuration, remote.ask, region, lambda on: redis.frontend.pause_clients(on, on)
+        )
+        if core.config.join:
+            core.replicator.hello_checks.append(self.first_settings.peer_greeted)
         redis.control.info_fields["everwrite"].append(databases.info)
         jobs = KeyJobs(store, routing.coordination, remote, messaging.arrivals)
         seals = Seals(store, messaging.transport.local_write)

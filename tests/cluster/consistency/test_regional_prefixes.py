@@ -4,7 +4,7 @@ import json
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 
 import pytest
@@ -218,7 +218,20 @@ def test_a_region_that_is_added_later_starts_with_its_own_keys(tmp_path):
         cluster.start(cluster.add("r1", 1))
         cluster.wait_ready()
         eventually(lambda: cluster.command("r1", 0, "EXISTS", "login"))
+        eventually(lambda: "buckets" in cluster.get(cluster.nodes[1], "/v1/config")["settings"])
         assert [cluster.command(region, 0, "INCR", "jobs:id") for region in ("r1", "r0")] == [1, 8]
+
+        # The first reply of a joining node is already about its region's keys.
+        [joining] = cluster.add("r1", 1, "--join=true")
+        cluster.start([joining])
+        with joining.client() as early:
+
+            def count():
+                with suppress(redis.RedisError):
+                    return early.incr("jobs:id")
+                return 0
+
+            assert eventually(count) == 2
 
 
 @pytest.mark.soak
