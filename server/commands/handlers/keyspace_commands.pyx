@@ -4,7 +4,8 @@ from libc.stdint cimport UINT64_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp, memcpy
 
 from everwrite.crdt.databases cimport (
-    DATABASES, INSTANCE_PREFIX_BYTES, database_number, database_of, is_instance, reserved_range_of, without_database,
+    DATABASES, INSTANCE_PREFIX_BYTES, REGION_TAG_MASK, database_number, database_of, is_instance, reserved_range_of,
+    without_database,
 )
 from everwrite.crdt.digest cimport LEAF_BITS
 from everwrite.crdt.key_map cimport KeyTable, listed_id, lists_key, mixes_scopes, owning_instance, stored_id, view_of
@@ -766,6 +767,9 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
         reply_error(call.reply, b"ERR key is too long: keys may have 65536 bytes")
     elif slice_equal(target, call.args[1]):
         reply_error(call.reply, b"ERR source and destination objects are the same")
+    elif call.depth and not call.internal and _is_of_other_region(call, target):
+        reply_error(call.reply, b"CROSSSLOT the database is taken over, so the keys have different home regions; "
+                    b"nothing was done")
     elif not _is_routed(store, call, target):
         reply_error(call.reply, b"CROSSSLOT the key has another replica set in that database; nothing was done: give "
                     b"it a {hash tag}")
@@ -773,6 +777,12 @@ cdef void _transfer_to(Store store, Call* call, int database, Slice name, bint r
         outcome = _transfer(store, call, target, replaces, moves)
         if outcome >= 0:
             reply_integer(call.reply, outcome == TRANSFERRED)
+
+
+cdef bint _is_of_other_region(const Call* call, Slice target) noexcept nogil:
+    """Whether `target` has a regional prefix, and belongs to another region than the call's database."""
+    cdef int instance = owning_instance(call.databases, target), tag = call.database & REGION_TAG_MASK
+    return tag != 0 and instance != 0 and instance & REGION_TAG_MASK != tag and mixes_scopes(call.databases, instance)
 
 
 cdef bint _is_routed(Store store, const Call* call, Slice target) noexcept nogil:

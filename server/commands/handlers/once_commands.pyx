@@ -3,7 +3,9 @@
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memchr, memcmp
 
-from everwrite.crdt.databases cimport DATABASES, database_number, database_of, put_database_prefix, without_database
+from everwrite.crdt.databases cimport (
+    DATABASES, REGION_TAG_MASK, database_number, database_of, put_database_prefix, without_database,
+)
 from everwrite.crdt.digest cimport whole_key_partition
 from everwrite.keys.atomic cimport atomic_begin, atomic_end, atomic_rollback
 from everwrite.keys.strings cimport op_get, op_set
@@ -30,8 +32,6 @@ cdef enum:
     # So many times the expected number of salts, 2**bits, are tried: all fail once in e**64.
     SALTS_BITS = 6
     SALT_AT = MARK_BYTES + SLOT_BYTES
-    # In a database id.
-    REGION_TAG_MASK = 0xfffff0
 
 
 cdef int _put_name(Buffer* out, Slice id, Slice key, uint32_t salt) noexcept nogil:

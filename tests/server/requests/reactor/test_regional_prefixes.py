@@ -117,6 +117,7 @@ def test_a_taken_over_instance_reads_global_keys_and_flushes_only_its_own(pair):
     configure(a, "a", changed(SETTINGS, Instance(0, "b", holder="a", alias=9).changes()))
     assert a.run("select 9 / mget j:1 ka:1 kb:1 z / dbsize")[1:] == [[b"b", b"b", b"b", b"a"], 8]
     assert b"reserved" in a("get", database_prefix(1) + b"k")
+    assert a("eval", "return redis.call('move', KEYS[1], 2)", 1, "j:1").startswith(b"CROSSSLOT")
     assert a.run("flushdb / get kb:1 / select 0 / dbsize") == [b"OK", None, b"OK", 16]
 
 
