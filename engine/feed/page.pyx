@@ -7,8 +7,9 @@ from libc.string cimport memcmp, memset
 from zlib import crc32
 
 from everwrite.crdt.change cimport (
-    CHANGE_FULL_STATE, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT, PART_ELEMENT,
-    PART_EXPIRY, PART_FLOORS, PART_REGISTER, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, is_eviction, part_next,
+    CHANGE_FULL_STATE, ELEMENT_TOTAL, ELEMENT_WRITE, PART_CLEAR, PART_COUNTER, PART_DEADLINE_OVER, PART_EDIT,
+    PART_ELEMENT, PART_EXPIRY, PART_FLOORS, PART_REGISTER, REGISTER_FOLD, REGISTER_TOMBSTONE, Change, Part, is_edit,
+    is_eviction, part_next,
 )
 from everwrite.crdt.clock cimport (
     Dot, Vector, dot_compare, vector_covers, vector_free, vector_init, vector_load, vector_raise,
@@ -106,7 +107,7 @@ cdef class Page:
         cdef Head* head = &self.keys.head
         cdef int kind = self._load(slice_of(change.key.data + 1, change.key.size - 1))
         cdef int named
-        cdef bint is_edit, gone = kind == KIND_NONE
+        cdef bint is_update, gone = kind == KIND_NONE
         self.dot, self.part, self.snapshot = change.dot, "", False
         check(vector_raise(&self.included, change.dot.origin, change.dot.timestamp))
         self.previewed_upto = 0
@@ -140,10 +141,10 @@ cdef class Page:
         elif does.counts or (self.full_state and (does.named_kinds or does.sets_ttl)):
             pass
         elif does.named_kinds:
-            is_edit = kind == named and not does.resets and not _is_mixed(head)
-            if 1 << named & COLLECTIONS and (gone or is_edit):
+            is_update = kind == named and not does.resets and not _is_mixed(head)
+            if 1 << named & COLLECTIONS and (gone or is_update):
                 return self._emit_named("set" if does.resets else "update", named, change)
-            if is_edit and kind == KIND_JSON and (texts := edited_values(self.keys, change)) is not None:
+            if is_update and kind == KIND_JSON and (texts := edited_values(self.keys, change)) is not None:
                 self.size += sum([ELEMENT_BYTES + len(pointer) + len(text or b"") for pointer, text in texts.items()])
                 return self._emit("update", kind, None, texts, head_deadline(head), None)
         elif not does.sets_ttl:
@@ -154,6 +155,12 @@ cdef class Page:
             elif self.previewed_upto:
                 return 0
             return self._emit("ttl", kind, None, None, does.deadline, None)
+        if head.has_register and self._is_later(head.dot):
+            # The current value would overtake the writes in between.
+            if is_edit(change):
+                self._note_preview(_preview_limit(self, kind))  # the later write may be just another edit
+            elif does.counts or gone or (named and named != kind) or (kind == KIND_STRING and not does.resets):
+                return 0
         if change.dot.timestamp <= max(self.floor, self.previewed_upto) and not does.counts:
             if self.previewed_upto and self._string_changes_later():
                 return 0  # a later write or delete restates the whole key, of any type
@@ -230,13 +237,10 @@ cdef class Page:
     cdef bint _element_changes_later(self) noexcept:
         cdef Element* element = &self.keys.element
         cdef size_t i
-        for i in range(element.size):
-            if self._is_later(element.dots[i].dot):
-                return True
         for i in range(element.row_count):
             if self._is_later(Dot(element.rows[i].origin, element.rows[i].counter)):
                 return True
-        return False
+        return _is_overwritten_later(self)
 
     cdef bint _is_rebuilt_later(self, int kind) except -1:
         """Whether later events restate all that the loaded key holds."""
@@ -369,7 +373,7 @@ cdef class Page:
                 # Whatever removed this write had seen it, and so follows it in the log.
                 elements[_shown_name(kind, part.name)] = _shown_value(kind, part.value)
                 self.size += part.value.size
-            else:
+            elif not (part.flags & ELEMENT_TOTAL and _is_overwritten_later(self)):
                 self._put_current(kind, part.name, elements, ttls)
         return self._emit(op, kind, None, elements, head_deadline(&self.keys.head), ttls)
 
@@ -394,6 +398,16 @@ cdef class Page:
             if deadline:
                 ttls[shown] = deadline
         return 0
+
+
+cdef bint _is_overwritten_later(Page page) noexcept:
+    """Whether a write of the loaded element is still ahead in the log."""
+    cdef Element* element = &page.keys.element
+    cdef size_t i
+    for i in range(element.size):
+        if page._is_later(element.dots[i].dot):
+            return True
+    return False
 
 
 cdef uint64_t _preview_limit(Page page, int kind) except? 0:

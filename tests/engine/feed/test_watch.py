@@ -58,6 +58,32 @@ def test_a_late_reader_sees_each_write_with_its_own_value(db):
     ]
 
 
+FIRST_WRITES = {
+    "increment": lambda db: db.counter(b"k").increment(1),
+    "hash": lambda db: db.map(b"k").set({b"f": b"1"}),
+    "json": lambda db: db.json(b"k").set("$", {"f": 1}),
+}
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+@pytest.mark.parametrize("first", FIRST_WRITES)
+def test_a_late_reader_sees_no_value_before_its_turn(db, first, deleted):
+    feed = db.watch()
+    FIRST_WRITES[first](db)
+    db[b"k"], db[b"k"] = b"a", b"b"
+    if deleted:
+        del db[b"k"]
+    assert [each.value for each in drain(feed) if each.op != "update"] == [b"a", b"b", *[None] * deleted]
+
+
+def test_a_late_reader_sees_no_field_value_before_its_turn(db):
+    feed = db.watch()
+    db.map(b"h").increment(b"f", 1)
+    for value in (b"a", b"b"):
+        db.map(b"h").set({b"f": value})
+    assert [value for each in drain(feed) for value in each.elements.values()] == [b"a", b"b"]
+
+
 def test_a_repair_does_not_cost_other_keys_their_own_values(pair):
     one, other = pair
     feed = other.watch()
