@@ -35,7 +35,7 @@ from everwrite.server.replication.replicator.horizon_trust import HorizonTrust
 from everwrite.server.replication.replicator.reconciliations import Reconciliations
 from everwrite.server.replication.replicator.region import Region
 from everwrite.server.replication.replicator.repairs import Repairs
-from everwrite.server.replication.replicator.scheduler import Scheduler
+from everwrite.server.replication.replicator.scheduler import Scheduler, holdings_by_node
 from everwrite.server.replication.replicator.survey import Survey
 
 __all__ = ["Filling", "filled_partitions"]
@@ -207,7 +207,7 @@ class Filling:
             raise
 
     def _note_changes(self, now: float) -> bool:
-        self._meet_regions()
+        self._follow_rings()
         ring, before = self._membership.ring, self._ring
         if ring is not before or self._vectors != self._may_go_by_vectors():
             held = before.holdings(self._own.node) if before is not None else frozenset[int]()
@@ -287,14 +287,18 @@ class Filling:
 
     # -- the ring has changed ---------------------------------------------------------------------
 
-    def _meet_regions(self) -> None:
-        """Require a survey on first contact with a region that has rebalanced, whose logs skip purged partitions.
+    def _follow_rings(self) -> None:
+        """Adapt the queued comparisons to the rings of all regions.
 
+        First contact with a region that has rebalanced requires a survey, because its logs skip purged partitions.
         Garbage collection must wait for it: behind the horizon, a key that never arrived would count as deleted.
         """
         known, self._rings = self._rings, self._membership.rings()
         if self._rings is known or not self._membership.stores:
             return
+        self._comparisons.queue.retain(holdings_by_node(self._membership))
+        for repairs in (self.repairs, self.proofs, self.catching_up):
+            repairs.rings_changed()
         met = self._rings.keys() - known.keys() - {self._own.region}
         if any(self._rings[region].sharded and self._rings[region].epoch > 1 for region in met):
             self.request_survey()

@@ -60,6 +60,18 @@ class Repairs:
         self._regions_left_out = tuple(sorted(known - reached))
         return True
 
+    def rings_changed(self) -> None:
+        """Compare the partitions that peers have handed off with their new replicas instead."""
+        if not self.queue:
+            return
+        moved = self.queue.retain(holdings_by_node(self._membership))
+        for name, share in self._shares(connected_peers(self._membership), all_replicas=True).items():
+            region = name.rpartition("/")[0]
+            for former, partitions in moved.items():
+                if former.rpartition("/")[0] == region and share & partitions:
+                    done = self._comparisons.setdefault(name, _Comparison()).done
+                    self.queue.add(name, (share & partitions) - done)
+
     @property
     def running(self) -> bool:
         """Whether something is left to compare with a node that is there."""

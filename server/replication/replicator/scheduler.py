@@ -83,6 +83,13 @@ class Queue:
         """Replace the contents. Jobs that are still running do not count for the new ones."""
         self._pending = {name: set(partitions) for name, partitions in pending.items()}
 
+    def retain(self, holdings: Mapping[str, Set[int]]) -> dict[str, set[int]]:
+        """Drop the partitions that their peers no longer hold, and would refuse. Returns them, by peer."""
+        dropped = {name: pending.difference(holdings.get(name, ())) for name, pending in self._pending.items()}
+        for name, partitions in dropped.items():
+            self._pending[name] -= partitions
+        return dropped
+
     def pending(self) -> dict[str, int]:
         """The number of partitions that are left, for each peer that has any."""
         return {name: len(partitions) for name, partitions in self._pending.items() if partitions}

@@ -94,6 +94,22 @@ def test_what_moves_meanwhile_is_left_to_others() -> None:
     network.check(written)
 
 
+def test_partitions_that_a_peer_hands_off_are_compared_with_their_new_replica(monkeypatch):
+    network = FillingNetwork(3, 3, settings=RARELY)
+    network.join("us-d")
+    network.run(1.0)
+    filling = network.nodes["us-a"].replicator.filling
+    with monkeypatch.context() as slowed:
+        slowed.setattr(filling.repairs.queue, "due", lambda now, name: set())
+        assert filling.repair(dry_run=True, thorough=False)
+        network.change(Change(add=(RingNode("us-d-0", "us-d:1"),)))
+        network.settle()
+    network.run_until(lambda: not filling.repairs.running, seconds=10.0)
+    ring = network.nodes["us-a"].ring
+    shared = {name: len(ring.holdings(name) & ring.holdings("us-a-0")) for name in ("us-b-0", "us-c-0", "us-d-0")}
+    assert {name: each["partitions"] for name, each in filling.repairs.status()["nodes"].items()} == shared
+
+
 def test_http_begins_one_at_a_time() -> None:
     node = FakeNode()
     assert call(node, "GET", "/v1/repair")[1]["state"] == "none"
