@@ -39,7 +39,7 @@ POLL_SECONDS: Final = 0.05
 class Lab:
     """A cluster of several regions on loopback, which runs inside a `with` block.
 
-    `regions` (2 to 8), `nodes` (per region), `wan` (latency between regions), `topology` and `base_port` are the
+    `regions` (2 to 12), `nodes` (per region), `wan` (latency between regions), `topology` and `base_port` are the
     options of `everwrite lab`; without `base_port` it finds free ports. `settings` maps node settings to their values
     as `--set` takes them. `data` is the lab's directory, by default a temporary one.
 

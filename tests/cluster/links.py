@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -20,61 +20,11 @@ __all__ = ["Links", "running_links"]
 TICK_SECONDS = 0.05
 
 
-class _GatedStream(trio.abc.HalfCloseableStream):
-    """The dialler's end of a connection through `link`."""
-
-    def __init__(self, stream: trio.SocketStream, link: _MutableLink) -> None:
-        self.socket = stream.socket
-        self._stream, self._link = stream, link
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        data = await self._stream.receive_some(max_bytes)
-        await self._link.passes(self._link.source)
-        return data
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        await self._link.passes(self._link.target)
-        await self._stream.send_all(data)
-
-    async def send_eof(self) -> None:
-        await self._link.passes(self._link.target)
-        await self._stream.send_eof()
-
-    async def wait_send_all_might_not_block(self) -> None:
-        await self._stream.wait_send_all_might_not_block()
-
-    async def aclose(self) -> None:
-        await self._stream.aclose()
-
-
-class _MutableLink(Link):
-    """A link that can also hold back what one of its nodes sends, as TCP does while one direction loses packets."""
-
-    def __init__(self, source: str, target: str, target_port: int) -> None:
-        super().__init__(source, target, target_port, 0.0)
-        self._muted: dict[str, trio.Event] = {}
-
-    def mute(self, sender: str) -> None:
-        self._muted.setdefault(sender, trio.Event())
-
-    def heal(self) -> None:
-        while self._muted:
-            self._muted.popitem()[1].set()
-        super().heal()
-
-    async def passes(self, sender: str) -> None:
-        if sender in self._muted:
-            await self._muted[sender].wait()
-
-    async def _serve(self, near: trio.SocketStream) -> None:
-        await super()._serve(cast("trio.SocketStream", _GatedStream(near, self)))
-
-
 class Links:
     """One link for each ordered pair of nodes, served by a thread of its own."""
 
     def __init__(self) -> None:
-        self._links: dict[tuple[str, str], _MutableLink] = {}
+        self._links: dict[tuple[str, str], Link] = {}
         self._thread = threading.Thread(target=trio.run, args=(self._serve,), name="links")
         self._ready = threading.Event()
         self._stall_seconds = 0.0
@@ -111,7 +61,7 @@ class Links:
         """Where the node called `source` reaches the peer port of another one."""
         at = source, target.name
         if at not in self._links:
-            link = self._links[at] = _MutableLink(source, target.name, target.peer_port)
+            link = self._links[at] = Link(source, target.name, target.peer_port, 0.0)
             self._do(partial(self._nursery.start_soon, link.run))
         return self._links[at].port
 

@@ -406,7 +406,10 @@ class Lab:
         self.topology = topology
         self.nodes = nodes
         self.regions = ALL_REGIONS[:regions]
-        self.base_port = free_base(LAB_OFFSETS) if base_port is None else base_port
+        used = {
+            100 * region + 10 * node + port for region in range(regions) for node in range(nodes) for port in (1, 2, 3)
+        }
+        self.base_port = free_base(sorted({*LAB_OFFSETS, *used})) if base_port is None else base_port
         self._background: Background | None = None
         self._clients: list[redis.Redis] = []
 

@@ -48,23 +48,32 @@ class Hearing:
         self._sources = sources
         self._told: dict[int, tuple[float, View]] = {}
 
-    async def run(self) -> None:
-        """Ask until cancelled."""
+    async def run(self, pause: Callable[[float], Awaitable[None]] = trio.sleep) -> None:
+        """Ask until cancelled. `pause` waits between two questions to a source, given the usual seconds."""
         async with trio.open_nursery() as nursery:
             for number, source in enumerate(self._sources):
-                nursery.start_soon(self._follow, number, source)
+                nursery.start_soon(self._follow, number, source, pause)
 
-    async def _follow(self, number: int, source: Source) -> None:
+    async def _follow(self, number: int, source: Source, pause: Callable[[float], Awaitable[None]]) -> None:
         while True:
-            asked = trio.current_time()
-            try:
-                view = await source()
-                self._took.add(view.region, trio.current_time() - asked)
-                self.heard(asked, number, view)
-            except (OSError, ValueError) as error:
-                logger.debug("a health source failed: %s", error)
-            self.note(trio.current_time())
-            await trio.sleep(POLL_SECONDS)
+            await self._ask(number, source)
+            await pause(POLL_SECONDS)
+
+    async def poll(self) -> None:
+        """Ask every source once, now."""
+        async with trio.open_nursery() as nursery:
+            for number, source in enumerate(self._sources):
+                nursery.start_soon(self._ask, number, source)
+
+    async def _ask(self, number: int, source: Source) -> None:
+        asked = trio.current_time()
+        try:
+            view = await source()
+            self._took.add(view.region, trio.current_time() - asked)
+            self.heard(asked, number, view)
+        except (OSError, ValueError) as error:
+            logger.debug("a health source failed: %s", error)
+        self.note(trio.current_time())
 
     def heard(self, now: float, number: int, view: View) -> None:
         """A source, by its number, has told how the regions are. Times are seconds of the caller's clock."""

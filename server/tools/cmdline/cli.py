@@ -10,6 +10,7 @@ Whatever takes long to import is imported by the command that needs it.
 
 from __future__ import annotations
 
+import gc
 import io
 import json
 import os
@@ -67,12 +68,17 @@ DEFAULT_LAB = "everwrite-lab"
 # `start` waits until a node is ready, which the lab itself bounds; everything else is a matter of moments.
 LAB_SECONDS_MAX = 30.0
 LAB_START_SECONDS_MAX = 150.0
+# Between young collections. Python's default of 700 promotes the objects of requests in flight.
+GC_ALLOCATIONS = 10_000
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def main() -> NoReturn:
     """Run the command line; ends the process with a status as the module's docstring says."""
+    gc.set_threshold(GC_ALLOCATIONS)
+    # Nothing here uses BLAS, whose thread pool spins on every core when numpy is imported.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         # Returns what `ctx.exit` was given.
         status = cli.main(standalone_mode=False) or 0
@@ -283,6 +289,7 @@ def _serve(config: Any, lab_folder: Path | None, load: Callable[[], Any]) -> Non
     from everwrite.server.tools.labs.node_link import LabLink
 
     log_to_stderr()
+    gc.freeze()  # a full collection would otherwise stall the event loop to traverse every module
     try:
         trio.run(run_node, config, LabLink(lab_folder) if lab_folder else None, load, clock=BeatClock())
     except* EverwriteError as group:
@@ -430,7 +437,7 @@ def data_option(command: Command) -> Command:
 
 @cli.group(invoke_without_command=True)
 @data_option
-@click.option("--regions", type=int, default=3, show_default=True, help="Number of regions, 2 to 8.")
+@click.option("--regions", type=int, default=3, show_default=True, help="Number of regions, 2 to 12.")
 @click.option("--nodes", type=int, default=1, show_default=True, help="Nodes in each region, 1 to 9.")
 @click.option(
     "--base-port",
@@ -479,8 +486,8 @@ def lab(
     from everwrite.server.tools.labs.settings import settings_for
     from everwrite.server.tools.labs.view import LiveView, PlainView
 
-    options = LabOptions(_folder(data), plan, settings=settings_for(plan, given))
-    view = LiveView() if sys.stdout.isatty() else PlainView()
+    options = LabOptions(_folder(data), plan, settings=settings_for(plan, given), watched=sys.stdout.isatty())
+    view = LiveView() if options.watched else PlainView()
     try:
         ctx.exit(trio.run(Lab(options, view).run))
     finally:

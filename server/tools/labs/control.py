@@ -80,7 +80,8 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True, rename={"source": "f
 
     `lag_seconds` is the age of the oldest change that `target` hasn't acknowledged, `lag_changes` how many of them
     there are; None when `source` doesn't answer or doesn't know. `standby`: changes get to `target` through another
-    node of its region. `via`: the region that passes them on.
+    node of its region. `via`: the region that passes them on. `carried_bytes`: the traffic so far, in both directions,
+    on the connections that `source` has dialled; 0 within a region.
     """
 
     source: str
@@ -92,6 +93,7 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True, rename={"source": "f
     via: str | None = None
     lag_seconds: float | None
     lag_changes: int | None
+    carried_bytes: int = 0
 
 
 class RegionStatus(msgspec.Struct, frozen=True, kw_only=True):

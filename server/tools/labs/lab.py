@@ -21,12 +21,14 @@ import trio
 
 from everwrite.errors import ConfigError, EverwriteError, LabError, PortInUseError, first_of
 from everwrite.server.common.placement.steering import UNKNOWN
+from everwrite.server.common.process.descriptors import raise_descriptor_limit
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.config import ENVIRONMENT_PREFIX, NodeConfig
 from everwrite.server.common.settings.writer import to_toml
 from everwrite.server.tools.labs import control as lab_control
 from everwrite.server.tools.labs.control import Answer, LabStatus, LinkStatus, NodeStatus, Request, ways
 from everwrite.server.tools.labs.demo_load import DemoLoad
+from everwrite.server.tools.labs.pace import Pace
 from everwrite.server.tools.labs.plan import CLUSTER, Place, Plan
 from everwrite.server.tools.labs.process import Child, get_json
 from everwrite.server.tools.labs.proxy import Link
@@ -49,12 +51,13 @@ _STATE_AFTER_END = {"killing": "killed", "stopping": "stopped"}
 
 class LabOptions(msgspec.Struct, frozen=True):
     """What `everwrite lab` was asked for. `command` starts a node when a path of a configuration is appended;
-    `settings`: environment variables that all nodes get."""
+    `settings`: environment variables that all nodes get. `watched`: the view shows every status."""
 
     data: Path
     plan: Plan
     command: tuple[str, ...] = ()
     settings: dict[str, str] = {}
+    watched: bool = True
 
 
 class View(Protocol):
@@ -138,6 +141,7 @@ class Lab:
         self._nodes = {name: LabNode(place, options.data / place.node) for name, place in options.plan.places.items()}
         self._links: dict[tuple[str, str], Link] = {}
         self._regions = LabRegions(options.plan.regions, self._answering)
+        self._pace = Pace(len(self._nodes), watched=options.watched)
         self._started = trio.Event()
         self._load = DemoLoad(
             {
@@ -157,6 +161,7 @@ class Lab:
         doesn't start.
         """
         lab_control.refuse_second(self._folder)
+        raise_descriptor_limit()
         self._check_ports()
         _make_folder(self._folder)
         with lab_control.hold(self._folder):
@@ -172,7 +177,7 @@ class Lab:
         async with trio.open_nursery() as nursery:
             for link in self._links.values():
                 nursery.start_soon(link.run)
-            nursery.start_soon(self._regions.run)
+            nursery.start_soon(self._regions.run, self._pace.pause)
             await nursery.start(self._heed_signals)
             try:
                 with self._serving:
@@ -200,11 +205,13 @@ class Lab:
             while trio.current_time() < deadline:
                 if _settled(self._status()) and not self._recovering():
                     break
-                await trio.sleep(STARTING_POLL_SECONDS)
+                await self._pace.starting_pause(STARTING_POLL_SECONDS)
             self._view.ready(self._status())
             while True:
-                self._view.show(self._status())
-                await trio.sleep(POLL_SECONDS)
+                self._view.show(status := self._status())
+                if not _is_well(status):
+                    self._pace.hurry()
+                await self._pace.pause(POLL_SECONDS)
 
     def _recovering(self) -> bool:
         return any(node.report.get("replication", {}).get("recovering") for node in self._nodes.values())
@@ -317,6 +324,7 @@ class Lab:
 
     def _ended(self, node: LabNode, child: Child) -> None:
         starting = node.state == "starting"
+        self._pace.hurry()
         node.state = _STATE_AFTER_END.get(node.state, "down")
         node.child, node.exit_status, node.report = None, child.exit_status, {}
         node.reasons = [child.described()] if node.state == "down" else []
@@ -326,7 +334,10 @@ class Lab:
     async def _poll(self, node: LabNode) -> None:
         while True:
             await node.poll()
-            await trio.sleep(POLL_SECONDS if node.became_ready.is_set() else STARTING_POLL_SECONDS)
+            if node.became_ready.is_set():
+                await self._pace.pause(POLL_SECONDS)
+            else:
+                await self._pace.starting_pause(STARTING_POLL_SECONDS)
 
     async def _wait_ready(self, node: LabNode) -> None:
         """Raises `LabError` when the process that runs now ends first, or isn't ready in time."""
@@ -381,17 +392,18 @@ class Lab:
             for peer in (peers if isinstance(peers, list) else [])
             if peer.get("region") == target.region and peer.get("node") in (None, target.node)
         ]
-        peer = known[0] if known else {}
+        peer, link = known[0] if known else {}, self._links.get((source.node, target.node))
         return LinkStatus(
             source=source.node,
             target=target.node,
             round_trip_ms=self._plan.round_trip_ms(source, target),
-            cut=source.region != target.region and self._links[source.node, target.node].is_cut,
+            cut=link is not None and link.is_cut,
             connected=bool(peer.get("sending")),
             standby=bool(peer.get("standby")),
             via=peer.get("via"),
             lag_seconds=peer.get("lag_seconds"),
             lag_changes=peer.get("lag_changes"),
+            carried_bytes=link.statistics().carried_bytes if link is not None else 0,
         )
 
     # ---- commands from other terminals ----
@@ -414,6 +426,8 @@ class Lab:
                 await lab_control.answer_one(stream, token, partial(self._do, nursery))
 
     async def _do(self, nursery: trio.Nursery, request: Request) -> Answer:
+        if request.command != "status":  # which polls by itself
+            self._pace.hurry()
         match request.command, request.arguments:
             case "cut", [one, other]:
                 return self._set_cut(one, other, cut=True)
@@ -437,6 +451,7 @@ class Lab:
                 async with trio.open_nursery() as polls:
                     for node in self._nodes.values():
                         polls.start_soon(node.poll)
+                    polls.start_soon(self._regions.poll)
                 return Answer(status=self._status())
         raise LabError(f"unknown request {request.command!r} with {plural(len(request.arguments), 'argument')}")
 
@@ -509,6 +524,12 @@ def _settled(status: LabStatus) -> bool:
     """Whether all have found each other."""
     known = all(region.state != UNKNOWN for region in status.regions)
     return known and all(way.connected for way in ways(status))
+
+
+def _is_well(status: LabStatus) -> bool:
+    healthy = all(region.state == "healthy" and region.clients for region in status.regions)
+    ready = all(node.state == "ready" for node in status.nodes)
+    return healthy and ready and all(way.connected and not way.cut for way in ways(status))
 
 
 def _make_folder(folder: Path) -> None:

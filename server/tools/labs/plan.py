@@ -14,9 +14,16 @@ from everwrite.util.choices import parse_choice
 __all__ = ["CLUSTER", "NODES_MAX", "REGIONS", "REGIONS_USUAL", "TOPOLOGIES", "Place", "Plan", "round_trip_ms"]
 
 CLUSTER = "everwrite-lab"
-REGIONS = ("us-east", "eu-west", "apac", "us-west", "sa-east", "af-south", "me-central", "oceania")
+REGIONS = (
+    "us-east", "eu-west", "apac", "us-west", "sa-east", "af-south", "me-central", "oceania",
+    "ca-west", "eu-north", "ap-north", "ap-south",
+)  # fmt: skip
 # Regions near each other, in the order in which they are to be hubs.
-AREAS = (("us-east", "us-west", "sa-east"), ("eu-west", "me-central", "af-south"), ("apac", "oceania"))
+AREAS = (
+    ("us-east", "us-west", "sa-east", "ca-west"),
+    ("eu-west", "me-central", "af-south", "eu-north"),
+    ("apac", "oceania", "ap-north", "ap-south"),
+)
 TOPOLOGIES = ("mesh", "hub", "hierarchical")
 # How many of them a lab has when nobody says otherwise.
 REGIONS_USUAL = 3
@@ -30,6 +37,10 @@ _ROUND_TRIPS_MS = (
     (225, 155, 230, 285, 335),
     (200, 115, 95, 240, 300, 200),
     (200, 255, 95, 140, 310, 390, 180),
+    (65, 120, 180, 65, 170, 275, 235, 160),
+    (110, 65, 180, 160, 215, 175, 125, 280, 150),
+    (150, 200, 70, 100, 260, 300, 160, 105, 115, 240),
+    (190, 120, 65, 220, 300, 165, 65, 150, 230, 140, 125),
 )
 # A port's last two digits but one are the node's number.
 NODES_MAX = 9

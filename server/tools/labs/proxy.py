@@ -12,128 +12,23 @@ resets all of these, so that both ends notice and connect afresh.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
-import os
 import socket
 import struct
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 import trio
 
-__all__ = ["DelayLine", "Link", "LinkStatistics", "Proxy", "carry"]
+from everwrite.server.tools.labs.delay_lines import DelayLine, Switch
 
-CHUNK_BYTES = 1 << 16
-# At the longest delay of a lab, 90 ms, this still passes 350 MB a second: more than one node can write.
-IN_FLIGHT_BYTES_MAX = 32 << 20
+__all__ = ["Link", "LinkStatistics"]
+
 BACKLOG = 128
 # The caller gave up while it waited, or the machine is out of something for the moment.
 _ACCEPT_AGAIN = {errno.ECONNABORTED, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 
-class _TimerSpec(ctypes.Structure):
-    """`struct itimerspec`."""
-
-    _fields_ = [(name, ctypes.c_long) for name in ("every_s", "every_ns", "first_s", "first_ns")]
-
-
-class Timer:
-    """A timer of Linux (timerfd_create(2)), for one task.
-
-    Those of epoll, and so of trio, are up to a millisecond late: much, beside what a node adds to a round trip.
-    """
-
-    _system = ctypes.CDLL(None, use_errno=True)
-
-    def __init__(self) -> None:
-        # The flags are those of open(2), the clock is CLOCK_MONOTONIC.
-        self._descriptor = self._system.timerfd_create(1, os.O_NONBLOCK | os.O_CLOEXEC)
-        if self._descriptor < 0:
-            raise OSError(ctypes.get_errno(), "cannot create a timer")
-
-    async def sleep_until(self, at: float) -> None:
-        """As `trio.sleep_until`."""
-        left = at - trio.current_time()
-        if left <= 0:
-            await trio.lowlevel.checkpoint()
-            return
-        seconds, nanoseconds = divmod(max(1, int(left * 1e9)), 1_000_000_000)
-        self._system.timerfd_settime(self._descriptor, 0, ctypes.byref(_TimerSpec(0, 0, seconds, nanoseconds)), None)
-        await trio.lowlevel.wait_readable(self._descriptor)
-
-    def close(self) -> None:
-        """Give it back. Nobody may be waiting for it."""
-        os.close(self._descriptor)
-
-
-class DelayLine:
-    """A bounded queue of bytes, each of which may be taken `delay_seconds` after it was put.
-
-    Invariants: bytes leave in the order in which they came; no more than `bytes_max` and one chunk are inside.
-    One task puts, one takes, which `sleep_until` lets wait.
-    """
-
-    def __init__(
-        self,
-        delay_seconds: float,
-        *,
-        bytes_max: int = IN_FLIGHT_BYTES_MAX,
-        sleep_until: Callable[[float], Awaitable[None]] = trio.sleep_until,
-    ) -> None:
-        self.delay_seconds = delay_seconds
-        self._sleep_until = sleep_until
-        self._bytes_max = bytes_max
-        self._queue: deque[tuple[float, bytes]] = deque()
-        self._changed = trio.lowlevel.ParkingLot()
-        self.in_flight_bytes = 0
-
-    async def put(self, data: bytes) -> None:
-        """Put `data` in, when there is room; empty `data` marks the end of the stream."""
-        while self.in_flight_bytes >= self._bytes_max:
-            await self._changed.park()
-        self._queue.append((trio.current_time() + self.delay_seconds, data))
-        self.in_flight_bytes += len(data)
-        self._changed.unpark_all()
-
-    async def take(self) -> bytes:
-        """The next chunk, when its time has come; empty at the end of the stream."""
-        while not self._queue:
-            await self._changed.park()
-        due, data = self._queue[0]
-        await self._sleep_until(due)
-        self._queue.popleft()
-        self.in_flight_bytes -= len(data)
-        self._changed.unpark_all()
-        return data
-
-
-async def carry(source: trio.abc.ReceiveStream, sink: trio.abc.HalfCloseableStream, line: DelayLine) -> None:
-    """Carry one direction until its end has been delivered.
-
-    Raises an exception group of `trio.BrokenResourceError` when either end is reset.
-    """
-
-    async def read() -> None:
-        while True:
-            try:
-                data = await source.receive_some(CHUNK_BYTES)
-            except trio.BrokenResourceError:
-                await trio.sleep(line.delay_seconds)  # a reset travels as long as anything else
-                raise
-            await line.put(bytes(data))
-            if not data:
-                return
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(read)
-        while data := await line.take():
-            await sink.send_all(data)
-        await sink.send_eof()
-
-
-def _reset(sock: trio.socket.SocketType | socket.socket) -> None:
+def _reset(sock: socket.socket) -> None:
     """Close with RST: the other end learns at once that the connection is gone."""
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -141,15 +36,21 @@ def _reset(sock: trio.socket.SocketType | socket.socket) -> None:
 
 
 class _Connection:
-    """One connection through a link. Its sockets outlive the pumps while the link is cut."""
+    """One connection through a link. `lines` are by the node that sends on them."""
 
-    def __init__(self, near: trio.SocketStream) -> None:
-        self.sockets = [near.socket]
+    def __init__(self, near: socket.socket) -> None:
+        self.sockets = [near]
+        self.lines: dict[str, DelayLine] = {}
         self.scope = trio.CancelScope()
+        self.healed: trio.Event | None = None  # set by a cut: the sockets stay open until then
 
-    def reset(self) -> None:
-        for sock in self.sockets:
-            _reset(sock)
+    @property
+    def ended_well(self) -> bool:
+        return bool(self.lines) and all(line.ended for line in self.lines.values())
+
+    def check_end(self) -> None:
+        if self.ended_well or any(line.broken for line in self.lines.values()):
+            self.scope.cancel()
 
 
 class LinkStatistics(msgspec.Struct, frozen=True):
@@ -158,6 +59,7 @@ class LinkStatistics(msgspec.Struct, frozen=True):
     connections: int
     in_flight_bytes: int
     cut: bool
+    carried_bytes: int
 
 
 class Link:
@@ -176,14 +78,23 @@ class Link:
         self._listener.setblocking(False)
         self.port: int = self._listener.getsockname()[1]
         self._connections: set[_Connection] = set()
-        self._lines: set[DelayLine] = set()
+        self._muted: set[str] = set()
+        self._carried_bytes = 0  # by connections that have ended
         self._healed = trio.Event()
         self._accepting = trio.CancelScope()
 
     def statistics(self) -> LinkStatistics:
         """What is going on at the moment."""
-        in_flight = sum(line.in_flight_bytes for line in self._lines)
-        return LinkStatistics(len(self._connections), in_flight, self.is_cut)
+        lines = [line for connection in self._connections for line in connection.lines.values()]
+        carried = self._carried_bytes + sum(line.carried_bytes for line in lines)
+        return LinkStatistics(len(self._connections), sum(line.in_flight_bytes for line in lines), self.is_cut, carried)
+
+    def mute(self, sender: str) -> None:
+        """Hold back what one of the two nodes sends until `heal`, as TCP does while one direction loses packets."""
+        self._muted.add(sender)
+        for connection in self._connections:
+            if sender in connection.lines:
+                connection.lines[sender].held = True
 
     def cut(self) -> None:
         """From now on nothing passes. Idempotent."""
@@ -193,16 +104,20 @@ class Link:
         self._healed = trio.Event()
         self._accepting.cancel()
         for connection in self._connections:
+            connection.healed = connection.healed or self._healed
             connection.scope.cancel()
+            for line in connection.lines.values():
+                line.held = True
 
     def heal(self) -> None:
         """Reset what was connected or tried to connect during the cut, and let new connections pass. Idempotent."""
+        self._muted.clear()
+        for connection in self._connections:
+            for line in connection.lines.values() if connection.healed is None else ():
+                Switch.current().release(line)
         if not self.is_cut:
             return
         self.is_cut = False
-        for connection in self._connections:
-            connection.reset()
-        self._connections.clear()
         while True:
             try:
                 waiting, _ = self._listener.accept()
@@ -222,12 +137,9 @@ class Link:
                     while self.is_cut:
                         await self._healed.wait()
                     with trio.CancelScope() as self._accepting:
-                        near = await self._accept(listener)
-                        nursery.start_soon(self._serve, trio.SocketStream(near))
+                        nursery.start_soon(self._serve, self._admit(await self._accept(listener)))
         finally:
             listener.close()
-            for connection in self._connections:
-                connection.reset()
 
     async def _accept(self, listener: trio.socket.SocketType) -> trio.socket.SocketType:
         while True:
@@ -238,34 +150,34 @@ class Link:
                     raise
                 await trio.sleep(0.1)
 
-    async def _serve(self, near: trio.SocketStream) -> None:
-        connection = _Connection(near)
+    def _admit(self, near: trio.socket.SocketType) -> _Connection:
+        connection = _Connection(_detached(near))
+        connection.healed = self._healed if self.is_cut else None
         self._connections.add(connection)
-        ended_well = False
-        lines: set[DelayLine] = set()
+        return connection
+
+    async def _serve(self, connection: _Connection) -> None:
         try:
-            with connection.scope, contextlib.ExitStack() as opened:
-                timers = [opened.enter_context(contextlib.closing(Timer())) for _ in range(2)]
-                there, back = (DelayLine(self.delay_seconds, sleep_until=timer.sleep_until) for timer in timers)
-                lines = {there, back}
-                self._lines |= lines
-                far = await self._dial()
-                connection.sockets.append(far.socket)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(carry, near, far, there)
-                    nursery.start_soon(carry, far, near, back)
-                ended_well = True
-        except* (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # an end is gone or was never there; the other one learns it by a reset
+            # If the target was never there, the source learns it by a reset.
+            with connection.scope, contextlib.suppress(OSError):
+                if connection.healed is None:
+                    await self._carry(connection)
+            if connection.healed is not None:
+                await connection.healed.wait()
         finally:
-            self._lines -= lines
-            if not (self.is_cut and connection.scope.cancelled_caught):
-                self._connections.discard(connection)
-                if ended_well:
-                    for sock in connection.sockets:
-                        sock.close()
-                else:
-                    connection.reset()
+            self._connections.discard(connection)
+            self._carried_bytes += sum(line.carried_bytes for line in connection.lines.values())
+            for sock in connection.sockets:
+                sock.close() if connection.ended_well else _reset(sock)
+
+    async def _carry(self, connection: _Connection) -> None:
+        connection.sockets.append(_detached((await self._dial()).socket))
+        near, far = connection.sockets
+        for sender, source, sink in ((self.source, near, far), (self.target, far, near)):
+            line = connection.lines[sender] = DelayLine(source, sink, self.delay_seconds, connection.check_end)
+            line.held = sender in self._muted or connection.healed is not None
+        with Switch.current().connected(*connection.lines.values()):
+            await trio.sleep_forever()
 
     async def _dial(self) -> trio.SocketStream:
         try:
@@ -275,14 +187,8 @@ class Link:
             raise
 
 
-class Proxy:
-    """All links of a lab."""
-
-    def __init__(self, links: Sequence[Link]) -> None:
-        self.links = {(link.source, link.target): link for link in links}
-
-    async def run(self) -> None:
-        """Serve all links until cancelled."""
-        async with trio.open_nursery() as nursery:
-            for link in self.links.values():
-                nursery.start_soon(link.run)
+def _detached(sock: trio.socket.SocketType) -> socket.socket:
+    plain = socket.socket(fileno=sock.detach())
+    plain.setblocking(False)
+    plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return plain

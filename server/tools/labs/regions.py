@@ -39,7 +39,7 @@ class LabRegions:
         self._zone = Zone("lab", {name: Region((_ADDRESS,)) for name in regions})
         self._weights = Weights(self._zone)
         self._hearing = Hearing(self._zone, [partial(self._ask, name) for name in regions])
-        self.run = self._hearing.run
+        self.run, self.poll = self._hearing.run, self._hearing.poll
         # By region what its node has told last, and when.
         self._told: dict[str, tuple[float, Any]] = {}
         self._configured: dict[str, ToldWeights] = {}

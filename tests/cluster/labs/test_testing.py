@@ -30,7 +30,7 @@ def test_the_example_of_the_guide_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "message"), [({"regions": 1}, "from 2 to 8"), ({"settings": {"durabilty": "os"}}, "mean durability")]
+    ("options", "message"), [({"regions": 1}, "from 2 to 12"), ({"settings": {"durabilty": "os"}}, "mean durability")]
 )
 def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):

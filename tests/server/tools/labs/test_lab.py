@@ -482,24 +482,24 @@ def test_other_numbers_of_nodes_are_refused(nodes: int) -> None:
         Plan(nodes=nodes)
 
 
-@pytest.mark.parametrize("regions", [-1, 1, 9])
+@pytest.mark.parametrize("regions", [-1, 1, 13])
 def test_other_numbers_of_regions_are_refused(regions: int) -> None:
-    with pytest.raises(ConfigError, match=rf"--regions {regions}: must be from 2 to 8"):
+    with pytest.raises(ConfigError, match=rf"--regions {regions}: must be from 2 to 12"):
         Plan(regions=regions)
 
 
-def test_eight_regions_have_round_trips_between_all() -> None:
-    plan = Plan(regions=8, nodes=2)
+def test_twelve_regions_have_round_trips_between_all() -> None:
+    plan = Plan(regions=12, nodes=2)
     assert plan.regions == ALL_REGIONS
-    assert len(plan.places) == 16
-    assert len(plan.linked()) == 16 * 14
+    assert len(plan.places) == 24
+    assert len(plan.linked()) == 24 * 22
     for one, other in plan.linked():
         assert plan.round_trip_ms(one, other) == plan.round_trip_ms(other, one) >= 65
     assert all(plan.round_trip_ms(*pair) == 0 for pair in plan.neighbours())
-    assert len({port for place in plan.places.values() for port in (place.redis_port, place.http_port)}) == 32
+    assert len({port for place in plan.places.values() for port in (place.redis_port, place.http_port)}) == 48
 
 
-@pytest.mark.parametrize("regions", range(2, 9))
+@pytest.mark.parametrize("regions", range(2, 13))
 def test_topologies_are_of_the_regions_that_there_are(regions: int) -> None:
     for kind in TOPOLOGIES:
         plan = Plan(regions=regions, topology=kind)

@@ -3,112 +3,75 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import socket
 from collections.abc import AsyncIterator
 
 import pytest
 import trio
-import trio.testing
 
-from everwrite.server.tools.labs.proxy import DelayLine, Link, carry
+from everwrite.server.tools.labs.delay_lines import CHUNK_BYTES, DelayLine
+from everwrite.server.tools.labs.proxy import Link
 from tests.support import eventually_async, free_port
 
 
-def run_virtually(function: object) -> None:
-    trio.run(function, clock=trio.testing.MockClock(autojump_threshold=0))  # type: ignore[arg-type]
+@pytest.fixture
+def ends():
+    """A writer, a line with a delay of 4 s and room for 100 bytes, and a reader."""
+    writer, source, sink, reader = sockets = (*socket.socketpair(), *socket.socketpair())
+    for sock in sockets:
+        sock.setblocking(False)
+    yield writer, DelayLine(source, sink, 4.0, lambda: None, bytes_max=100), reader
+    for sock in sockets:
+        sock.close()
 
 
-def test_every_chunk_takes_the_delay_and_keeps_its_place() -> None:
-    async def main() -> None:
-        line = DelayLine(0.04)
-        taken: list[tuple[float, bytes]] = []
-
-        async def taker() -> None:
-            while data := await line.take():
-                taken.append((trio.current_time(), data))
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(taker)
-            start = trio.current_time()
-            for number in range(5):
-                await line.put(b"%d" % number)
-                await trio.sleep(0.01)
-            await line.put(b"")
-        assert [data for _, data in taken] == [b"0", b"1", b"2", b"3", b"4"]
-        # Ten milliseconds apart, as they were put: the delay isn't paid once for each.
-        assert [round(when - start, 6) for when, _ in taken] == [0.04, 0.05, 0.06, 0.07, 0.08]
-
-    run_virtually(main)
+def step(line: DelayLine, now: float) -> float:
+    line.readable = line.writable = True
+    return line.step(now)
 
 
-def test_what_is_on_its_way_is_bounded() -> None:
-    async def main() -> None:
-        line = DelayLine(1.0, bytes_max=100)
-        put: list[float] = []
-
-        async def putter() -> None:
-            for _ in range(4):
-                await line.put(b"x" * 60)
-                put.append(trio.current_time())
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(putter)
-            await trio.testing.wait_all_tasks_blocked()
-            assert line.in_flight_bytes == 120
-            for _ in range(4):
-                await line.take()
-                await trio.testing.wait_all_tasks_blocked()
-                assert line.in_flight_bytes <= 160
-        assert line.in_flight_bytes == 0
-        assert [round(when - put[0], 6) for when in put] == [0, 0, 1, 1]
-
-    run_virtually(main)
+def test_every_chunk_takes_the_delay_and_keeps_its_place(ends) -> None:
+    writer, line, reader = ends
+    for number in range(3):
+        writer.send(b"%d" % number)
+        assert step(line, number) == 4
+    assert line.carried_bytes == 0
+    assert [(line.step(now), reader.recv(9)) for now in (4, 5, 6)] == [(5, b"0"), (6, b"1"), (math.inf, b"2")]
 
 
-def test_a_reader_that_stops_stops_the_writer() -> None:
-    async def main() -> None:
-        writer, source = trio.testing.memory_stream_one_way_pair()
-        # A lockstep stream takes nothing until somebody reads.
-        sink, _reader = trio.testing.lockstep_stream_pair()
-        line = DelayLine(0.01, bytes_max=1000)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(carry, source, sink, line)
-            for _ in range(10):
-                await writer.send_all(b"x" * 400)
-                await trio.testing.wait_all_tasks_blocked()
-            await trio.sleep(1)
-            assert line.in_flight_bytes <= 1400
-            nursery.cancel_scope.cancel()
-
-    run_virtually(main)
+def test_what_is_on_its_way_is_bounded(ends) -> None:
+    writer, line, reader = ends
+    for _ in range(4):
+        writer.send(b"x" * 60)
+        step(line, 0)
+    assert line.in_flight_bytes == 120
+    assert [line.step(now) for now in (4, 4, 8)] == [4, 8, math.inf]
+    assert (len(reader.recv(999)), line.in_flight_bytes) == (240, 0)
 
 
-def test_the_end_of_a_stream_and_a_reset_travel_as_long_as_bytes() -> None:
-    async def main() -> None:
-        writer, source = trio.testing.memory_stream_one_way_pair()
-        sink, reader = trio.testing.memory_stream_pair()
-        start = trio.current_time()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(carry, source, sink, DelayLine(0.09))
-            await writer.send_all(b"last")
-            await writer.aclose()
-            assert await reader.receive_some() == b"last"
-            assert await reader.receive_some() == b""
-        assert round(trio.current_time() - start, 6) == 0.09
+def test_a_reader_that_stops_stops_the_writer(ends) -> None:
+    writer, line, _ = ends
 
-        class Broken(trio.abc.ReceiveStream):
-            async def receive_some(self, max_bytes: int | None = None) -> bytes:
-                raise trio.BrokenResourceError
+    def flood() -> None:
+        for now in range(0, 4000, 4):
+            writer.send(bytes(8000))
+            step(line, now)
 
-            async def aclose(self) -> None:
-                """Nothing is open."""
+    with pytest.raises(BlockingIOError):
+        flood()
+    assert not line.writable
+    assert line.in_flight_bytes <= 100 + CHUNK_BYTES
 
-        start = trio.current_time()
-        with pytest.raises(BaseExceptionGroup) as caught:
-            await carry(Broken(), sink, DelayLine(0.09))
-        assert caught.group_contains(trio.BrokenResourceError)
-        assert round(trio.current_time() - start, 6) == 0.09
 
-    run_virtually(main)
+@pytest.mark.parametrize("reset", [False, True])
+def test_the_end_of_a_stream_and_a_reset_travel_as_long_as_bytes(ends, reset: bool) -> None:
+    writer, line, _ = ends
+    if reset:
+        line.source.send(b"unread")
+    writer.close()
+    assert (step(line, 0), line.ended, line.broken) == (4, False, False)
+    assert (step(line, 4), line.ended, line.broken) == (math.inf, not reset, reset)
 
 
 class Target:
@@ -285,5 +248,18 @@ def test_a_node_that_dies_resets_its_connections() -> None:
                     await far.aclose()  # with bytes unread: the kernel sends a reset, as for a killed process
                     assert await until_reset(stream) == b""
             nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
+def test_a_muted_direction_arrives_after_heal() -> None:
+    async def main() -> None:
+        async with linked() as (link, target), await dial(link) as stream:
+            link.mute("b")
+            await stream.send_all(b"echo")
+            await eventually_async(lambda: target.received and link.statistics().in_flight_bytes == 4)
+            assert link.statistics().carried_bytes == 4
+            link.heal()
+            assert await stream.receive_some() == b"echo"
 
     trio.run(main)
