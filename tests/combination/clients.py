@@ -236,7 +236,7 @@ class Writer(Client):
         """Update one of the hashes that all regions use, and may be evicting."""
         key = self.lane.key(f"login.{self._index}.{self.rng.randrange(LOGINS)}")
         self._expect(key, WholeLogin())
-        self.connection.call("EVAL", TOUCH_LOGIN, 1, key, self.region, DAY_MS)
+        self.connection.call("EVAL", TOUCH_LOGIN, 1, key, self._new_name(), DAY_MS)
 
     def fill_cache(self):
         connection, key, value = self.connection, self.lane.key(self._new_name()), self.rng.randbytes(8) * 500
