@@ -2,6 +2,7 @@ from collections.abc import Iterable
 from typing import Self, final
 
 from everwrite.fs.files import Files
+from everwrite.storage.manifest import TableInfo
 
 __all__ = ["KeyRanges", "MergedTables", "lost_ranges"]
 
@@ -14,5 +15,6 @@ class KeyRanges:
 @final
 class MergedTables:
     def __new__(cls, files: Files, tables: list[tuple[str, int]]) -> Self: ...
+    def write(self, path: str, number: int) -> TableInfo | None: ...
 
 def lost_ranges(tables: MergedTables, holes: KeyRanges) -> list[tuple[bytes, bytes]]: ...

@@ -1,7 +1,7 @@
 """The keys that damaged tables have lost; see lost_keys.pxd."""
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 
 import os
@@ -15,18 +15,21 @@ from everwrite.crdt.state cimport (
 from everwrite.fs.files cimport Files
 from everwrite.keys.keyspace cimport Keyspace
 from everwrite.storage.block_cache cimport BlockCache
-from everwrite.storage.compaction cimport Collected, CompactionFilter
+from everwrite.storage.compaction cimport Collected, CompactionFilter, merge_to_table
 from everwrite.storage.merge_iterator cimport (
     Merge, merge_add_table, merge_free, merge_init, merge_key, merge_next, merge_removed, merge_seek, merge_value,
 )
 from everwrite.storage.table_format cimport Table
 from everwrite.storage.table_reader cimport table_close, table_open
+from everwrite.storage.table_writer cimport TableWriter
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
 from everwrite.util.coding cimport (
     Buffer, Slice, buffer_free, buffer_init, buffer_reserve, buffer_slice, load_u32_big, put_bytes, put_u8,
     slice_compare, slice_of,
 )
 from everwrite.util.status cimport Status, check, fault_corrupt
+
+from everwrite.storage.manifest import TableInfo
 
 __all__ = ["KeyRanges", "MergedTables", "lost_ranges"]
 
@@ -100,6 +103,11 @@ cdef class MergedTables:
         for i in range(self.opened.size // sizeof(Table*)):
             table_close(self.files, (<Table**>self.opened.data)[i])
         buffer_free(&self.opened)
+
+    def write(self, str path not None, uint64_t number):
+        """Write the merge, with its deletion markers, as the flush `number`. Returns its `TableInfo`; None if empty."""
+        cache = BlockCache(self.files, 0, bypass=True)
+        return merge_to_table(self.files, cache, path, number, (number, number), &self.merge, False)
 
 
 cdef int _put_owner(Buffer* into, Slice entry) noexcept nogil:
@@ -215,7 +223,7 @@ def lost_ranges(MergedTables tables not None, KeyRanges holes not None):
 
 
 cdef class LostKeyFilter(CompactionFilter):
-    """Drops the lost keys from a merge of all tables.
+    """Masks the lost keys in a merge of all tables.
 
     The remaining keys are added to the digest and the counts of `patch`. It also gets their entries of the expiry index
     and the freeing queue that were in holes, since these follow from the heads.
@@ -227,6 +235,34 @@ cdef class LostKeyFilter(CompactionFilter):
 
     def __dealloc__(self):
         head_free(&self.head)
+
+    def write_mask(self, MergedTables tables not None, str path not None, KeyRanges copied not None):
+        """Write a deletion marker for each entry that it drops. Returns the file's `TableInfo`; None if it is empty.
+
+        The file also gets the other entries of the expiry index and the freeing queue that are in `copied`.
+        """
+        cdef BlockCache cache = BlockCache(tables.files, 0, bypass=True)
+        cdef TableWriter writer = TableWriter(tables.files, os.fsencode(path), 0, 0)
+        cdef Merge* m = &tables.merge
+        cdef uint8_t space = 0
+        cdef int status
+        with nogil:
+            status = merge_seek(m, cache, slice_of(&space, 0))
+            while status == 1:
+                space = merge_key(m).data[0]
+                status = <int>Collected.KEPT if merge_removed(m) else self.looks(m, cache)
+                if status == Collected.DROPPED:
+                    status = writer.add(merge_key(m), slice_of(&space, 0), True)
+                elif status >= 0 and (space == SPACE_EXPIRY or space == SPACE_FREEING) and copied.has(merge_key(m)):
+                    status = writer.add(merge_key(m), merge_value(m), merge_removed(m))
+                if status >= 0:
+                    status = merge_next(m, cache)
+            if status == 0 and writer.entries:
+                status = writer.finish()
+        check(status)
+        if writer.entries == 0:
+            return None
+        return TableInfo(0, writer.size, writer.entries, writer.removed, writer.smallest_key(), writer.largest_key())
 
     def supersede(self, MergedTables old not None, MergedTables new not None):
         """Prepare a merge of `new`, which has no holes: take the heads that it replaces in `old` out of the totals."""
@@ -240,7 +276,9 @@ cdef class LostKeyFilter(CompactionFilter):
                 status = merge_seek(&new.merge, cache, slice_of(&space, 1))
             while status == 1 and merge_key(&new.merge).data[0] == SPACE_USER and not self.cancelled:
                 status = _advance_to(&old.merge, cache, merge_key(&new.merge))
-                if status == 1 and slice_compare(merge_key(&old.merge), merge_key(&new.merge)) == 0:
+                if status == 1 and not (
+                    merge_removed(&old.merge) or slice_compare(merge_key(&old.merge), merge_key(&new.merge))
+                ):
                     status = _decode_merged_head(&self.head, &old.merge) or 1
                     if status == 1:
                         _count_head(self, merge_key(&old.merge), -1)

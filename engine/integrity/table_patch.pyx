@@ -25,8 +25,6 @@ from everwrite.replica.horizon cimport Settling
 from everwrite.replica.log_reader cimport LogReader
 from everwrite.replica.recovery cimport rebuild_memory
 from everwrite.replica.store cimport Store
-from everwrite.storage.block_cache cimport BlockCache
-from everwrite.storage.compaction cimport merge_to_table
 from everwrite.storage.lsm cimport Lsm
 from everwrite.storage.versions cimport Exchange
 from everwrite.util.arguments cimport bytes_slice, slice_bytes
@@ -170,7 +168,7 @@ cdef class TablePatch:
             self.keys.rolled_back = WriteRanges(ranges, bits)
 
     def cancel(self):
-        """Make `merge_survivors` raise `ClosedError`."""
+        """Make `mask` raise `ClosedError`."""
         self.survivors.cancelled = True
 
     def leaf_of(self, bytes key not None):
@@ -224,16 +222,18 @@ cdef class TablePatch:
             if not wanted(key):
                 check(forget_key(self.keys, bytes_slice(key)))
 
-    def merge_survivors(self, MergedTables tables not None, str path not None, uint64_t number):
-        """Write all but the lost keys of `tables` to one file. Returns its `TableInfo`, or None if it has no entry."""
-        cache = BlockCache(tables.files, 0, bypass=True)
-        return merge_to_table(tables.files, cache, path, number, (0, number), &tables.merge, True, self.survivors)
+    def mask(self, MergedTables tables not None, str path not None):
+        """Count all but the lost keys of `tables`, and write a table that hides those: its `TableInfo`, or None."""
+        return self.survivors.write_mask(tables, path, KeyRanges(()))
 
-    def merge_newer(self, MergedTables tables not None, MergedTables survivors not None, str path, uint64_t number):
-        """The same for intact `tables` that were flushed on top of the `survivors`. Deletion markers are kept."""
-        cache = BlockCache(tables.files, 0, bypass=True)
-        self.survivors.supersede(survivors, tables)
-        return merge_to_table(tables.files, cache, path, number, (number, number), &tables.merge, False, self.survivors)
+    def mask_newer(self, MergedTables tables not None, MergedTables masked not None, str path not None):
+        """The same for intact `tables` that were flushed on top of the `masked` ones.
+
+        The file repeats their index entries in holes, which must win over those that `mask` has derived.
+        """
+        holes = self.survivors.holes
+        self.survivors.supersede(masked, tables)
+        return self.survivors.write_mask(tables, path, holes)
 
     def add_totals(self, TablePatch other not None):
         """Add the digest and the key counts of `other`."""
@@ -283,9 +283,11 @@ cdef class LiveTables:
         self.store.errors.check(status)
         return self.store.log.wal.written
 
-    def rewrite(self):
-        """Merge all tables through their open descriptors, which outlive deleted files."""
-        self.lsm._compact(lambda tables: (0, len(tables)) if tables else None, tuple, None)
+    def rewrite(self, info):
+        """Copy a table through its open descriptor, which outlives a deleted file."""
+        self.lsm._compact(
+            lambda tables: (tables.index(info), tables.index(info) + 1) if info in tables else None, tuple, None
+        )
 
     def rewrite_metadata(self):
         """Write the manifest and the identity file again, from memory."""
@@ -323,18 +325,22 @@ cdef class LiveTables:
             self.store.lock()
 
     def install(self, manifest, uint64_t clock, dict positions not None):
-        """Within `locked`: replace all tables, and replay the log on the new ones. An error fails the store.
+        """Within `locked`: switch to the tables of `manifest`, and replay the log. An error fails the store.
 
         `clock` and `positions` bound the timestamps and the updates in these tables.
         """
-        cdef Exchange change = Exchange(frozen=NULL, flushed=0, first=0, merged=0, table=NULL)
+        cdef Exchange change
+        before = self.lsm.manifest.tables
         try:
             manifests.save(self.lsm.files, os.path.join(self.lsm.folder, "manifest"), manifest)
-            change.merged = len(self.lsm.manifest.tables)
-            check(self.lsm.versions.exchange(&change))
+            for i in reversed(range(len(before))):
+                if before[i] not in manifest.tables:
+                    change = Exchange(frozen=NULL, flushed=0, first=i, merged=1, table=NULL)
+                    check(self.lsm.versions.exchange(&change))
             for i, info in enumerate(manifest.tables):
-                change = Exchange(frozen=NULL, flushed=0, first=i, merged=0, table=self.lsm._open_table(info))
-                check(self.lsm.versions.exchange(&change))
+                if info not in before:
+                    change = Exchange(frozen=NULL, flushed=0, first=i, merged=0, table=self.lsm._open_table(info))
+                    check(self.lsm.versions.exchange(&change))
             self.lsm.manifest, self.lsm.checkpoint = manifest, manifest.checkpoint
             self.lsm.next_number, self.lsm.collected = manifest.next_number, ()
             self.store.clock.last = max(self.store.clock.last, clock)

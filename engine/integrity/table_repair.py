@@ -1,7 +1,8 @@
 """Rebuilds the keys that damaged table files have lost, from another replica's states and the store's own log.
 
-One change of the manifest replaces the damaged tables by complete ones. Until then reads of the lost keys fail, so
-these never look deleted, and a crash leaves the store as it was. docs/internals/protocols/repair.md has the argument.
+One change of the manifest replaces the damaged tables by their readable blocks, and adds a table with the lost keys.
+Until then reads of these fail, so they never look deleted, and a crash leaves the store as it was.
+docs/internals/protocols/repair.md has the argument.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from everwrite.integrity.table_salvage import readable_blocks
 from everwrite.replica.store import Store
 from everwrite.storage import manifest as manifests
 from everwrite.storage.checked_table import is_damage
+from everwrite.storage.table_verify import table_flushes
 
 __all__ = ["ALL_LEAVES", "Copy", "TableRepair", "leaf_bitmap", "leaves_of", "remove_scratch"]
 
@@ -70,10 +72,10 @@ class Copy(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Survivors:
-    """The `table` that has all but the lost keys of `merged`. `patch` has their totals and derived entries."""
+    """The `mask` hides the lost keys of `scanned`. `patch` has the totals and derived entries of the other keys."""
 
-    merged: tuple[manifests.TableInfo, ...]
-    table: list[_File]
+    scanned: tuple[manifests.TableInfo, ...]
+    mask: list[_File]
     patch: TablePatch
     scratch: Store
 
@@ -89,7 +91,7 @@ class _Tail:
 
 
 class TableRepair:
-    """One repair of the store in `path`: `diagnose`, `plan`, `add_states` and `add_copy`, `merge`, `install`.
+    """One repair of the store in `path`: `diagnose`, `plan`, `add_states` and `add_copy`, `scan`, `install`.
 
     Call `close` at the end, also after an error. Methods raise `StorageError`. Only `cancel` is thread-safe.
 
@@ -149,15 +151,20 @@ class TableRepair:
         self._rescue_deleted()
         with self._live.unmerged() if self._live else nullcontext():
             self._read_manifest()
-            for info in self._manifest.tables:
-                steps = self._until_cancelled(scrub_table(self._files, self._table_path(info.number), info.size))
+            flush = 0  # orders the tables for a salvage without the manifest
+            for info in reversed(self._manifest.tables):
+                path = self._table_path(info.number)
+                steps = self._until_cancelled(scrub_table(self._files, path, info.size))
                 if finding := next((step for step in steps if isinstance(step, Finding)), None):
                     self.findings.append(finding)
-                    self._salvaged[info.number] = self._salvage(info, holes)
+                    self._salvaged[info.number] = self._salvage(info, flush := flush + 1, holes)
+                else:
+                    flush = table_flushes(self._files, path, info.number, info.size)[1]
             if not self._salvaged:
                 return False
             self._holes = KeyRanges(holes)
-            self._copies = {each: [] for each in lost_ranges(self._readable(self._manifest.tables), self._holes)}
+            readable = self._merged(self._readable(self._manifest.tables))
+            self._copies = {each: [] for each in lost_ranges(readable, self._holes)}
         self._begin_patch()
         return True
 
@@ -231,32 +238,35 @@ class TableRepair:
         """A vector that covers the copies."""
         return merge(*(copy.applied for copies in self._copies.values() for copy in copies))
 
-    def merge(self) -> None:
-        """Do the part of `install` that rewrites the present tables, while an open store goes on flushing."""
+    def scan(self) -> None:
+        """Do the part of `install` that reads the present tables, while an open store goes on flushing."""
         with self._live.unmerged() if self._live else nullcontext():
             self._read_manifest()
-            self._survivors = self._merge_survivors()
+            self._survivors = self._scan_survivors()
 
-    def _merge_survivors(self) -> _Survivors:
+    def _scan_survivors(self) -> _Survivors:
         (scratch, patch), tables = self._new_patch(self._cleanup), self._manifest.tables
-        path = place(self._path, _SCRATCH, "survivors")
-        info = patch.merge_survivors(self._readable(tables), path, self._manifest.next_number)
+        info = patch.mask(self._merged(self._readable(tables)), path := place(scratch.path, "mask"))
         return _Survivors(tables, [(path, info)] if info else [], patch, scratch)
 
-    def _surviving_tables(self) -> list[_File]:
-        """Tables with all but the lost keys at the checkpoint, newest first. Adds their totals to the patch."""
+    def _masks(self) -> list[_File]:
+        """Tables that hide the lost keys and restore the indexes, newest first. Adds the other keys' totals."""
         old, tables = self._survivors, self._manifest.tables
-        if old is None or tables[-len(old.merged) :] != old.merged or old.scratch.placement.encode() != self.placement:
-            old = self._merge_survivors()
-        self._survivors, path, info = None, place(self._path, _SCRATCH, "newer"), None
-        if newer := tables[: -len(old.merged)]:
-            below = MergedTables(self._files, [(each, table.size) for each, table in old.table])
-            info = old.patch.merge_newer(self._readable(newer), below, path, self._manifest.next_number)
+        if not old or tables[-len(old.scanned) :] != old.scanned or old.scratch.placement.encode() != self.placement:
+            old = self._scan_survivors()
+        self._survivors, path, info = None, place(old.scratch.path, "newer"), None
+        if newer := tables[: -len(old.scanned)]:
+            below = self._merged(old.mask + self._readable(old.scanned))
+            info = old.patch.mask_newer(self._merged(self._readable(newer)), below, path)
         self._patch.add_totals(old.patch)
-        return [*([(path, info)] if info else []), *_flushed(old.scratch, old.patch), *old.table]
+        return [*([(path, info)] if info else []), *_flushed(old.scratch, old.patch), *old.mask]
+
+    def _write_top(self, tables: list[_File], number: int, name: str) -> list[_File]:
+        info = self._merged(tables).write(path := place(self._scratch.path, name), number)
+        return [(path, info)] if info else []
 
     def install(self) -> None:
-        """Replace the tables. Raises `CorruptionError`, with nothing changed, if the copies do not suffice."""
+        """Patch the tables. Raises `CorruptionError`, with nothing changed, if the copies do not suffice."""
         with self._live.unchanged() if self._live else nullcontext(0) as unused:
             self.plan()
             if not self.ready or self._checkpoint.get("placement", [b""])[0] != self.placement:
@@ -266,31 +276,38 @@ class TableRepair:
                 self._replay_whole_log()
             else:
                 self._replay_on_copies()
-            survivors = self._surviving_tables()
+                self._note_absent(self._tail.keys)
+            masks, number = self._masks(), max(unused, self._manifest.next_number)
             if from_log and _digest(self._patch.summary()) != _digest(self._checkpoint):
                 raise self._insufficient()
-            self._patch.flush()
+            rebuilt = _flushed(self._scratch, self._patch)
+            top = self._write_top(rebuilt + masks, number, "top")
             with self._live.locked() if self._live else nullcontext():
                 self._read_tail()
                 if not from_log:
                     self._fit_to_tail()
-                self._switch(survivors, max(unused, self._manifest.next_number))
+                if (fitted := _flushed(self._scratch, self._patch)) != rebuilt:
+                    top = self._write_top(fitted + masks, number, "fitted")
+                self._switch(top + self._readable(self._manifest.tables), number)
 
     def _switch(self, tables: list[_File], number: int) -> None:
-        """Add the rebuilt keys to `tables`, check that the log replays on them, and change the manifest."""
-        tables, summary = _flushed(self._scratch, self._patch) + tables, self._patch.summary()
+        """Check that the log replays on the rebuilt keys, and change the manifest. New files count from `number`."""
+        summary, infos = self._patch.summary(), []
         checkpoint = {name: value for name, value in self._checkpoint.items() if name != "reserved_keys"}
         checkpoint |= {name: summary[name] for name in ("digest", "live_keys", "reserved_keys") if name in summary}
         checkpoint["clock"] = max(checkpoint["clock"], summary["clock"])
         if "placement" in checkpoint:
             checkpoint["placement"] = [self.placement, checkpoint["placement"][1] or summary["placement"][1]]
         self._patch.rehearse(self._patch.frames(checkpoint["position"], self._tail.end), checkpoint)
-        tables = [(path, replace(info, number=number + len(tables) - at)) for at, (path, info) in enumerate(tables)]
         for path, info in tables:
-            self._files.rename_file(path, self._table_path(info.number))
+            if path == self._table_path(info.number):
+                infos.append(info)
+                continue
+            self._files.rename_file(path, self._table_path(number))
+            infos.append(replace(info, number=number))
+            number += 1
         self._files.sync_folder(place(self._path, "tables"))
-        infos = tuple(info for _, info in tables)
-        manifest = manifests.Manifest(infos, number + len(infos) + 1, msgpack.packb(checkpoint))
+        manifest = manifests.Manifest(tuple(infos), number, msgpack.packb(checkpoint))
         if self._live:
             self._live.install(manifest, checkpoint["clock"], self.positions)
         else:
@@ -321,29 +338,31 @@ class TableRepair:
         if self._live is None:
             return
         with self._live.unmerged():
-            paths = [self._table_path(info.number) for info in self._live.manifest.tables]
+            paths = {self._table_path(info.number): info for info in self._live.manifest.tables}
             deleted = [path for path in paths if not self._files.exists(path)]
-        if deleted:
-            with suppress(StorageError):  # other damage: the files are repaired with it
-                self._live.rewrite()
-                self.findings += [Finding(path, "the file was deleted") for path in deleted]
+        for path in deleted:
+            with suppress(StorageError):  # it is damaged too, and is repaired like any other
+                self._live.rewrite(paths[path])
+                self.findings.append(Finding(path, "the file was deleted"))
 
-    def _salvage(self, info: manifests.TableInfo, holes: list[Range]) -> manifests.TableInfo | None:
+    def _salvage(self, info: manifests.TableInfo, flush: int, holes: list[Range]) -> manifests.TableInfo | None:
         def lose(_place: str, first: bytes, stop: bytes | None) -> None:
             holes.append((first, stop or b"\xff"))
 
         self._files.mkdir(place(self._path, _SCRATCH))
         blocks = self._until_cancelled(readable_blocks(self._files, self._table_path(info.number), info, lose))
         entries = (entry for block in blocks for entry in block)
-        return write_table(self._files, self._table_path(info.number, _SCRATCH), info.number, (0, 0), entries)
+        return write_table(self._files, self._table_path(info.number, _SCRATCH), info.number, (flush, flush), entries)
 
-    def _readable(self, infos: Iterable[manifests.TableInfo]) -> MergedTables:
-        tables = [
-            (self._table_path(info.number, "tables" if readable is info else _SCRATCH), readable.size)
+    def _readable(self, infos: Iterable[manifests.TableInfo]) -> list[_File]:
+        return [
+            (self._table_path(info.number, "tables" if readable is info else _SCRATCH), readable)
             for info in infos
             if (readable := self._salvaged.get(info.number, info))
         ]
-        return MergedTables(self._files, tables)
+
+    def _merged(self, tables: list[_File]) -> MergedTables:
+        return MergedTables(self._files, [(path, info.size) for path, info in tables])
 
     def _begin_patch(self) -> None:
         self._scratch_cleanup.close()

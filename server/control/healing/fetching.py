@@ -77,8 +77,8 @@ class RepairRun:
                     logger.error("%s; rebuilding %s [event=table_damaged]", damage, lost)
                 if not await self._fetch_all(repair, attempt, damage):
                     return None
-                await _in_thread(repair, repair.merge)
-                # During a long merge the log may be cut past the copies.
+                await _in_thread(repair, repair.scan)
+                # During a long scan the log may be cut past the copies.
                 await _in_thread(repair, repair.plan)
                 if not await self._fetch_all(repair, attempt, damage):
                     return None
@@ -175,7 +175,7 @@ def _step(exchange: Generator[Refetch, Message, str], answer: Message) -> Refetc
 
 
 async def _in_thread(repair: TableRepair, step: Callable[[], T]) -> T:
-    """Run a step in a thread. A cancellation interrupts it, so that a stopping node does not wait for a merge."""
+    """Run a step in a thread. A cancellation interrupts it, so that a stopping node does not wait for a scan."""
     results: list[T | EverwriteError] = []
     done = trio.Event()
 

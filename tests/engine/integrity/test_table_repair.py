@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -19,6 +20,7 @@ from everwrite.integrity.scrub import Finding, scrub_store
 from everwrite.integrity.table_patch import LiveTables
 from everwrite.integrity.table_repair import ALL_LEAVES, Copy, TableRepair, leaf_bitmap, leaves_of
 from everwrite.replica.ordered_writes import OrderedWrites
+from everwrite.storage.table_verify import table_flushes
 from everwrite.util.status import last_table_fault
 from tests.simulation.storage_faults import FAULTS, damage, table_paths
 from tests.support.kinds import SAMPLES
@@ -169,8 +171,26 @@ def test_only_the_damaged_block_is_fetched(files, peer):
         assert dict(db) == values
 
 
+@pytest.mark.parametrize("fault", ["bit flip", "missing file", "read error"])
+def test_intact_tables_are_kept_and_all_stay_ordered_by_their_flushes(files, peer, fault):
+    with open_store(files, 1) as db:
+        fill(db, peer, 300)
+        for key in b"key 0100", b"key 0101":
+            db[key] = Random(key).randbytes(2000)
+            db._checkpoint()
+        follow(peer, db)
+        oldest, damaged, newest = table_paths(files)
+        damage(files, damaged, fault, Random(1))
+        heal(files, db, peer)
+        assert_equal(db, peer)
+        paths = table_paths(files)
+        assert {oldest, damaged, newest} & {*paths} == {oldest, newest}
+        flushes = [table_flushes(files, path, 0, len(files.read_file(path))) for path in paths]
+        assert all(older[1] < newer[0] for older, newer in pairwise(flushes))
+
+
 @pytest.mark.parametrize("seed", range(sized(2, 40)))
-def test_tables_that_are_flushed_during_the_merge_are_kept(files, peer, seed):
+def test_tables_that_are_flushed_during_the_scan_are_kept(files, peer, seed):
     random = Random(seed)
     with open_store(files, 1) as db, closing(TableRepair(files, "/data", db, now_ms=NOW_MS)) as repair:
         write(db, random, 300)
@@ -179,7 +199,7 @@ def test_tables_that_are_flushed_during_the_merge_are_kept(files, peer, seed):
         intact = files.read_file(path)
         damage(files, path, "truncation" if seed % 2 else "bit flip", random)
         assert repair.diagnose()
-        repair.merge()
+        repair.scan()
         # As if the damaged blocks were cached, so that lost keys change too.
         with files.open_file(path, "write") as file:
             file.write(0, intact)
@@ -190,8 +210,8 @@ def test_tables_that_are_flushed_during_the_merge_are_kept(files, peer, seed):
         follow(peer, db)
         repair.plan()
         copy_from(peer, repair)
-        if path in table_paths(files):  # only a compaction makes the repair merge again
-            files.fail("write", errno.EIO, path=b"survivors")
+        if path in table_paths(files):  # only a compaction makes the repair scan again
+            files.fail("write", errno.EIO, path=b"mask")
         repair.install()
         assert_equal(db, peer)
         assert db.key_count() == peer.key_count()
@@ -302,7 +322,7 @@ def test_a_full_disk_leaves_the_store_as_it_was(files, peer):
     with open_store(files, 1) as db:
         values = fill(db, peer, 100)
         flip_at(files, table_paths(files)[0], values[b"key 0050"])
-        files.fail("write", errno.ENOSPC, path=b"survivors")
+        files.fail("write", errno.ENOSPC, path=b"top")
         with pytest.raises(StorageError, match="space"):
             heal(files, db, peer)
         db[b"new"] = b"write"
