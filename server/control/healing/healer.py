@@ -68,13 +68,14 @@ class Healer:
         self._false_alarm, self._since = False, 0.0
         self._faults = TableFaults(config.data)
         self._wake, self._attempted = trio.Event(), trio.Event()
-        replicator.refetches.is_damaged = lambda: self.damaged
+        replicator.refetches.is_damaged = self.poll
         store.tolerate_damage(lambda: self.damaged)
 
-    def poll(self) -> None:
-        """Start a repair if a read has failed since the last call."""
+    def poll(self) -> bool:
+        """Start a repair if a read has failed since the last call. Returns `damaged`."""
         if self._faults.take():
             self.suspect()
+        return self.damaged
 
     def suspect(self) -> bool:
         """Start a repair unless one is running. Returns whether a command that has met damage should wait for it."""

@@ -30,6 +30,7 @@ from everwrite.server.replication.protocol.request_kinds import HOME_PIPELINE
 from everwrite.server.requests.deferred.messages import Batch, Command, Done
 from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.remote import Remote, request_of
+from everwrite.server.requests.quorum.repair_waits import read_repaired
 from everwrite.server.requests.quorum.rpc import InTurn, Request, call_peers, no_answer, not_done, seconds_until
 from everwrite.server.requests.reactor.pipelined import split_replies
 
@@ -221,7 +222,8 @@ class HomeRuns:
                 replies += found if refused else found + _unknown(commands[len(found) :])
                 if not await self.fetch(trace, start_by):
                     break
-        states = {key: self.homes.beyond(question_about(key, {})) for key in keys_in(run.commands[: len(replies)])}
+        keys, beyond = keys_in(run.commands[: len(replies)]), self.homes.beyond
+        states = await read_repaired(lambda: {k: beyond(question_about(k, {})) for k in keys}, deadline, wrote=True)
         needed = self.needed([state for each in states.values() for state in each], trace)
         return Done(replies, {key: [] for key in trace.written} | states, needed)
 

@@ -28,6 +28,7 @@ from everwrite.server.requests.deferred.messages import Answer, Batch, Command, 
 from everwrite.server.requests.homes.homes import THERE_PART, not_shown
 from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.remote import request_of
+from everwrite.server.requests.quorum.repair_waits import once_repaired
 from everwrite.server.requests.quorum.rpc import not_done, seconds_until
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ class HomeWrites:
             return await self.send(replace(command, words=[b"eval", body, *words[2:]]), keys, deadline)
         level = Level.ONE if answer.reply.startswith(b"-") else level  # an error promises nothing
         led = {key for key in answer.undeclared if self._frontend.executes(key, level.routed_as)}
-        await homes.show([*keys, *led], answer.states, level, seconds_until(deadline), answer.transactions)
+        await self._show_here(Show([*keys, *led], answer.states, level, answer.transactions), deadline)
         others = Done([], {key: [] for key in answer.undeclared if key not in led}, answer.transactions)
         if others.states and await self._show(others, level.routed_as, deadline):
             raise not_shown(0, 1)
@@ -170,11 +171,17 @@ class HomeWrites:
                 nursery.start_soon(show, keys, seconds_until(deadline))
         return unshown
 
+    async def _show_here(self, asked: Show, deadline: float) -> None:
+        async def show() -> None:
+            await self._homes.show(asked.keys, asked.states, asked.level, seconds_until(deadline), asked.transactions)
+
+        await once_repaired(show, deadline, wrote=True)
+
     async def _serve(self, payload: bytes, seconds: float) -> bytes:
         asked = _REQUESTS.decode(payload)
         if isinstance(asked, Batch):
             return msgspec.msgpack.encode(await self._runs.run(asked, trio.current_time() + seconds * THERE_PART))
         if not all(map(self._coordination.serves, asked.keys)):
             raise Unavailable("this node does not serve the key", required=1, alive=0)
-        await self._homes.show(asked.keys, asked.states, asked.level, seconds * THERE_PART, asked.transactions)
+        await self._show_here(asked, trio.current_time() + seconds * THERE_PART)
         return _SHOWN

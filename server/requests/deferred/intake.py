@@ -259,7 +259,7 @@ class Intake:
     async def _route_part(self, command: Command, deadline: float) -> Answer:
         if (answer := await self._stages.run(command, deadline)) is not None:
             return answer
-        keys, writes, level = keys_of(command.words), is_write(command.words), command.level.routed_as
+        keys, writes, level = keys_of(command.words), is_write(command.words), self._stages.routed_as(command)
         payload, seconds = msgspec.msgpack.encode(self._stages.bounded(command, deadline)), seconds_until(deadline)
         try:
             data = await self._remote.route(keys[0], SESSION, payload, writes=writes, seconds=seconds, level=level)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from everwrite.server.common.settings.token_keys import tokens_of
 from everwrite.server.requests.deferred.messages import Answer, Command
 from everwrite.server.requests.quorum.error_replies import error_reply
 from everwrite.server.requests.quorum.remote import request_in
+from everwrite.server.requests.quorum.repair_waits import once_repaired, read_repaired
 from everwrite.server.requests.quorum.rpc import no_answer, seconds_until
 from everwrite.server.requests.quorum.serial import TIMESTAMP_MAX
 
@@ -48,6 +50,7 @@ class Stages:
     watermarks: Watermarks
     home_writes: HomeWrites
     home_runs: HomeRuns
+    is_damaged: Callable[[], bool] = bool  # whether this node has a damaged table
 
     def __post_init__(self) -> None:
         self.sessions.fetches.check_generation = self._check_generation
@@ -62,15 +65,29 @@ class Stages:
             return command
         return replace(command, until=self.coordination.serial.until(seconds_until(deadline)))
 
+    def routed_as(self, command: Command) -> Level:
+        """The level that decides which node runs a command. A node with a damaged table prefers the leader's copy."""
+        level, led = command.level.routed_as, Level.LOCAL_QUORUM
+        if level is Level.ONE and self.is_damaged():
+            return led if all(to > 0 for to in self.frontend.targets(keys_of(command.words), led)) else level
+        return level
+
     async def run(self, command: Command, deadline: float) -> Answer | None:
         """Run a command by a deadline in trio time. None: it was not run, because the reactor routes it elsewhere."""
         keys = keys_of(command.words)
-        if not all(self.frontend.executes(key, command.level.routed_as) for key in keys):
-            return None
         try:
+            if not await read_repaired(partial(self._runs_here, command, keys), deadline):
+                return None
             return await self._run(command, keys, deadline)
         except EverwriteError as error:
             return Answer(error_reply(error, writes=is_write(command.words)), {})
+
+    def _runs_here(self, command: Command, keys: list[bytes]) -> bool:
+        level = self.routed_as(command)
+        if here := all(self.frontend.executes(key, level) for key in keys):
+            # Every stage reads the keys' heads. Damage must show now, while another node can take the command.
+            self.store.question(keys)
+        return here
 
     async def _run(self, command: Command, keys: list[bytes], deadline: float) -> Answer | None:
         words, writes, trace = command.words, is_write(command.words), None
@@ -78,7 +95,7 @@ class Stages:
             trace = await self.home_runs.prepare([words], command, command.contexts, deadline)
         if self.home_of(words) is not None:
             return await self.home_writes.send(self.bounded(command, deadline), keys, deadline)
-        ages = await self._await_session(command, keys, deadline)
+        ages = await once_repaired(partial(self._await_session, command, keys, deadline), deadline)
         while (reply := await self._run_at_level(command, keys, trace, deadline)) is None:
             if trace is not None and trace.crossed and not trace.lacking:
                 return Answer(CROSSES_REGIONS, {})
@@ -88,7 +105,8 @@ class Stages:
             raise no_answer(writes=writes)
         # The session must not wait for what may never come of a failed command.
         seen = {} if command.positions is None or reply[:1] == b"-" else self.sessions.seen(command.positions, keys)
-        answer = Answer(reply, seen, self.coordination.node, self.homes.beyond(command.question), ages)
+        states = await read_repaired(partial(self.homes.beyond, command.question), deadline, wrote=writes)
+        answer = Answer(reply, seen, self.coordination.node, states, ages)
         if trace is None:
             return answer
         return replace(answer, transactions=self.home_runs.needed(answer.states, trace), undeclared=[*trace.written])

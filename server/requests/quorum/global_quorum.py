@@ -39,8 +39,6 @@ from everwrite.crdt.tokens import positions_in
 from everwrite.errors import (
     EverwriteError,
     ReadTimeout,
-    Recovering,
-    StorageError,
     TooLargeError,
     Unavailable,
     WriteTimeout,
@@ -63,8 +61,8 @@ from everwrite.server.requests.quorum.region_calls import (
     majorities,
     required_regions,
 )
+from everwrite.server.requests.quorum.repair_waits import once_repaired
 from everwrite.server.requests.quorum.rpc import RETRY_SECONDS, Quorum, Request, Threshold, call_peers
-from everwrite.storage.checked_table import is_damage
 
 if TYPE_CHECKING:
     from everwrite.api.database import Database
@@ -285,8 +283,8 @@ class GlobalQuorum:
             return max(0.0, deadline - trio.current_time())
 
         if not writes:
-            return await _once_repaired(lambda: self.read(keys, left(), partial(command, Level.ONE)), deadline)
-        unread = await _once_repaired(lambda: self._prepare(keys, left(), overwrites), deadline)
+            return await once_repaired(lambda: self.read(keys, left(), partial(command, Level.ONE)), deadline)
+        unread = await once_repaired(lambda: self._prepare(keys, left(), overwrites), deadline)
         reply = await command(Level.LOCAL_QUORUM, left())
         if not reply or reply.startswith(b"-"):
             return reply
@@ -583,19 +581,6 @@ class GlobalQuorum:
         self._local.note_joined([held.key, *held.others])
         await self._states.kept()
         return msgspec.msgpack.encode(states if held.transactions is None else StatesReply(states, transactions))
-
-
-async def _once_repaired(read: Callable[[], Awaitable[T]], deadline: float) -> T:
-    """Repeat a step that writes nothing while it meets a damaged table. Raises `Recovering` near the deadline."""
-    while True:
-        try:
-            return await read()
-        except StorageError as error:
-            if not is_damage(error):
-                raise
-            if trio.current_time() + 2 * RETRY_SECONDS >= deadline:
-                raise Recovering(f"a damaged table has yet to be repaired; nothing was done: {error}") from error
-        await trio.sleep(RETRY_SECONDS)
 
 
 async def _each(keys: Sequence[bytes], action: Callable[[bytes], Awaitable[T]]) -> dict[bytes, T]:

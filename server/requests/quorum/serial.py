@@ -247,10 +247,11 @@ class Serial:
                     # The store has failed, or there is a defect: nothing can be told of what was under way.
                     if not is_damage(error):
                         logger.exception("operations at SERIAL have failed [event=internal]")
-                    for operation in queue:
+                    done = not is_damage(error)
+                    # Operations that have not run wait for the repair of a damaged table.
+                    for operation in (each for each in queue if done or each.begun):
                         unknown = no_answer(writes=not operation.reads)
                         operation.end(error if isinstance(error, EverwriteError) else unknown)
-                    done = True
                 now = trio.current_time()
                 for operation in queue:
                     if operation.write_by <= now and not operation.over.is_set():

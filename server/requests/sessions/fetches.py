@@ -20,6 +20,7 @@ from everwrite.crdt.tokens import lack_of
 from everwrite.errors import Unavailable
 from everwrite.server.replication.protocol.request_kinds import FETCH
 from everwrite.server.requests.quorum.region_calls import StatesReply
+from everwrite.server.requests.quorum.repair_waits import read_repaired
 from everwrite.server.requests.quorum.rpc import InTurn, Replies, Request, Step, call_peers
 
 if TYPE_CHECKING:
@@ -134,10 +135,10 @@ class Fetches:
                 fetch.scope.cancel()
 
     async def _run(self, fetch: _Fetch, keys: Sequence[bytes], positions: dict[int, int]) -> None:
-        asked = _Asked(list(keys), positions, self._store.question(keys), wants_transactions=True)
-        payload = msgspec.msgpack.encode(asked)
-        request = Request(self._remote.ask, FETCH, payload, StatesReply.decode, self._timeout_seconds, self._join)
         with fetch.scope:
+            question = await read_repaired(partial(self._store.question, keys), math.inf)
+            payload = msgspec.msgpack.encode(_Asked(list(keys), positions, question, wants_transactions=True))
+            request = Request(self._remote.ask, FETCH, payload, StatesReply.decode, self._timeout_seconds, self._join)
             await call_peers(request, _Waves(partial(self._nodes, keys, positions)))
             fetch.done.set()
 

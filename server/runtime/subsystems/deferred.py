@@ -39,4 +39,5 @@ def assemble_intake(
     runs = HomeRuns(store, frontend, remote, homes, sessions, coordination.name_of)
     writes = HomeWrites(runs, coordination, direct)
     stages = Stages(store, frontend, coordination, remote, homes, sessions, multi_node.watermarks, writes, runs)
+    stages.is_damaged = core.replicator.refetches.is_damaged
     return Intake(stages, seconds)

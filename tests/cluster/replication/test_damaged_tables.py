@@ -106,6 +106,10 @@ def test_commands_at_one_run_at_another_replica_while_the_repair_is_stuck(region
             eventually(lambda node=node: "event=repair_stalled" in node.background.output())
             replies = client.pipeline().incr("count").get("key:0300").delete("count").execute()
             assert replies == [1, VALUES[b"key:0300"], 1]
+            client.execute_command("EW.TOKEN", "")
+            for level in ("ONE", "SERIAL"):
+                client.execute_command("EW.CONSISTENCY", level)
+                assert client.get("key:0300") == VALUES[b"key:0300"]
         assert metric(node, "storage_damaged") == 1
         obstacle.unlink()
         wait_repaired(node, repaired + 1)

@@ -23,6 +23,7 @@ from everwrite.errors import ConfigError, LockedError, PortInUseError, ReadOnlyE
 from everwrite.fs.memory_files import MemoryFiles
 from everwrite.server.common.settings import certs
 from everwrite.server.common.settings.config import NodeConfig, Peer
+from everwrite.server.common.settings.node_config import Bucket
 from everwrite.server.runtime.node import Node, run_node
 from everwrite.server.services.web.connection_slots import Places
 from tests.support import eventually, eventually_async, free_port
@@ -379,35 +380,39 @@ def test_damaged_tables_heal_from_another_region_while_running_and_at_the_start(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("level", ["LOCAL_QUORUM", "GLOBAL_QUORUM"])
-def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certificates, monkeypatch, level) -> None:
+@pytest.mark.parametrize("path", ["LOCAL_QUORUM", "GLOBAL_QUORUM", "SERIAL", "session", "to the home", "at the home"])
+def test_a_command_in_a_region_of_one_node_waits_for_the_repair(tmp_path, certificates, monkeypatch, path) -> None:
     value, may_install = Random(0).randbytes(20_000), trio.Event()
+    home = {"to the home": "eu", "at the home": "us"}.get(path)
+    settings = {"request_timeout_ms": 15_000, "buckets": (Bucket("key", home=home),) if home else ()}
+
+    def swap(node: Node) -> None:
+        with client(node) as connection:
+            if path.isupper():
+                connection.execute_command("EW.CONSISTENCY", path)
+            elif path == "session":
+                connection.execute_command("EW.TOKEN", "")
+                assert connection.execute_command("EW.FRESH", 10_000, "GET", "key") == value
+            assert connection.set("key", "new", get=True) == value
 
     async def test() -> None:
-        us, eu = pair(tmp_path, certificates)
-        async with serving(msgspec.structs.replace(us, consistency=level, request_timeout_ms=15_000), eu) as (
-            node,
-            source,
-        ):
+        configs = (msgspec.structs.replace(each, **settings) for each in pair(tmp_path, certificates))
+        async with serving(*configs) as (node, source):
             monkeypatch.setattr(node.core.healer, "_catch_up", lambda _positions: may_install.wait())
             await connected(node, source)
             await execute(node, "MSET", "filler", value[::-1], "key", value)  # scans of system entries end there
-            while b"key" not in source.store:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+            await eventually_async(lambda: len(node.store) == len(source.store) == 2)
             await execute(node, "EW.COMPACT", "TRUNCATE")
             with max((node.config.data / "tables").glob("*.table")).open("r+b") as file:
                 file.seek(file.read().index(value))
                 file.write(bytes(100))
 
-            async def append() -> None:
-                assert await execute(node, "APPEND", "key", "!") == 20_001
-
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(append)
+                nursery.start_soon(trio.to_thread.run_sync, swap, source if path == "at the home" else node)
                 nursery.start_soon(execute, node, "DUMP", "key")  # has a Python handler
                 impatient = await node.routing.remote.run_anywhere(b"GET key\r\n", 1, 2, 2.0)
                 assert impatient.startswith(b"-LOADING the node is repairing")
                 may_install.set()
-            assert await execute(node, "GET", "key") == value + b"!"
+            assert await execute(node, "GET", "key") == b"new"
 
     run(test)
