@@ -72,6 +72,7 @@ def pytest_testnodedown(node: Any, error: object) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[LEFT_BEHIND] = []
+    gc.set_threshold(10_000)
     # Without cached bytecode, each of the hundreds of child processes compiles the server again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.dont_write_bytecode = False

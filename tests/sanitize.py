@@ -36,6 +36,8 @@ TESTS = (
 )
 SAMPLE = ROOT / "build" / "sanitized-sample"
 SAMPLE_TESTS = {"wal": "tests/engine/wal", "server/commands/resp": "tests/server/commands/resp/test_resp.py"}
+# For the sample: it opens a whole store for each byte, where test_recovery.py opens only the log.
+TOO_LONG = ("tests/engine/wal/test_watermark.py::test_a_truncation_at_any_byte_is_noticed_and_remembered",)
 FLAGS = "-O1 -g1 -fno-omit-frame-pointer -fsanitize=address,undefined -Wno-misleading-indentation"
 
 
@@ -124,7 +126,7 @@ def main() -> int:
     if "--sample" in arguments:
         arguments.remove("--sample")
         build_instrumented(SAMPLE, [f"everwrite/{package}/*.c" for package in SAMPLE_TESTS])
-        root, packages, tests = ROOT, SAMPLE, list(SAMPLE_TESTS.values())
+        root, packages, tests = ROOT, SAMPLE, [*SAMPLE_TESTS.values(), *(f"--deselect={each}" for each in TOO_LONG)]
     else:
         copy_sources()
         build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]

@@ -45,6 +45,7 @@ def test_killed_writers_lose_nothing(writers: int, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_writer_that_lies_is_noticed(tmp_path: Path) -> None:
     status, counts, output = killed_writers(tmp_path, "--rounds", "48", "--seed", "3", "--canary")
     assert status == 1

@@ -17,6 +17,7 @@ from tests.support.sampling import seed_range, sized
 STEPS = 48
 
 
+@pytest.mark.slow
 def test_a_sample_of_calls_may_fail() -> None:
     counts = fail_every_call(1, "always", STEPS, stride=13)
     assert all(counts[f"{operation} failed"] for operation in ("create", "write", "sync", "rename", "read"))

@@ -18,6 +18,7 @@ def refused(client: redis.Redis, *command: str) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_quorum_carries_reads_and_writes_from_any_node_to_any(tmp_path: Path) -> None:
     with running_region(tmp_path) as region:
         clients = [node.client() for node in region.nodes]

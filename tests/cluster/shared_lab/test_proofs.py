@@ -56,6 +56,7 @@ def test_a_region_that_is_cut_off_is_named(lab: Lab) -> None:
     eventually(lambda: converged(lab, FIRST).returncode == 0, seconds=30, what="all are connected again")
 
 
+@pytest.mark.slow
 def test_while_a_region_is_away_the_others_get_what_one_of_them_has_of_it(lab: Lab) -> None:
     first, second, third = lab.clients()
     lab.control("cut", SECOND, THIRD)

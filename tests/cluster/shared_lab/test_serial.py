@@ -195,6 +195,7 @@ def test_the_asynchronous_client_has_locks(healed: Lab) -> None:
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_bucket_may_be_serial(tmp_path: Path) -> None:
     with running_node(tmp_path, "--bucket=lock:=SERIAL", "--bucket=far:=GLOBAL_QUORUM") as node:
         client = node.client()

@@ -76,6 +76,7 @@ def test_each_partition_has_as_many_replicas_as_there_can_be(
 
 
 @given(node_lists(), st.integers(1, 5))
+@pytest.mark.slow
 def test_replicas_are_of_as_many_racks_as_there_can_be(nodes: list[RingNode], factor: int) -> None:
     racks = {node.name: node.rack or f"none but {node.name}" for node in nodes}
     for replicas in place(nodes, 64, factor):

@@ -14,6 +14,7 @@ from tests.simulation.history_soak import check
 from tests.support.sampling import seed_range, sized
 
 
+@pytest.mark.slow
 def test_registers_are_linearizable() -> None:
     outcomes = check(range(sized(5, 20)), 100, "GLOBAL_QUORUM")
     assert outcomes["done"] > 0.7 * outcomes.total()

@@ -242,6 +242,7 @@ def test_commands_are_relayed_once(node: Leased) -> None:
     assert [(batch.member, batch.flags) for batch in node.sent] == [(2, RELAY), (2, 0)]
 
 
+@pytest.mark.slow
 def test_without_a_majority_commands_are_refused_with_the_numbers(node: Leased) -> None:
     node.lead()
     node.frontend.set_members(0b001, [HELD, 0, 0])
